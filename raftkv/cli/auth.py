@@ -2,6 +2,9 @@
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
 The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+`settings.hex` is the option --hex, which shows keys in hexadecimal. A `SuggestingGroup` answers a misspelled command
+with a suggestion. The option --output selects what `print_response(settings, response, lines, columns, rows)` prints:
+the response as JSON, the plain lines, or the columns and rows.
 """
 
 from __future__ import annotations
@@ -23,6 +26,8 @@ from raftkv.client.auth import PERMISSION_TYPES, Access  # `Access` is "read", "
 from raftkv.client.connections.credentials import check_nonempty_text, split_user
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
+
+# FROM_KEY is b"\0". As the start of a range, it is the lowest possible key. As the end, it means "no upper bound".
 from raftkv.client.keys import FROM_KEY, prefix_end
 
 ROOT = "root"  # the name of both the superuser and the role that grants all permissions
@@ -30,14 +35,14 @@ ROOT = "root"  # the name of both the superuser and the role that grants all per
 
 def _validate_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Reject a user or role name that is empty or is not valid UTF-8. This is a click callback."""
-    if not ctx.resilient_parsing:
+    if not ctx.resilient_parsing:  # click sets this flag during shell completion
         check_nonempty_text(param.human_readable_name, value)
     return value
 
 
 _user_argument = click.argument("user_name", metavar="USER", callback=_validate_name)
 _role_argument = click.argument("role_name", metavar="ROLE", callback=_validate_name)
-# --interactive is accepted for compatibility with scripts written for etcdctl.
+# --interactive exists for scripts written for etcdctl. If it is false, a password prompt asks for no confirmation.
 _interactive_option = click.option("--interactive", type=bool, default=True, hidden=True)
 _prefix_option = click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 _from_key_option = click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY.")
@@ -101,7 +106,7 @@ def user() -> None:
     """Manage users. Users get their permissions from their roles."""
 
 
-# The callbacks hide the password from `ps`.
+# If the command line contains a password, the `hide_password` callbacks remove it from what `ps` shows.
 @user.command("add")
 @click.argument("user_name", metavar="USER", callback=hide_password_in_name)
 @click.option("--no-password", is_flag=True, help="Authenticate only by a client certificate with common name USER.")
@@ -252,7 +257,7 @@ def grant_permission(
     permission = auth_pb2.Permission(permType=PERMISSION_TYPES[access], key=start, range_end=end)
     request = auth_pb2.AuthRoleGrantPermissionRequest(name=role_name, perm=permission)
     _write_and_confirm(settings, methods.ROLE_GRANT_PERMISSION, request, f"Role {role_name} updated")
-    # An empty KEY may be an accident, such as an unset shell variable. FROM_KEY as the end means "no upper bound".
+    # An empty KEY may be an accident, such as an unset shell variable.
     if not key and end == FROM_KEY:
         click.echo("Warning: KEY is empty, so this permission is for all keys", err=True)
 
@@ -281,7 +286,6 @@ def _permission_range(key: str, range_end: str | None, prefix: bool, from_key: b
     start, end = parse_key_range(key, range_end, prefix=prefix, from_key=from_key)
     if not start and not end:
         raise click.BadParameter("must not be empty", param_hint="KEY")
-    # FROM_KEY is b"\0". As a start, it is the lowest possible key. As an end, it means "no upper bound".
     return start or FROM_KEY, end
 
 

@@ -5,7 +5,7 @@ A typo can be dangerous. For example, a node that does not see RAFTKV_INITIAL_CL
 
 On a node's first start, an unknown variable is an error in two cases:
 
-- Its name resembles a setting that the user has not set. An example is RAFTKV_INITAL_CLUSTER.
+- Its name resembles the name of a setting, and that setting is not set. An example is RAFTKV_INITAL_CLUSTER.
 - Its value looks like a member list that includes this node, but neither --initial-cluster nor --join is set.
 
 If a node already has data, it knows its cluster, so these cases cause only a warning. An unknown variable therefore
@@ -23,15 +23,16 @@ from dataclasses import dataclass
 from raftkv.user_text import split_list, unquoted
 
 PREFIX = "RAFTKV_"
-# The two lists below hold the variables that are not node settings. Each is listed by its *bare name*, which omits the
-# RAFTKV_ prefix.
+# A variable's *bare name* omits the RAFTKV_ prefix. These are the bare names of the client commands' options.
 _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", "USER", "PASSWORD")
-# A local cluster sets LIFELINE so that its nodes exit with their parent process.
+# The bare names of all known variables that are not node settings.
+# `raftkv cluster up` sets LIFELINE for the nodes that it starts, so that they exit when their parent process does.
 # `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
 _NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
 # These variables hold lock keys or passwords, in which quotes may be part of the value.
 _VERBATIM_VARIABLES = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
-# Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST. This matches their bare names.
+# Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST.
+# This pattern matches the bare names of such variables.
 _GENERATED_NAME = re.compile(
     r"(\w+_)?(SERVICE_(HOST|PORT(_\w+)?)|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?|ENV_\w+)"
 )
@@ -42,7 +43,7 @@ _ETCD_PREFIX = "ETCD_"
 
 @dataclass(frozen=True, slots=True)
 class SuspectVariable:
-    """A variable that looks like a setting but is not read."""
+    """A variable that looks like a node setting but has no effect."""
 
     name: str
     text: str
@@ -70,11 +71,11 @@ def find_suspects(
         environment: the variables to check.
     """
     setting_by_bare_name = {name.upper(): name for name in settings}
-    forms_own_cluster = not {"initial_cluster", "join"} & set(given)
+    would_start_alone = not {"initial_cluster", "join"} & set(given)  # as a new single-node cluster
     suspects = []
     for variable, value in sorted(environment.items()):
         normalized_name = variable.strip("\ufeff \t").upper()  # a .env file may leave a byte-order mark or whitespace
-        if normalized_name.startswith(_ETCD_PREFIX) and forms_own_cluster and _is_member_list_with_node(value, node):
+        if normalized_name.startswith(_ETCD_PREFIX) and would_start_alone and _is_member_list_with_node(value, node):
             text = f"{variable} is an etcd variable and is ignored; use {PREFIX}INITIAL_CLUSTER"
             suspects.append(SuspectVariable(variable, text, blocks_first_start=True))
             continue
@@ -84,16 +85,17 @@ def find_suspects(
         is_generated = _GENERATED_NAME.fullmatch(bare_name) or (
             bare_name.endswith("PORT") and _GENERATED_URL.fullmatch(value)
         )
+        # Skip a variable that is known or generated, and whose name is spelled exactly right.
         if variable == PREFIX + bare_name and (
             bare_name in setting_by_bare_name or bare_name in _NON_NODE_VARIABLES or is_generated
         ):
-            if not value and forms_own_cluster and bare_name in ("INITIAL_CLUSTER", "JOIN"):
+            if not value and would_start_alone and bare_name in ("INITIAL_CLUSTER", "JOIN"):
                 suspects.append(
                     SuspectVariable(variable, f"{variable} is empty and is treated as unset", blocks_first_start=False)
                 )
             continue
         suggestion = _closest_name(bare_name, setting_by_bare_name)
-        if forms_own_cluster and _is_member_list_with_node(value, node):
+        if would_start_alone and _is_member_list_with_node(value, node):
             suggestion = "INITIAL_CLUSTER"
         blocks_first_start = suggestion is not None and setting_by_bare_name[suggestion] not in given
         hint = f"; did you mean {PREFIX}{suggestion}?" if suggestion else "; `raftkv node --help` lists the settings"

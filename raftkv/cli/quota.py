@@ -2,6 +2,9 @@
 
 `@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
 The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+`settings.hex` is the option --hex, which shows keys in hexadecimal. A `SuggestingGroup` answers a misspelled command
+with a suggestion. The option --output selects what `print_response(settings, response, lines, columns, rows)` prints:
+the response as JSON, the plain lines, or the columns and rows.
 """
 
 from __future__ import annotations
@@ -18,7 +21,7 @@ from raftkv.cli import output
 from raftkv.cli.answers import print_response
 from raftkv.cli.calls import call_cluster
 from raftkv.cli.options import INT64_MAX, Settings, SuggestingGroup, client_command
-from raftkv.cli.ranges import argument_bytes
+from raftkv.cli.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
 from raftkv.cli.user_input import not_empty
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import QUOTA_DELETE, QUOTA_LIST, QUOTA_SET
@@ -60,6 +63,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
     """Set the quota for keys that begin with PREFIX. Replaces any existing quota, so an omitted limit is removed."""
     if max_keys is None and max_bytes is None:
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
+    # In the request, 0 means no limit.
     request = quota_pb2.QuotaSetRequest(prefix=argument_bytes(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0)
     response = call_cluster(settings, QUOTA_SET, request, RoutingPurpose.WRITE)
     _show_quotas(settings, response, [response.quota])
@@ -98,5 +102,5 @@ def _show_quotas(settings: Settings, response: Any, quotas: Sequence[quota_pb2.P
 
 def _size_text(size: int) -> str:
     """Format a size in powers of 1024, so that a limit entered as "64M" is displayed as "64 MiB"."""
-    power = min(len(_UNITS), max(0, size.bit_length() - 1) // 10)
+    power = min(len(_UNITS), max(0, size.bit_length() - 1) // 10)  # 0 for bytes, 1 for KiB, 2 for MiB, ...
     return f"{round(size / 1024**power, 1):g} {_UNITS[power - 1]}iB" if power else f"{size} B"

@@ -14,7 +14,7 @@ from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint, prepare_stream
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.connections.routing import RoutingPurpose  # determines how a request is routed and retried
 from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
@@ -123,8 +123,8 @@ class Maintenance:
 
         Args:
             endpoint: the node to read from. None uses any connected node.
-            timeout: seconds for the whole snapshot. By default there is no limit, but the client's own `timeout` still
-                applies to connecting.
+            timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
+                then still limited by the timeout that the client was created with.
         Raises:
             SnapshotDamaged: the stream ended early, or the checksum does not match. Discard what was yielded.
             Unavailable: the connection broke.
@@ -169,9 +169,9 @@ class Maintenance:
             FileExistsError: `path` exists already; nothing is overwritten.
             SnapshotDamaged, Unavailable: as in `snapshot`; no file is left.
         """
-        target = Path(path)
-        file = await asyncio.to_thread(NewFile, target)  # writes to a temporary name until `finish`
-        digest = hashlib.sha256()
+        final_path = Path(path)
+        file = await asyncio.to_thread(NewFile, final_path)  # writes to a temporary name until `finish`
+        digest = hashlib.sha256()  # of the whole file, including the checksum at its end
         size_bytes = 0
         try:
             async for blob in self.snapshot(endpoint=endpoint, timeout=timeout):
@@ -182,7 +182,7 @@ class Maintenance:
         except BaseException:
             file.discard()
             raise
-        return SavedSnapshot(str(target), size_bytes, digest.hexdigest())
+        return SavedSnapshot(str(final_path), size_bytes, digest.hexdigest())
 
 
 def _alarm_from_pb(alarm: maintenance_pb2.AlarmMember) -> Alarm:

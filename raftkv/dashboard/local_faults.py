@@ -1,6 +1,8 @@
 """Injects faults into a local cluster at the request of the dashboard page, and polls for active faults.
 
-All requests go to the *supervisor*, the process that runs the cluster's nodes.
+A *local cluster* is one that `raftkv cluster up` runs on this machine. All requests go to its *supervisor*, the process
+that runs the cluster's nodes. The page can act on a node's process (kill, pause, restart, resume), inject one of
+`INJECTED_FAULTS` (such as a partition), or heal injected faults.
 """
 
 from __future__ import annotations
@@ -32,7 +34,14 @@ _PROCESS_STATES = {"running": "up", "paused": "paused"}  # the supervisor's name
 
 
 class LocalFaults:
-    """A client of the supervisor in `directory`. It acts only if all `endpoints` belong to that supervisor's nodes."""
+    """A client of a local cluster's supervisor.
+
+    Args:
+        directory: the local cluster's directory, through which the supervisor is found.
+        endpoints: the addresses that the dashboard watches. Actions are offered only if each of them is the client
+            address of one of the supervisor's nodes.
+        view: the state that the page displays.
+    """
 
     def __init__(self, directory: Path, endpoints: Sequence[str], view: ClusterView) -> None:
         self.actions: tuple[str, ...] = ()  # the actions that the page may currently request
@@ -59,12 +68,13 @@ class LocalFaults:
         view.process_states = {node["name"]: _PROCESS_STATES.get(node["process"], "down") for node in overview["nodes"]}
         view.faults = overview["faults"]
         if not overview["nodes"]:
-            return  # the supervisor did not respond, but its faults may still be active
+            return  # without an overview, announce no repairs, because the faults may still be active
         for fault in overview["faults"]:
             fault["text"] = fault["text"][:1].upper() + fault["text"][1:]
             if fault not in self._announced_faults:
                 # `fault["since"]` is on the wall clock, whereas the dashboard's clock is monotonic.
                 started_at = dashboard_time() - (time.time() - fault["since"])
+                # An empty `node` means that the event is not about a particular node.
                 view.add_event(NodeEvent(started_at, node="", kind="fault", detail=fault["text"]))
         for fault in self._announced_faults:
             if fault not in overview["faults"]:
@@ -72,8 +82,10 @@ class LocalFaults:
         self._announced_faults = overview["faults"]
 
     async def act(self, action: str, target: str) -> None:
-        """Carry out one of `actions`. The target of "heal" is the id of a fault, or empty for all.
+        """Carry out one of `actions`.
 
+        Args:
+            target: the nodes to act on, such as "n1" or "leader". For "heal", the id of a fault, or "" for all faults.
         Raises:
             LocalClusterError: the action was rejected.
         """
@@ -87,6 +99,7 @@ class LocalFaults:
             await self._call_supervisor("heal", id=int(target) if target else None)
         else:
             requested_at, (kind, text) = dashboard_time(), _PROCESS_EVENTS[action]
+            # The reply lists the affected nodes. With `wait=False`, a restart does not wait until they are ready.
             for name in await self._call_supervisor(action, target=target, wait=False):
                 self._view.add_event(NodeEvent(requested_at, name, kind, detail=text.format(name)))
 

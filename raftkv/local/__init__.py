@@ -3,7 +3,7 @@
 Use `AsyncLocalCluster` from asyncio code and `LocalCluster` from synchronous code.
 
 The public names are imported lazily to keep node startup fast. Every node imports this package, but needs only
-`raftkv.local.lifeline`.
+`raftkv.local.lifeline`, which kills the node when its parent process dies.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
         UpgradeFailed,
     )
     from raftkv.local.faults.kinds import Fault
-    from raftkv.local.status import NodeRow
+    from raftkv.local.status import NodeRow  # the status of one node
     from raftkv.local.supervisor import AsyncLocalCluster
     from raftkv.local.upgrade import UpgradeStep
 
@@ -60,7 +60,7 @@ def __getattr__(name: str) -> Any:
     try:
         module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
     except ModuleNotFoundError as error:
-        if error.name != "fcntl":
+        if error.name != "fcntl":  # `fcntl` is missing on Windows
             raise
         raise ImportError("the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker") from error
     return getattr(module, name)

@@ -25,16 +25,16 @@ from typing import NamedTuple
 from raftkv.local.errors import LocalClusterError, PortInUse
 
 _LOWEST_PORT = 10240  # most registered services use lower ports
-_HIGHEST_PORT = 65535
+_HIGHEST_PORT = 65535  # exclusive
 # The kernel takes the local ports of outgoing connections from this range.
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _EPHEMERAL_DEFAULT = (32768, 60999)  # Linux's default, if the file cannot be read
 
 # POSIX record locks belong to the process, which has two consequences:
 # - Closing any descriptor of the file releases all locks. So the file is opened once and never closed.
-# - A process can lock the same byte twice. Without `_locked_ports`, two clusters in one process could reserve the
+# - A process can lock the same byte twice. Without `_locked_ports`, two callers in one process could reserve the
 #   same port.
-_mutex = threading.Lock()
+_mutex = threading.Lock()  # protects the next two variables
 _locked_ports: set[int] = set()  # ports locked by this process
 _lock_file: _LockFile | None = None  # None until the file is first needed
 
@@ -81,7 +81,7 @@ def reserve_free(count: int, host: str = "127.0.0.1") -> PortReservation:
 
 
 def reserve_fixed(ports: Iterable[tuple[int, str]], host: str = "127.0.0.1") -> PortReservation:
-    """Reserve specific ports, given as (port, purpose) pairs. The purpose appears in error messages.
+    """Reserve specific ports, given as (port, purpose) pairs. A purpose, such as "n1, clients", is for error messages.
 
     Raises:
         PortInUse: a port already has a listener or is reserved by another cluster.

@@ -1,8 +1,11 @@
 """Leadership transfer: to a chosen voter, or to the best successor when the leader must step down.
 
 The leader waits until the target has the whole log. Meanwhile it accepts no proposals, so that the target can catch up.
-It then sends `TimeoutNow`, and the target campaigns in a later term. If the transfer takes longer than an election
-timeout, the leader aborts it and keeps leading.
+It then sends `TimeoutNow`, and the target campaigns in a later term. The leader allows one election timeout for the
+transfer, plus the time that the voters need to write their votes to disk. After that, it aborts the transfer and keeps
+leading.
+
+`raft.lead_transferee` is the target of the current transfer, or 0 if there is none.
 
 See: Ongaro 3.10.
 """
@@ -38,22 +41,25 @@ def start(raft: Raft, target: NodeId) -> None:
         return
     if target == raft.lead_transferee:
         return
-    # `founders` is non-empty while a new cluster is being formed. In that phase, a leader that loses its disk may be
-    # elected again in the same term. That is safe only if the leader appends the same entries both times. So transfers
-    # are refused, because an aborted transfer appends an extra entry.
+    # `founders` lists the members that must agree to form a new cluster, and is empty once the cluster is formed. Until
+    # then, a leader that loses its disk looks like a new member, and may be elected again in the same term. That is
+    # safe only if the leader appends the same entries both times. An aborted transfer would append an extra entry, so
+    # transfers are refused.
     if raft.conf.founders:
         raise InvalidTransferee(target, "cannot lead yet: the cluster is still being formed")
     # A voter's *store* is its data directory. The store is *on record* if the cluster configuration lists it.
+    # Any other store may lack votes and entries that the voter has promised to keep.
     if not raft.progress[target].on_record:
         raise InvalidTransferee(target, "cannot lead: its store is not the one on record")
     if raft.lead_transferee:
         abort(raft)
     raft.lead_transferee = target
     raft.transfer_elapsed = 0
-    raft.event("transfer_started", peer=target)
+    raft.event("transfer_started", peer=target)  # for logging
     if not send_timeout_now(raft):
-        raft.progress[target].paused = False  # send the missing entries without waiting for a reply
-        raft.thrifty.send_next_append_to_all()  # by default, an append may go to only a majority
+        raft.progress[target].paused = False  # send the missing entries even if a reply from the target is outstanding
+        # *Thrifty* replication sends an append to only a majority at first, which might leave out the target.
+        raft.thrifty.send_next_append_to_all()
 
 
 def send_timeout_now(raft: Raft) -> bool:
@@ -96,7 +102,7 @@ def hand_over(raft: Raft, why: str, among: Collection[NodeId] | None = None) -> 
         for peer, progress in raft.progress.items()
         if peer in (raft.conf.voters if among is None else among)
         and progress.on_record
-        and progress.state is ProgressState.REPLICATE
+        and progress.state is ProgressState.REPLICATE  # the peer's log is known to match the leader's
     ]
     if successors:
         # Choose by the last entry sent, not the last entry acknowledged, because the entries in flight arrive before

@@ -3,9 +3,11 @@
     async with Bulkhead(client, "database", 20, service="reports", share=5).permit():
         ...
 
-A caller acquires two semaphores under one lease. The first belongs to its service and has `share` permits. The second
-is the budget, which all services use. At most `share` callers of a service can therefore queue for the budget, so one
+A caller acquires two semaphores. The first belongs to the caller's service and has `share` permits. The second is the
+budget, which all services use. At most `share` callers of a service can therefore queue for the budget, so one
 service's backlog cannot delay the other services.
+
+Each semaphore is a queue of keys, one for each holder or waiter. A caller's two keys are attached to the same lease.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ class Bulkhead:
     """One service's access to a common budget.
 
     Args:
-        client: a raftkv or etcd client.
+        client: a client of a raftkv or etcd cluster.
         name: the name of the budget. A `Semaphore` with this name draws on the same permits.
         permits: the budget of all services together, as for a `Semaphore`.
         service: the name of this service. All of its processes count against the same share.
@@ -50,7 +52,7 @@ class Bulkhead:
         if not self._service or b"/" in self._service:
             raise ConfigError("service", f"{service!r} must not be empty or contain '/'")
         self._budget = Semaphore(client, name, permits, ttl)
-        self._share = _Share(client, name, self._service, check_count("share", share, permits))
+        self._share = _Share(client, name, self._service, check_count("share", share, maximum=permits))
 
     def permit(self, *, owner: Text = b"", timeout: float | None = None) -> RecipeLock:
         """Return a lock that stands for one permit. Acquire it with `async with` or `acquire()`.
@@ -67,15 +69,16 @@ class Bulkhead:
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Acquire both semaphores. `acquisition` holds the caller's lease, to which both keys are attached."""
-        share = self._share
+        service_semaphore = self._share
         if self._max_waiting is not None:
-            # Join the queue of the service's semaphore early, to count its callers. The loop below reuses our key.
-            queue_prefix = share.places  # the keys of the holders and waiters
+            # Join the queue of the service's semaphore early, to count its callers. When the loop below acquires that
+            # semaphore, it keeps the key that is put here, and with it our place in the queue.
+            queue_prefix = service_semaphore.places  # the prefix of the keys of the holders and waiters
             caller_count = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
-            if caller_count > share.permits + self._max_waiting:
+            if caller_count > service_semaphore.permits + self._max_waiting:
                 text = f"{self._service!r} has used up its share of {self._name!r} (max_waiting is {self._max_waiting})"
                 raise Overloaded(text, code="BULKHEAD_FULL")
-        for semaphore in (share, self._budget):
+        for semaphore in (service_semaphore, self._budget):
             await semaphore.permit()._wait_until_acquired(acquisition)
 
 
@@ -88,13 +91,16 @@ class _Share(Semaphore):
 
     async def agree(self) -> None:
         """Raise ConfigError if other processes of this service use a different share. Runs before each acquisition."""
-        if not self._is_count_verified:
+        if not self._is_count_verified:  # whether this check has already passed once
+            # The first process stores its share in this key. Later processes compare their share with the stored one.
             await store_or_check_setting(self._client, self._key_prefix + b"share", self._permits, parameter="share")
             self._is_count_verified = True
 
 
 class _Permit(RecipeLock):
-    _noun_in_errors = "bulkhead"
+    """One permit of a bulkhead, with the interface of a lock."""
+
+    _noun_in_errors = "bulkhead"  # what error messages call this object
 
     def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: float | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)

@@ -8,7 +8,7 @@
     await LeaderTask(client, "scheduler", schedule, value="host-1").run()
 
 All processes run the same code, and one process leads. If the leader loses its leadership, its work is cancelled and it
-becomes a candidate again. The task uses the ordinary election `client.election(name)`. `etcdctl elect NAME` can
+becomes a candidate again. `LeaderTask` uses the ordinary election `client.election(name)`. `etcdctl elect NAME` can
 therefore compete in it, and `election.observe()` shows the leader.
 """
 
@@ -34,13 +34,14 @@ class LeaderTask(Generic[T]):
     """Campaigns in an election, and runs `work` while this process is the leader.
 
     Args:
-        client: a raftkv or etcd client.
+        client: a client of a raftkv or etcd cluster.
         name: the name of the election.
         work: called with the `Leadership` each time this process becomes leader, and cancelled when the leadership
-            is lost. A paused process may notice the loss too late. `work` should therefore pass `leadership.guard()`
-            with each write. The cluster then rejects a former leader's writes.
+            is lost. A process that was paused may write before it notices the loss. `work` should therefore pass
+            `leadership.guard()` with each write. This condition makes the cluster reject a former leader's writes.
         value: what `election.observe()` shows while this process is the leader.
-        ttl: seconds after which an unresponsive leader loses its leadership.
+        ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
+            the lease expires.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class LeaderTask(Generic[T]):
         return self._times_led
 
     async def run(self) -> T:
-        """Call `work` whenever this process is the leader, until `work` has returned once.
+        """Call `work` whenever this process is the leader, until one call of `work` returns.
 
         This process then resigns, and `run` returns the result of `work`.
 
@@ -81,7 +82,7 @@ class LeaderTask(Generic[T]):
             Closed: the client was closed.
         """
         clock = asyncio.get_running_loop().time
-        failures = 0
+        failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
         while True:
             leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
@@ -95,7 +96,7 @@ class LeaderTask(Generic[T]):
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
-                # Ignore retryable campaign errors, and any error after `work` has returned.
+                # Ignore two kinds of errors: retryable errors of the campaign, and errors raised after `work` returned.
                 can_retry_campaign = leading_since is None and isinstance(error, RETRYABLE_CAMPAIGN_ERRORS)
                 if not (results or can_retry_campaign):
                     raise

@@ -1,10 +1,13 @@
-"""`Http2`: the protocol state machine that our `Connection` class drives. It differs from h2 in five ways:
+"""`Http2`: the protocol state machine that `raftkv.rpc.connection.Connection` drives.
 
-    open streams    h2 recounts them for every new stream, to enforce a limit. Our `Connection` enforces it instead.
+`Http2` extends the state machine of the h2 library, and differs from it in five ways:
+
+    open streams    h2 recounts them for every new stream, to limit their number. We leave the limit to `Connection`.
     GOAWAY          h2 stops sending after it receives a GOAWAY. We let the calls in flight finish.
     headers         h2 inspects each header several times. We use the cached codecs in `header_codec`.
     errors          h2 closes the connection after any error. We reset only the affected stream if possible.
     unary calls     h2 creates a state machine for each stream. We start with a cheap placeholder, `LightStream`.
+                    It is replaced with an h2 stream only if the call needs more than a plain request and response.
 
 These changes override private methods of h2, so review them before allowing a new major version of h2. See RFC 9113,
 5.4 and 6.8.
@@ -41,12 +44,13 @@ from raftkv.rpc.light_stream import LightStream
 from raftkv.rpc.limits import Limits
 
 HEADERS_BYTES_DECODED_MAX: Final = 1 << 20
-"""Headers above this size close the whole connection. Headers that exceed only `HEADERS_BYTES_MAX` fail their own call.
-They are still decoded, because later calls may need their HPACK table entries."""
+"""If a call's headers exceed this size, the whole connection is closed. If they exceed only `HEADERS_BYTES_MAX`, only
+that call fails. Its headers are still decoded, because later calls may need their HPACK table entries."""
 CLEANUP_THRESHOLD_MIN: Final = 100
 """Closed streams are removed only when the stream count exceeds this number."""
-_RESPONSE_BLOCK: Final = encode_block(RESPONSE_HEADERS)
-_SUCCESS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
+# The HPACK-encoded headers and trailers of a successful response.
+_RESPONSE_HEADERS_BLOCK: Final = encode_block(RESPONSE_HEADERS)
+_OK_TRAILERS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
 _STREAM_ID_MAX: Final = (1 << 31) - 1
 
 
@@ -92,6 +96,7 @@ class Http2(H2Connection):
         """
         if not (stream_id % 2 and self.highest_inbound_stream_id < stream_id <= _STREAM_ID_MAX):
             return None
+        # `text_headers_by_block` caches the blocks of earlier requests.
         headers = self.decoder.text_headers_by_block.get(block) or self._decode_request(block)
         if headers is not None:
             if self.state_machine.state is not ConnectionState.SERVER_OPEN:
@@ -112,6 +117,7 @@ class Http2(H2Connection):
             headers = headers_as_text(pairs)
         except HeadersTooLong:
             headers = {}
+        # Leave unusual requests to h2: those that are not gRPC, declare a length, or have a response header.
         if not is_grpc(headers.get("content-type", "")) or "content-length" in headers or ":status" in headers:
             # Decoding the block again would corrupt the HPACK table, so make the decoder return `pairs` when h2 asks.
             self.decoder.predecoded_headers = pairs
@@ -136,7 +142,7 @@ class Http2(H2Connection):
         - The response is the connection's first, so it must include an HPACK table size update.
         - The response exceeds the frame size or a flow-control window.
         """
-        stream, size = self._streams_of_both_types.get(stream_id), PREFIX_BYTES + len(response)
+        stream, size = self._streams_of_both_types.get(stream_id), PREFIX_BYTES + len(response)  # with the gRPC prefix
         if (
             not isinstance(stream, LightStream)
             or not stream.is_request_complete
@@ -152,13 +158,13 @@ class Http2(H2Connection):
         return b"".join(
             (
                 self.data_to_send() if self._data_to_send else b"",  # frames that h2 queued earlier must go first
-                frame_header(len(_RESPONSE_BLOCK), HeadersFrame.type, END_HEADERS, stream_id),
-                _RESPONSE_BLOCK,
+                frame_header(len(_RESPONSE_HEADERS_BLOCK), HeadersFrame.type, END_HEADERS, stream_id),
+                _RESPONSE_HEADERS_BLOCK,
                 data_header(stream_id, size),
                 len(response).to_bytes(PREFIX_BYTES),  # gRPC's message prefix: compression flag 0, then the length
                 response,
-                frame_header(len(_SUCCESS_BLOCK), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id),
-                _SUCCESS_BLOCK,
+                frame_header(len(_OK_TRAILERS_BLOCK), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id),
+                _OK_TRAILERS_BLOCK,
             )
         )
 
@@ -173,6 +179,7 @@ class Http2(H2Connection):
             return b""
         del self.streams[stream_id]
         self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
+        # The connection's first header block must begin with the encoded HPACK table size update.
         block, self.encoder.pending_table_size_update = self.encoder.pending_table_size_update + block, b""
         # Frames that h2 queued earlier must go first.
         earlier_frames = self.data_to_send() if self._data_to_send else b""
@@ -209,11 +216,11 @@ class Http2(H2Connection):
         if end_stream:
             stream.state_machine.process_input(StreamInputs.SEND_END_STREAM)
         block = self.encoder.encode(headers)
-        flags, kind, frame_bytes_max = END_STREAM * end_stream, HeadersFrame.type, self.max_outbound_frame_size
+        flags, frame_type, frame_bytes_max = END_STREAM * end_stream, HeadersFrame.type, self.max_outbound_frame_size
         while len(block) > frame_bytes_max:
-            self._data_to_send += frame_header(frame_bytes_max, kind, flags, stream_id) + block[:frame_bytes_max]
-            flags, kind, block = 0, ContinuationFrame.type, block[frame_bytes_max:]
-        self._data_to_send += frame_header(len(block), kind, flags | END_HEADERS, stream_id) + block
+            self._data_to_send += frame_header(frame_bytes_max, frame_type, flags, stream_id) + block[:frame_bytes_max]
+            flags, frame_type, block = 0, ContinuationFrame.type, block[frame_bytes_max:]
+        self._data_to_send += frame_header(len(block), frame_type, flags | END_HEADERS, stream_id) + block
 
     def _terminate_connection(self, error_code: ErrorCodes) -> None:
         """Suppress h2's automatic GOAWAY. `Connection` sends its own."""

@@ -7,10 +7,13 @@ The fields of `NodeConfig` define the flags, environment variables, configuratio
     least, most     the smallest and the largest number allowed
     choices         the allowed words
     unit            the unit of the number. A time field's name also ends in the unit, as in `tick_ms`
-    duration        present if the flag accepts durations. The value is the default, such as "10m". The field itself
+    duration        the default as text, such as "10m". Present only if the flag accepts durations. The field itself
                     holds seconds
     etcd            etcd's name for the flag, which is accepted as an alias
     hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
+
+A parameter named `token` is the setting `initial_cluster_token`. A parameter named `field_name` is the setting that an
+error should name.
 """
 
 from __future__ import annotations
@@ -370,7 +373,7 @@ class NodeConfig:
         exposures = []
         if not _LOOPBACK.match(address := _most_public_address(self.listen_client)):
             missing_protections = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
-            # With mandatory TLS, `trusted_ca_file` authenticates clients by their certificates.
+            # Client certificates count as authentication if TLS is mandatory and `trusted_ca_file` is set.
             if not auth_enabled and (missing_protections or not self.trusted_ca_file):
                 missing_protections.append("authentication")
             if missing_protections:
@@ -392,10 +395,7 @@ class NodeConfig:
 
 
 def member_id(name: str, peer_address: str, token: str) -> int:
-    """Return the nonzero 64-bit id of an initial member. Every node computes the same id.
-
-    In this module, `token` is the setting `initial_cluster_token`.
-    """
+    """Return the nonzero 64-bit id of an initial member. Every node computes the same id."""
     return _hash("member", token, name, peer_address)
 
 
@@ -440,7 +440,7 @@ def address_of(url: str) -> str:
 
 
 def check_https(config: NodeConfig, field_name: str, text: str, certificate: str) -> None:
-    """Reject an https:// address without a certificate. The user would wrongly assume that TLS is on.
+    """Reject an https:// address if no certificate is configured. Otherwise the user would assume that TLS is on.
 
     Args:
         field_name, text: the name and value of an address setting.
@@ -467,7 +467,8 @@ def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
     """Return the initial membership of a new cluster, in which all members are voters.
 
     The cluster forms only when all its *founders* are running. The founders are the first members in name order, just
-    enough for a majority. In a cluster of n1, n2 and n3, they are n1 and n2.
+    enough for a majority. In a cluster of n1, n2 and n3, they are n1 and n2. Requiring the same members every time
+    keeps members that have lost their disks from forming the cluster a second time.
     """
     ids = {name: member_id(name, address, token) for name, address in initial_cluster.items()}
     founders = [ids[name] for name in sorted(ids)][: quorum_size(len(ids))]
@@ -505,6 +506,7 @@ def _check_bounds(config: NodeConfig) -> None:
             raise ConfigError(setting.name, f"{value!r} must be one of {', '.join(metadata['choices'])}")
         if "least" not in metadata or value is None:
             continue
+        # A setting accepts floats only if its lower bound is a float.
         if isinstance(value, bool) or not isinstance(
             value, int | float if isinstance(metadata["least"], float) else int
         ):

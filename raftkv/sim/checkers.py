@@ -9,9 +9,10 @@ as the leader of each term. It compares each step with those facts, which keeps 
 A log prefix (all entries up to an index) is identified by a number, its *prefix id*. Two prefixes have the same id if
 and only if they have the same entries.
 
-A `Store` identifies a node's disk, and changes when the disk is replaced. A new disk lacks the old disk's votes and
-entries, so these are tracked per (node, store). The conf state (the membership) records the store of each voter.
-During joint consensus, `conf.outgoing` lists the old voters.
+A `Store` is the identity of a node's disk, and `Store.id` (a `StoreId`) changes when the disk is replaced. A new disk
+lacks the old disk's votes and entries, so the checks track terms, votes and durable logs per (node, store id). The conf
+state (the membership) records the store of each voter in `conf.stores`. During joint consensus, `conf.outgoing` lists
+the old voters.
 
 In violation texts, `3/7` means the entry with term 3 and index 7.
 """
@@ -110,25 +111,28 @@ class Invariants:
         """The index of the first conf state that records the voters' stores; 0 if there is none."""
         return min((index for index, conf in self._confs.items() if conf.stores), default=0)
 
-    # Start and disks.
+    # Node starts and disk replacements.
 
     def check_start(self, node: Node) -> None:
         """Check that a restarted node has kept its term and vote, and start tracking its log."""
         self._nodes[node.id] = node
         log = node.durable
-        hard_state, meta = log.hard_state, log.snapshot()
-        voter = node.id, node.store.id
-        if hard_state.term < self._terms.get(voter, 0):
+        hard_state, snapshot = log.hard_state, log.snapshot()  # `snapshot` holds only the snapshot's metadata
+        node_and_store = node.id, node.store.id
+        if hard_state.term < self._terms.get(node_and_store, 0):
             raise InvariantViolation(
-                "R11", f"node {node.id} restarts in term {hard_state.term}, but had reached {self._terms[voter]}"
+                "R11",
+                f"node {node.id} restarts in term {hard_state.term}, but had reached {self._terms[node_and_store]}",
             )
-        vote = self._votes.get((*voter, hard_state.term))
+        vote = self._votes.get((*node_and_store, hard_state.term))
         if vote not in (None, hard_state.vote):
             raise InvariantViolation("R12", f"node {node.id} forgot its vote for {vote} in term {hard_state.term}")
-        prefix_id = self._prefix_ids.get((meta.index, meta.term))
+        prefix_id = self._prefix_ids.get((snapshot.index, snapshot.term))
         if prefix_id is None:
-            raise InvariantViolation("R10", f"node {node.id} starts with the unknown prefix {meta.term}/{meta.index}")
-        self._tracked_logs[node.id] = _TrackedLog(meta.index, prefix_id, meta.term)
+            raise InvariantViolation(
+                "R10", f"node {node.id} starts with the unknown prefix {snapshot.term}/{snapshot.index}"
+            )
+        self._tracked_logs[node.id] = _TrackedLog(snapshot.index, prefix_id, snapshot.term)
         self._extend(node, log.entries(log.first_index(), log.last_index() + 1, _NO_LIMIT))
         self._tracked_logs[node.id].commit = node.raft.commit
 
@@ -142,19 +146,19 @@ class Invariants:
         """Check and track a write that a node is about to submit to its disk."""
         tracked = self._tracked_logs[node.id]
         if persist.snapshot_to_install is not None:
-            meta = persist.snapshot_to_install
-            prefix_id = self._prefix_ids.get((meta.index, meta.term))
-            if prefix_id is None or self._committed_prefix_ids.get(meta.index, prefix_id) != prefix_id:
+            snapshot = persist.snapshot_to_install
+            prefix_id = self._prefix_ids.get((snapshot.index, snapshot.term))
+            if prefix_id is None or self._committed_prefix_ids.get(snapshot.index, prefix_id) != prefix_id:
                 raise InvariantViolation(
-                    "R10", f"node {node.id} installs {meta.term}/{meta.index}, which was not committed"
+                    "R10", f"node {node.id} installs {snapshot.term}/{snapshot.index}, which was not committed"
                 )
-            if meta.index <= tracked.commit:
+            if snapshot.index <= tracked.commit:
                 raise InvariantViolation(
-                    "R10", f"node {node.id} goes back from commit index {tracked.commit} to snapshot {meta.index}"
+                    "R10", f"node {node.id} goes back from commit index {tracked.commit} to snapshot {snapshot.index}"
                 )
             leading_term = tracked.leading_term
-            self._tracked_logs[node.id] = tracked = _TrackedLog(meta.index, prefix_id, meta.term)
-            tracked.leading_term, tracked.commit = leading_term, meta.index
+            self._tracked_logs[node.id] = tracked = _TrackedLog(snapshot.index, prefix_id, snapshot.term)
+            tracked.leading_term, tracked.commit = leading_term, snapshot.index
         if persist.entries:
             first_index = persist.entries[0].index
             if first_index <= tracked.last_index:
@@ -189,7 +193,7 @@ class Invariants:
     def check_send(self, node: Node, receiver: NodeId, message: PeerMessage) -> None:
         """Check that an outgoing message is backed by durable state."""
         if isinstance(message, Forward):
-            return  # a forwarded command says nothing about the sender's log or vote
+            return  # a client command forwarded to the leader says nothing about the sender's log or vote
         durable = node.durable.hard_state
         # These pre-vote messages carry the term of a possible future election, which need not be durable.
         has_future_term = isinstance(message, PreVote) or (isinstance(message, PreVoteReply) and message.granted)
@@ -244,6 +248,7 @@ class Invariants:
     def check_state(self, node: Node) -> None:
         """After a node has applied entries or a snapshot, check its state and conf state against other nodes."""
         machine = node.machine
+        # `rolling_hash` covers all changes that the state machine has applied so far.
         expected = self._state_hashes.setdefault(machine.applied_index, machine.rolling_hash)
         if expected != machine.rolling_hash:
             raise InvariantViolation(
@@ -268,10 +273,10 @@ class Invariants:
     def check_step(self, node: Node) -> None:
         """Check a finished step. The term must not decrease, and a leader must be unique and have a complete log."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
-        voter = node.id, node.store.id
-        if raft.term < self._terms.get(voter, 0):
+        node_and_store = node.id, node.store.id
+        if raft.term < self._terms.get(node_and_store, 0):
             raise InvariantViolation("R11", f"node {node.id} went back to term {raft.term}")
-        self._terms[voter] = node.durable.hard_state.term
+        self._terms[node_and_store] = node.durable.hard_state.term
         is_leader = raft.role is Role.LEADER
         if is_leader:
             if self._leaders.setdefault(raft.term, node.id) != node.id:
@@ -291,7 +296,7 @@ class Invariants:
             )
 
     def check_commit(self, node: Node) -> None:
-        """Check a new commit index. Call this before the node applies entries, as they may change the voters."""
+        """Check a new commit index. Call this before the node applies entries, which may change the voters."""
         raft, tracked = node.raft, self._tracked_logs[node.id]
         commit = raft.commit
         if commit == tracked.commit:
@@ -323,7 +328,7 @@ class Invariants:
         """Check that an entry would survive if all nodes lost power now (D1)."""
         recorded_stores = {record.node: record.store for record in conf.stores}
         if all(_contains_entry(self._nodes[voter].durable, index, term) for voter in (*conf.voters, *conf.outgoing)):
-            return  # all voters have the entry, so the store records do not matter
+            return  # all voters have the entry, so there is no need to look at replaced disks
         for voters in (conf.voters, conf.outgoing):
             holders = []
             for voter in voters:

@@ -1,15 +1,17 @@
 """`Reader`, which reads the key space at the current or a past revision.
 
-A reader's source is the live store, a *view*, or an `Overlay`. A view is a point-in-time snapshot for another thread.
-An overlay adds unwritten changes to the store.
+A reader's source is the *store* (the database itself), a *view*, or an `Overlay`. A view is a point-in-time snapshot of
+the store for another thread. An overlay shows the store together with changes that are not written to it yet.
 
 A *change id* consists of a revision and the position of the change within that revision. The store has three kinds of
 entries, which `raftkv.state.keys` describes in detail:
-- `c` + key: the current metadata of a live key.
+- `c` + key: the current metadata of a *live* key, which is a key that exists now.
 - `h` + key + change id: a history entry, which holds the metadata that the change replaced.
 - `r` + change id: the *record* of the change, which holds a header (`RECORD_HEAD`), the key and the value.
 
-Invariant: compact_revision <= read revision <= revision.
+Invariant: `Reader.compact_revision` <= the revision being read <= `Reader.revision`.
+
+A range [start, stop) has no upper bound if `stop` is None.
 """
 
 from __future__ import annotations
@@ -78,12 +80,13 @@ class Reader:
         self.revision = revision
         self.compact_revision = compact_revision
         self.swept = swept
-        """Whether the background sweep has deleted all compacted data. If not, `records` has to filter it out."""
-        self._count = count  # only a view provides this fast range count
-        self._listings = listings  # caches key ranges of the live state; None for a view
+        """Whether all compacted data has been deleted from the store, which happens gradually after a compaction.
+        If some remains, `records` has to filter it out."""
+        self._count = count  # quickly counts the entries in [start, stop); only a view provides it
+        self._listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
 
     def refusal(self, code: RefusalCode) -> Refusal:
-        """Return an error result with `code` and this reader's current and compact revisions."""
+        """Describe why a request is refused: `code`, plus this reader's current and compact revisions."""
         return Refusal(code, self.revision, self.compact_revision)
 
     def check_revision(self, revision: int) -> int:
@@ -114,7 +117,8 @@ class Reader:
         if current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff_id:
             return current_meta
         prefix = history_prefix(key)
-        # The key's first change after `revision` replaced the wanted metadata, unless the key was created later.
+        # The key's first history entry after `revision` holds the wanted metadata. But if that metadata is itself newer
+        # than `revision`, the key did not exist at `revision`.
         for _, key_meta in self.iterate(prefix + cutoff_id, history_prefix_end(prefix)):
             return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
         return None
@@ -259,6 +263,7 @@ class Reader:
         return pairs if self.swept else self._still_readable(pairs)
 
     def _still_readable(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+        """Drop each record from before the compact revision, unless it holds its key's value at that revision."""
         first_uncompacted_id = CHANGE_ID.pack(max(self.compact_revision, 0), 0)
         for change_id, record in pairs:
             if change_id < first_uncompacted_id:
@@ -329,7 +334,8 @@ class Reader:
             event.kv.version = version
             event.kv.lease = lease
             event.kv.value = record[RECORD_HEAD_BYTES + key_length :]
-        # `prev_kv` is the key's state at mod_revision - 1. A put that creates a key (NO_CHANGE_ID) usually has none.
+        # `prev_kv` is the key's state at mod_revision - 1. `replaced_id` is the id of the change that this one
+        # replaced. It is NO_CHANGE_ID for a put that creates the key, and such a put usually has no `prev_kv`.
         # But if `position` > 0, the key may have existed until an earlier change of the same revision deleted it.
         if prev_kv and (replaced_id != NO_CHANGE_ID or position) and mod_revision - 1 >= self.compact_revision:
             key_meta = self.find_key_meta(key, mod_revision - 1)

@@ -1,8 +1,8 @@
 """Helpers for a node's data directory: file permissions, naming of state directories, and cleanup.
 
 A *state directory* holds the state machine's database. The Raft log records which one is in use. At startup, any other
-state directory is an unfinished or obsolete *leftover*. Cleanup keeps a partly received snapshot, so that its transfer
-can resume.
+state directory is an unfinished or obsolete *leftover*. Cleanup removes only state directories. In particular, it keeps
+a partly received snapshot, so that the snapshot's transfer can resume.
 """
 
 from __future__ import annotations
@@ -22,14 +22,16 @@ older versions of raftkv, which do not make such copies, remove it at startup.
 """
 
 _NODE_FILE_PATTERN = re.compile(r"log|log\.watermark|store|snapshots|incoming|state-\d+(\.tmp)?")
-"""The name of a file or directory that a node writes."""
+"""The name of a file or directory that a node writes. `log.watermark` records how much of the Raft log is durable,
+`store` holds the id of the data directory, and `incoming` holds the snapshot that is being received.
+"""
 
 
 def umask_for(data_dir: Path) -> int:
     """Return the umask for a node's files. By default only their owner has access, as with etcd.
 
-    If `data_dir` is open to its group but closed to other users, as with mode 0750, the operator probably intends to
-    give the group access. The group may then read the files too.
+    If the group may read and enter `data_dir` but other users have no access, as with mode 0750, the operator probably
+    intends to give the group access. The group may then read the files too.
     """
     try:
         mode = data_dir.stat().st_mode
@@ -70,17 +72,19 @@ def next_state_name(data_dir: Path) -> str:
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
-    """Remove all state directories except `state_name`. Return the removed names. The leftovers must not be in use.
+    """Remove all state directories except `state_name`. Return the removed names.
+
+    The caller must have the Raft log open, which locks `data_dir`. The directories to remove must not be in use.
 
     Args:
         data_dir: the node's data directory.
-        state_name: the current state directory. The caller must have the log open, which locks `data_dir`.
+        state_name: the name of the current state directory.
     """
     removed = []
     for path in sorted(data_dir.iterdir()):
         if _STATE_DIR_PATTERN.fullmatch(path.name) and path.name != state_name:
-            # A worker process from the previous run may briefly keep writing to a .tmp directory, which makes the
-            # removal fail. The next startup finishes the cleanup.
+            # A snapshot worker process from the node's previous run may briefly keep writing to a .tmp directory, which
+            # makes the removal fail. The next startup finishes the cleanup.
             shutil.rmtree(path, ignore_errors=path.suffix == ".tmp")
             removed.append(path.name)
     return removed

@@ -3,9 +3,11 @@
     python -m raftkv.storage.snapshot_worker write    write a snapshot file from a copy of the state
     python -m raftkv.storage.snapshot_worker build    build a state directory from a received snapshot
 
-The *state* is the state machine's LevelDB database. The process reads the task's arguments as one line of JSON from
-stdin and writes the result, or an error, as JSON to stdout. The parent keeps the pipe to stdin open for as long as it
-lives. EOF therefore means that the parent has exited, and this process then exits too.
+The *state* is the state machine's LevelDB database. Only one process can open it, so the worker reads a copy.
+
+The worker reads the task's arguments as one line of JSON from stdin and writes the result, or an error, as JSON to
+stdout. The worker's parent process is the node, which keeps the pipe to stdin open. EOF therefore means that the
+node has exited, and the worker then exits too.
 """
 
 from __future__ import annotations
@@ -41,12 +43,14 @@ as long as that pause instead of WORK_S, so that the worker is not starved."""
 
 
 def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], path: str, meta: str) -> dict[str, object]:
-    """Write the snapshot file `path` from a copy of the state.
+    """Write the snapshot file `path` from a copy of the state. Return the snapshot's size and SHA-256 digest.
 
     Args:
-        copy, source: the directories of the copy and of the live state.
-        content: the LevelDB files that belong to the copy.
-        mark: a key and its expected value, both in hex. They prove that the copy is from the right point in time.
+        copy: the directory of the copy, which the node has prepared.
+        source: the directory of the live state. The worker completes the copy with files from there.
+        content: the fields of a `CopyContent`, which lists the LevelDB files that belong to the copy.
+        mark: a key and its value at the time of copying, both in hex. Finding this pair in the copy proves that the
+            copy is from the right point in time.
         meta: the snapshot's metadata, in hex.
     """
     key, value = map(bytes.fromhex, mark)
@@ -56,7 +60,7 @@ def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], pat
 
 
 def _build(part: str, directory: str) -> dict[str, object]:
-    """Build the state `directory` from `part`, the received snapshot file."""
+    """Build the state `directory` from `part`, the path of the received snapshot (a .part file)."""
     meta, digest = build_state(Path(part), Path(directory))
     return {"meta": pack_meta(meta).hex(), "digest": digest.hex()}
 
@@ -99,7 +103,7 @@ def main() -> None:
         result = _TASKS[sys.argv[1]](**json.loads(line))
     except Exception as error:  # noqa: BLE001 - every error is reported to the parent
         kind = "OSError" if isinstance(error, OSError) else type(error).__name__
-        result = {"fault": kind, "text": str(error)}
+        result = {"fault": kind, "text": str(error)}  # the type and the message of the exception
     signal.signal(signal.SIGALRM, signal.SIG_IGN)
     os.write(_STDOUT, json.dumps(result).encode())
 

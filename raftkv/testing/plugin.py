@@ -1,4 +1,4 @@
-"""The pytest plugin: real clusters as fixtures.
+"""The pytest plugin: fixtures that run clusters of real node processes on this machine.
 
     raftkv_cluster           one cluster for all tests, healthy at the start of each test; keys are not deleted
     raftkv_client            a client of `raftkv_cluster`, which puts the test's keys under a unique prefix
@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 _LOG_LINES = 20  # log lines per node to include in the report of a failed test
 _CLUSTERS_KEY: pytest.StashKey[list[LocalCluster]] = pytest.StashKey()
-_namespace_numbers = itertools.count(1)  # each rerun of a test needs a fresh prefix
+_namespace_numbers = itertools.count(1)  # makes each prefix unique, even if the same test runs again
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -59,6 +59,7 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
             with contextlib.suppress(LocalClusterError):  # the test may have closed the cluster
                 for name in cluster.names:
                     with contextlib.suppress(OSError):
+                        # `cluster.log` returns the path of the node's log file.
                         lines = cluster.log(name).read_text(errors="replace").splitlines()[-_LOG_LINES:]
                         report.sections.append((f"raftkv {name} (last {len(lines)} log lines)", "\n".join(lines)))
     return report
@@ -108,6 +109,7 @@ def raftkv_fresh_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
 def raftkv_cluster_factory(pytestconfig: pytest.Config) -> Iterator[Callable[..., LocalCluster]]:
     """Provide a function that starts a cluster from `LocalCluster` arguments. The clusters stop after the test."""
     with contextlib.ExitStack() as stack:
+        # `nodes` is the number of nodes. None selects the default of `LocalCluster`.
         yield lambda nodes=None, **settings: stack.enter_context(
             _running_cluster(pytestconfig, nodes=nodes, **settings)
         )

@@ -1,4 +1,4 @@
-"""Blocking wrappers for `client.auth` and `client.quotas`.
+"""Blocking wrappers for the asyncio classes `Auth` and `Quotas`.
 
 In each constructor, `twin` is the asyncio object to wrap. `call` is the `LoopThread`: the background thread that runs
 the event loop. Its `run` method executes a coroutine in that thread and waits for the result.
@@ -14,7 +14,7 @@ from raftkv.client.quotas import Quota, Quotas
 
 
 class BlockingAuth:
-    """Manages authentication, users and roles. Available as `client.auth`."""
+    """Manages authentication, users and roles. Available as `auth` on the blocking client."""
 
     __slots__ = ("_loop_thread", "_wrapped")
 
@@ -88,7 +88,7 @@ class BlockingAuth:
         prefix: bool = False,
         timeout: TimeoutArg = DEFAULT,
     ) -> None:
-        """Blocking version of `Auth.grant_permission`."""
+        """Blocking version of `Auth.grant_permission`. `end` is the exclusive end of a range that starts at `key`."""
         self._loop_thread.run(self._wrapped.grant_permission(role, access, key, end, prefix=prefix, timeout=timeout))
 
     def revoke_permission(
@@ -99,7 +99,7 @@ class BlockingAuth:
 
 
 class BlockingQuotas:
-    """Manages the quotas of key prefixes. Available as `client.quotas`."""
+    """Manages the quotas of key prefixes. Available as `quotas` on the blocking client."""
 
     __slots__ = ("_loop_thread", "_wrapped")
 

@@ -1,10 +1,13 @@
 """Two implementations of the session stream, the gRPC stream that carries a client's batched requests to a node.
 
-    DirectStream     uses a dedicated connection, so that large responses to other calls cannot delay writes
+    DirectStream     uses a dedicated connection, so that large responses to other calls cannot delay this stream
     ChannelStream    uses the endpoint's grpc.aio channel, which supports interceptors, channel options and proxies
 
 Both use the same wire protocol. An endpoint gets a `DirectStream` if it uses `raftkv.rpc`, the project's own gRPC
-transport, instead of grpc.aio.
+transport, instead of grpc.aio. An `Endpoint` is the client's object for one node, and owns the *main channel*, which
+carries the other calls to that node.
+
+The stream is named after Raft client sessions, which let the cluster detect a retried write.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from raftkv.client.calls.faults import Fault, fault_from_rpc_error, fault_from_s
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S, Endpoint
-from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata that carries the auth token
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
@@ -31,7 +34,8 @@ from raftkv.rpc.limits import Limits
 DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's main channel has already connected to this node
 # The round trips that connecting takes: the TCP handshake and HTTP/2's settings exchange. TLS is not counted.
 CONNECT_ROUND_TRIPS: Final = 2
-# The settings for the connection of a `DirectStream`. The connection does not batch its writes.
+# The settings for the connection of a `DirectStream`. `batches_writes` is left off, so each message is
+# written to the socket without waiting for the end of the event-loop iteration.
 LIMITS: Final = Limits(
     message_bytes_max=(1 << 31) - 1,  # accept responses of any size
     keepalive_s=KEEPALIVE_S,
@@ -46,7 +50,7 @@ class StreamBroken(Exception):
 
     Attributes:
         code: the gRPC status.
-        fault: the client's classification of that status.
+        fault: the client's classification of that status, such as whether a request may have been executed.
     """
 
     def __init__(self, code: grpc.StatusCode, fault: Fault) -> None:
@@ -99,7 +103,9 @@ class SessionStream(Protocol):
 
 
 async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) -> SessionStream:
-    """Open a session stream to the node at `endpoint`. The endpoint may cancel it if the node turns unhealthy.
+    """Open a session stream to the node at `endpoint`.
+
+    If the node turns unhealthy, the client may cancel the stream with `Endpoint.cancel_streams`.
 
     Raises:
         StreamBroken: the node cannot be reached.
@@ -128,7 +134,7 @@ class DirectStream:
         self._connection = connection
         self._call: Call = connection.open(SESSION_STREAM.path, metadata)
         self._cancelled = False
-        endpoint.open_streams.add(self)
+        endpoint.open_streams.add(self)  # so that `Endpoint.cancel_streams` finds this stream
 
     async def receive(self, on_responses: ResponseHandler) -> None:
         parse = SESSION_STREAM.parse
@@ -155,7 +161,7 @@ class DirectStream:
         # The stream's connection may be dead while other connections work, so probe this connection.
         read_count_before = self._connection.socket_read_count
         call = self._connection.open(health.CHECK_PATH, ())
-        call.send(health.encode_request(health.LIVENESS))
+        call.send(health.encode_request(health.LIVENESS))  # asks only whether the server is running
         call.half_close()
         try:
             async with asyncio.timeout(timeout_s):
@@ -198,7 +204,7 @@ class ChannelStream:
             except asyncio.CancelledError:
                 if being_cancelled():  # the current task itself is being cancelled
                     raise
-                return  # the stream was cancelled by `cancel_streams`
+                return  # the stream was cancelled by `cancel` or `Endpoint.cancel_streams`
             except grpc.aio.AioRpcError as error:
                 raise _as_stream_broken(error) from None
             if not isinstance(message, session_pb2.SessionResponses):

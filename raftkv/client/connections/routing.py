@@ -1,20 +1,21 @@
 """Chooses the endpoint for each request.
 
-**Linearizable reads and session writes** go to the leader, which saves a forwarding hop. Both are safe to retry if the
-leader dies. (A session write carries a sequence number that the cluster uses to detect duplicates.)
+**Linearizable reads and session writes** go to the leader, which saves a forwarding hop. Both kinds of request are
+safe to retry if the leader dies. A *session write* is a write within a Raft client session. It carries a sequence
+number, which the cluster uses to detect duplicates.
 
 **Other writes** go to a healthy follower. If the leader dies, the follower still learns from its own log whether the
 write was committed, and responds. The caller then sees a short delay instead of an unknown outcome.
 
 The chosen endpoint is cached until something happens that could change the choice.
 
-**The leader** is tracked as (term, leader id), and a newer term replaces an older term. Within a term, the router
-ignores a report of "no leader", because the reporting node may simply be cut off.
+**The leader** is tracked as (term, leader id), and a report from a newer term replaces that pair. Within a term, the
+router ignores a report of "no leader", because the reporting node may simply be cut off.
 
 **Generations.** The *generation* is a counter that increases on every cluster event: a new leader, a broken connection,
 or an unresponsive node. A follower gets writes only after it has responded in the current generation. Until some
-follower has responded, writes go to the leader. This rule keeps writes away from a frozen former leader, whose open
-connections make it look like a healthy follower.
+follower has responded, writes go to the leader. This rule keeps writes away from a former leader whose process is
+frozen. Its open connections make such a node look like a healthy follower.
 
 **etcd.** etcd's followers keep forwarding writes to a dead leader until they notice its death. Those writes hang for
 seconds, so the client sends writes directly to etcd's leader. If the leader is unreachable, the client *holds* (delays)
@@ -38,7 +39,7 @@ class RoutingPurpose(enum.Enum):
     """The kind of a request, which determines where it is routed."""
 
     READ = enum.auto()  # a linearizable read
-    WRITE = enum.auto()  # a write that must not be retried
+    WRITE = enum.auto()  # a write outside a session; a retry could execute it twice
     SESSION = enum.auto()  # a stream of session writes and linearizable reads, all of which may be retried
     STALE_READ = enum.auto()  # a serializable read, which any node serves locally
     LEADER = enum.auto()  # a request that only the leader can execute
@@ -46,6 +47,9 @@ class RoutingPurpose(enum.Enum):
 
 class EndpointRouter:
     """Chooses among the endpoints of one client. An endpoint is *ready* while its gRPC channel is connected.
+
+    An endpoint is *suspect* if it failed to respond to a request and has not responded since. An endpoint that
+    `is_in_other_cluster` has reported a different cluster id than the client's cluster, and is never chosen.
 
     The client's `routing` option is "auto" (see the module docstring), "leader" (always prefer the leader) or "any".
     """
@@ -101,7 +105,7 @@ class EndpointRouter:
         return leader_changed and leader_id != 0
 
     def forget_leader(self) -> None:
-        """Forget the term and the leader. Call this if a different cluster may have reported them."""
+        """Forget the term and the leader. Call this if they may have come from a node of a different cluster."""
         self.term = self.leader_id = 0
         self.generation += 1
         self._cached_choices.clear()
@@ -126,7 +130,6 @@ class EndpointRouter:
             leader = self.leader()
             # An endpoint whose member id is not known yet may be the leader.
             candidates = [leader] if leader is not None else [node for node in self._endpoints if not node.member_id]
-            # A node is `suspect` if it failed to respond to a request and has not responded since.
             self.is_awaiting_etcd_leader = not self.leader_id or any(
                 node.suspect or not node.is_ready() for node in candidates
             )
@@ -165,7 +168,9 @@ class EndpointRouter:
         return None
 
     def pick(self, purpose: RoutingPurpose, avoid: Collection[Endpoint] = ()) -> Endpoint | None:
-        """Choose an endpoint, and ask its circuit breaker to admit a call. Return None if no endpoint is connected.
+        """Choose an endpoint. Return None if no endpoint is connected.
+
+        If the chosen endpoint's circuit breaker is not closed, the request may use up one of the breaker's trial calls.
 
         Args:
             purpose: the kind of request.
@@ -269,11 +274,11 @@ class EndpointRouter:
         In all other cases, nodes with the preferred role come first. Within a role, nodes that have responded in this
         generation come first.
         """
-        is_unproven = endpoint.alive_generation != self.generation
+        has_not_responded = endpoint.alive_generation != self.generation  # in this generation
         if prefers_leader is False and self.leader_id:
-            return 1 if is_leader else 2 * is_unproven
+            return 1 if is_leader else 2 * has_not_responded
         has_wrong_role = prefers_leader is not None and is_leader is not prefers_leader
-        return 2 * has_wrong_role + is_unproven
+        return 2 * has_wrong_role + has_not_responded
 
 
 def _is_healthy(endpoint: Endpoint) -> bool:

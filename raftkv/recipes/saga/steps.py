@@ -1,7 +1,7 @@
 """The types for defining a saga: `Step`, `StepAttempt`, and the exceptions that a step's functions may raise.
 
 A *saga* is a sequence of steps, run by one *worker* process at a time. Each step has an *action*, and may have a
-*compensation* that undoes the action.
+*compensation* that undoes the action. A *stuck* saga cannot proceed until an operator intervenes.
 """
 
 from __future__ import annotations
@@ -26,13 +26,14 @@ class StepRefused(Exception):
 
 
 class NeedsPerson(Exception):
-    """Raised by an action or compensation to make the saga *stuck*. `Saga.stuck()` then lists it for an operator."""
+    """Raised by an action or compensation to make the saga stuck. `Saga.stuck()` then lists it for an operator."""
 
 
 class StepAttempt(Attempt):
     """The argument of an action or a compensation.
 
-    The inherited `write` method queues writes. They commit only if the worker still owns the saga.
+    The inherited `write` method queues writes to the cluster. They commit after the action or compensation has
+    returned, and only if the worker still owns the saga.
 
     Attributes:
         id: the UUID of this action or compensation. It stays the same across attempts.
@@ -43,11 +44,14 @@ class StepAttempt(Attempt):
     """
 
     def __init__(self, state: SagaState, guard: Guard) -> None:
+        """`state` is the saga's stored progress. `guard` is the condition that this worker still owns the saga."""
         self.action_id = state.action_id
         undoing = state.status == "compensating"
+        # A compensation derives its id from the id of the action, so the id is the same on every worker.
         super().__init__(str(uuid.uuid5(uuid.UUID(self.action_id), "undo")) if undoing else self.action_id, guard)
         self.saga_id = state.id
-        # Copy the values. Otherwise, later attempts would see a mutation on this worker, but not on other workers.
+        # Copy the values, because the step's function may mutate them. Without the copy, later attempts on this worker
+        # would see that mutation, while attempts on other workers would not.
         self.data: Any = copy.deepcopy(state.data)
         self.results: dict[str, Any] = copy.deepcopy(state.results)
 
@@ -65,8 +69,8 @@ class Step:
     """Identifies the step in stored sagas. Defaults to the name of `action`."""
     external: bool = False
     """Whether the action has side effects besides the writes that it queues with `StepAttempt.write`. Such an action
-    may have taken effect even if all attempts failed, so the failed step is compensated too. If that step has no
-    `compensate`, the saga gets stuck."""
+    may have taken effect even if all attempts failed, so the failed step is compensated too. If an external step fails
+    in this way and has no `compensate`, the saga gets stuck."""
     attempts: int = 5
     """The maximum number of attempts. If the action uses them up, the saga is compensated. If the compensation uses
     them up, the saga gets stuck and waits for an operator."""

@@ -1,10 +1,13 @@
 """Batches lease keepalives and TTL queries for the leader, which is the only node that tracks lease deadlines.
 
 At most one request is in flight at a time. All keepalives that arrive meanwhile share the next request. Before the
-leader answers a request, it confirms its leadership with a round of heartbeats. So one round serves many keepalives.
+leader answers a request, it confirms its leadership with a round of heartbeats. Batching lets many keepalives share
+one such round.
 
-A lease is *waiting* until a leader is known and no request is in flight. The lease is then *sent*. It goes back to
-waiting if the request times out, the leader changes, or the stream to the leader breaks.
+A lease that a caller asks about is *waiting* until a leader is known and no request is in flight. The lease is then
+*sent*. It goes back to waiting if the request times out, the leader changes, or the stream to the leader breaks.
+
+Time is counted in ticks of the Raft clock.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ class LeaseRequest:
 
     term: int
     context: int
-    """The request id. The sender never reuses an id, even after a restart."""
+    """The request id. Ids count up from a random start, so in practice none is reused, even after a restart."""
     renew: tuple[int, ...]
     """Leases to renew."""
     query: tuple[int, ...]
@@ -41,13 +44,14 @@ class LeaseRequest:
 class LeaseReply:
     """The leader's reply about the leases of a request.
 
-    Some leases have a *checkpoint*: a record of their remaining TTL in the log. The leader must clear the checkpoint
-    before it acknowledges a renewal, which takes time. So one request can get two replies: the second reply covers the
-    leases whose checkpoints had to be cleared.
+    Some leases have a *checkpoint*: a record of their remaining TTL in the log. A renewal makes the checkpoint wrong,
+    so the leader commits an entry that clears the checkpoint before it acknowledges the renewal. Committing takes time,
+    so one request can get two replies. The second reply covers the leases whose checkpoints had to be cleared.
     """
 
     term: int
     context: int
+    """The id of the request that this reply answers."""
     leases: tuple[LeaseTimeLeft, ...]
 
 
@@ -72,7 +76,7 @@ class PendingLeaseRequests:
             retry_ticks: the timeout after which the leases of an unanswered request are retried.
             is_abandoned: takes a waiter (see `add`) and returns whether its caller has stopped waiting.
         """
-        self._context = first_context
+        self._context = first_context  # the id of the latest request, once one has been sent
         self._retry_ticks = retry_ticks
         self._is_abandoned = is_abandoned
         self._waiting: dict[int, _LeaseWaiters] = {}  # lease id -> callers waiting for the next request

@@ -26,7 +26,7 @@ Headers = Sequence[tuple[str, str]]
 TEXT_CONTENT_TYPE: Final = "text/plain; charset=utf-8"
 JSON: Final = "application/json"
 IDLE_S: Final = 120.0
-"""An idle connection is closed after this time. Load balancers usually time out first, after 60 s."""
+"""An idle connection is closed after this time, which is longer than the 60 s that load balancers usually allow."""
 HEAD_TIMEOUT_S: Final = 10.0
 """The timeout for receiving the request line and headers, counted from their first byte."""
 WRITE_TIMEOUT_S: Final = 60.0
@@ -36,7 +36,7 @@ LINGER_S: Final = 1.0
 reset the connection, and the client might lose the response."""
 READ_AHEAD_BYTES: Final = 1 << 16
 """Reading from the socket is paused while more than this much input is waiting to be processed."""
-# TCP keepalive detects a dead client after 60 + 2 * 10 = 80 s. gRPC connections have the same limit.
+# TCP keepalive detects a dead client after 60 + 2 * 10 = 80 s. The node's gRPC connections also allow 80 s.
 _TCP_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 2}
 
 
@@ -76,11 +76,12 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, handler: Handler, on_lost: Callable[[HttpConnection], None]) -> None:
         self.peer_address = ""
         self.common_name = ""  # from the client's TLS certificate, if any
-        self.failure_reason = ""
-        self.before_read: Callable[[], None] | None = None  # runs before each chunk of received data is handled
+        self.failure_reason = ""  # why this side refused a request or dropped the connection; the server logs it
+        # Runs before each chunk of received data is handled. The node uses it to send an overdue Raft heartbeat.
+        self.before_read: Callable[[], None] | None = None
         self.is_writing_paused = False
         """True while the transport's write buffer is full."""
-        self.listener: ResponseListener | None = None
+        self.listener: ResponseListener | None = None  # set by a handler that returns before its response is complete
         self.abort_on_half_close = False
         """Whether to abort the current request when the client closes its sending side. The server cannot tell such a
         half-close from a disconnect. Without this flag, an open-ended request such as a watch could keep running
@@ -98,11 +99,11 @@ class HttpConnection(asyncio.Protocol):
         self._timer: asyncio.TimerHandle | None = None  # the idle, request-head or linger timeout
         self._send_buffer = bytearray()  # output that has not been passed to the transport yet
         self._write_timer: asyncio.TimerHandle | None = None
-        self._close_when_flushed = False
+        self._close_when_flushed = False  # whether to close the transport as soon as `_send_buffer` is empty
         self._has_partial_head = False  # whether the next request's head has begun to arrive
         self._input_ended = False  # whether the client has closed its sending side
         self._close_after_response = False
-        self._is_closing = False
+        self._is_closing = False  # whether serving has stopped: input is discarded, and no new output is queued
 
     # Called by asyncio.
 
@@ -172,7 +173,7 @@ class HttpConnection(asyncio.Protocol):
             self._close()
 
     def abort(self, reason: str) -> None:
-        """Drop the connection at once."""
+        """Drop the connection at once. `reason` is unused; gRPC connections have the same method."""
         self._stop_serving()
         self._transport.abort()
 
@@ -278,7 +279,8 @@ class HttpConnection(asyncio.Protocol):
         except Exception:  # noqa: BLE001 - a failing handler must only affect its own connection
             LOG.exception("raftkv: an HTTP request from %s failed", self.peer_address)
             self._refuse(HTTPStatus.INTERNAL_SERVER_ERROR, "an internal error")
-        # A finished response has reset `_handler_task`. If it is still this task, `listener` will finish the response.
+        # Finishing a response resets `_handler_task`. So if `_handler_task` is still this task, the response is
+        # unfinished, and `listener` will finish it.
         if self._handler_task is asyncio.current_task():
             self._handler_task = None
             if self._input_ended and self.abort_on_half_close:
@@ -315,7 +317,8 @@ class HttpConnection(asyncio.Protocol):
         """Pass buffered output to the transport in slices, until the transport is full.
 
         The write timeout restarts whenever a slice has been sent, so a slow client that makes progress stays connected.
-        Slices also keep the transport's own buffer small. That matters with TLS, where closing may discard that buffer.
+        Slices also keep the transport's own buffer small, which matters because closing a TLS transport may discard
+        that buffer.
         """
         transport = self._transport
         while self._send_buffer and not self.is_writing_paused and not transport.is_closing():

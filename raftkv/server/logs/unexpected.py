@@ -1,7 +1,8 @@
 """Logs unexpected errors under an error id, which is also sent to the client.
 
-The id is a hash of the exception's type and source location, so all occurrences of an error share one id. Even if
-rate limiting suppresses the line for a client's error, that id can be found in the line for an earlier occurrence.
+The id is a hash of the exception's type and source location, so all occurrences of an error share one id. Rate
+limiting may suppress the log line for one occurrence. The id that the client received can still be found in the log,
+in the line for an earlier occurrence.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ internal_errors: Counter[str] = Counter()
 """The number of unexpected errors, by RPC method."""
 
 _log = structlog.get_logger()
-_repeated: dict[str, RateLimitedLog] = {}  # the rate-limited logger for each error id
+_log_by_error_id: dict[str, RateLimitedLog] = {}
 
 
 def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
@@ -33,13 +34,15 @@ def log_error(error: Exception, method: str, request_bytes: int | None) -> str:
         The error's id.
     """
     internal_errors[method] += 1
-    location = location_of(error)
+    location = location_of(error)  # "file:line function" of the innermost raftkv frame
     error_id = hashlib.blake2b(f"{type(error).__name__} {location}".encode(), digest_size=4).hexdigest()
-    if error_id not in _repeated:
-        # The first occurrence in each method bypasses the rate limit.
-        _repeated[error_id] = RateLimitedLog(_log, "internal_error", distinct_by=("method",), level=logging.ERROR)
+    if error_id not in _log_by_error_id:
+        # `distinct_by` exempts the first occurrence in each RPC method from the rate limit.
+        _log_by_error_id[error_id] = RateLimitedLog(
+            _log, "internal_error", distinct_by=("method",), level=logging.ERROR
+        )
     size_field = {} if request_bytes is None else {"request_bytes": request_bytes}
-    _repeated[error_id].add(
+    _log_by_error_id[error_id].add(
         error_id=error_id, method=method, error=type(error).__name__, place=location, **size_field, exc_info=error
     )
     return error_id

@@ -1,5 +1,7 @@
 """The sending side of the traffic between nodes: one long-lived gRPC stream (a `Call`) to each peer.
 
+A *link* keeps the stream to one peer open, by dialing again whenever the stream ends.
+
 Every node dials every other node and sends only on the streams that it opened. So a peer's replies arrive on a second
 stream, which the peer has opened. Each socket write has a fixed cost, so messages are collected in an outbox and sent
 as one batch by `flush`. Messages that accumulate while the socket's send buffer is full are batched as well.
@@ -27,14 +29,14 @@ from raftkv.server.peers.link_log import LinkLog
 from raftkv.server.tasks import Spawn
 
 STREAM_PATH: Final = "/raftkv.v1.Peer/Stream"
-SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"
+SNAPSHOT_PATH: Final = "/raftkv.v1.Peer/Snapshot"  # snapshots are sent in separate gRPC calls, not over a link
 
 CONNECTION_LOST_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 """The status codes that indicate a lost connection. Any other status means that the peer rejected the stream."""
 BATCH_BYTES_MAX = 4 << 20
 """No more messages are added to a batch once it exceeds this size."""
 OUTBOX_BYTES_MAX = 64 << 20
-"""The stream is reset if the outbox exceeds this size while the socket is full."""
+"""The stream is reset if the outbox exceeds this size while the socket's send buffer is full."""
 DIAL_TIMEOUT_S = 1.0
 """The timeout for one connection attempt."""
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
@@ -42,7 +44,7 @@ RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
 CLOSE_AFTER_REMOVAL_S = 1.0
 """How long the stream to a removed member stays open, so that the member can learn that its removal is committed."""
 NOT_A_MEMBER_SUFFIX: Final = "is no member"
-"""A peer rejects streams from nodes that were removed or never added. Its error message then ends with this text."""
+"""The end of the error message with which a peer rejects a stream from a node that was removed or never added."""
 ADDRESSES_MAX = 8
 """The maximum number of addresses kept per peer. The least preferred addresses are discarded first."""
 
@@ -126,7 +128,7 @@ class Link:
             self.measures.dropped += 1
 
     def flush(self, encoded_batches: dict[tuple[int, ...], bytes]) -> None:
-        """Send the messages in the outbox. If the socket is full, they stay in the outbox until it drains.
+        """Send the messages in the outbox. While the socket's send buffer is full, they stay in the outbox.
 
         Args:
             encoded_batches: a cache of serialized batches, keyed by the `id` of each message, and shared between links.
@@ -134,8 +136,8 @@ class Link:
         """
         call = self._call
         while self._outbox and call is not None:
-            if call.blocked:  # the socket is full
-                self._reset_if_full(call)
+            if call.blocked:  # the socket's send buffer is full
+                self._reset_if_outbox_too_large(call)
                 return
             batch = self._next_batch()
             message_ids = tuple(map(id, batch))
@@ -145,9 +147,9 @@ class Link:
             self.measures.sent_bytes += len(payload)
             call.send(payload)
 
-    def _reset_if_full(self, call: Call) -> None:
+    def _reset_if_outbox_too_large(self, call: Call) -> None:
         if sum(map(codec.size_hint, self._outbox)) > OUTBOX_BYTES_MAX:
-            self._log.reset(len(self._outbox))
+            self._log.reset(unsent_count=len(self._outbox))  # logs that the stream is being reset
             self._call = None
             call.cancel()
 
@@ -184,7 +186,7 @@ class Link:
     async def _run_stream(self, address: str) -> CallStatus:
         """Open a stream, wait until it closes, and return its final status."""
         connection = await self._dial(address, DIAL_TIMEOUT_S)
-        connection.on_round_trip = self.measures.round_trips.observe
+        connection.on_round_trip = self.measures.round_trips.observe  # records the duration of each ping
         try:
             call = connection.open(STREAM_PATH, self._metadata())
             await call.wait_for_response_headers()
@@ -230,7 +232,7 @@ class Peers:
         Args:
             node_id: id of this node.
             cluster_id: id of its cluster.
-            incarnation: a number that is unique to this run of the node. Every call carries it.
+            incarnation: a number that changes each time the node starts. Every gRPC call to a peer carries it.
             handler: is notified when a stream opens or closes.
             dial: connects to a peer.
         """

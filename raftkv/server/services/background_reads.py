@@ -1,14 +1,12 @@
 """Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
 A short range is read directly on the event loop. If the range has too many keys (`RangeTooLong`), the read is
-restarted in a thread, on a *view*: a read-only snapshot of the database. Threaded reads share a pool of `THREADS`
-threads, so a flood of long reads delays only other long reads.
+restarted in a thread, on a *view*: a read-only snapshot of the database. The thread reads the view's keys through a
+`Reader`. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays only other long reads.
 
 With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_KEYS_MAX` keys block the loop for a third of
 a millisecond. Using a thread adds about 90 µs. Keys with larger values take longer to read, so the number of keys
 allowed on the loop adapts to the size of recent responses.
-
-A `Reader` reads the state machine's keys as of one moment.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ by one, up to `LOOP_KEYS_MAX`."""
 
 THREADS = 2
 FIRST_CHUNK_KEYS = 10
-"""The number of keys in a stream's first chunk, as in etcd 3.7. It is small so that the chunk arrives quickly."""
+"""The number of keys in the first chunk of a streamed range, as in etcd 3.7. A small chunk arrives quickly."""
 CHUNK_BYTES = 512 * 1024
 """The target size of later chunks."""
 
@@ -60,15 +58,16 @@ class BackgroundReads:
     async def range(self, request: RangeRequest) -> bytes:
         """Serve a range from the current state.
 
-        By this point, `request.max_staleness_us` no longer holds the client's limit. `KVService.parse_range` has
-        replaced it with an upper bound on the age of this node's state, which the response reports as `age_us`.
+        A client sets `request.max_staleness_us` to the staleness that it accepts. Before this method is called,
+        `KVService.parse_range` overwrites that field with an upper bound on the actual staleness of this node's state.
+        The response reports this bound as `age_us`.
 
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
         try:
-            response = node.machine.range(request, self._loop_key_limit)
+            response = node.machine.range(request, range_keys_max=self._loop_key_limit)
         except RangeTooLong:
             header = ResponseHeader()
             fill_header(node, header)  # the node must not be accessed from the thread
@@ -137,7 +136,7 @@ class BackgroundReads:
                 except StopIteration as stop:
                     result: HashKVResult = stop.value
                     return result
-                self._check_open()  # between the steps, so that `close` does not wait for the whole checksum
+                self._check_open()  # give up if `close` was called, so that it need not wait for the whole checksum
 
         return await self.in_thread(read)
 
@@ -167,7 +166,7 @@ class BackgroundReads:
                     fill_header(node, chunk.header)
                 yield RangeStreamResponse(range_response=chunk).SerializeToString()
         finally:
-            # If the caller was cancelled, the thread may still be reading, so the view is closed after that read.
+            # If the caller was cancelled, the thread may still be reading a chunk. Close the view after that read ends.
             if next_chunk is None:
                 release_view()
             else:
@@ -188,12 +187,12 @@ class BackgroundReads:
         view = machine.store.view()  # taken on the event loop, so it never contains a half-applied entry
         reader = machine.reader(view)
         try:
-            job = self._submit(lambda: read(reader))
+            future = self._submit(lambda: read(reader))
         except Stopping:
             view.close()
             raise
-        job.add_done_callback(lambda _: view.close())  # also runs if the job is cancelled before it begins
-        return job
+        future.add_done_callback(lambda _: view.close())  # also runs if the read is cancelled before it begins
+        return future
 
     def _submit(self, call: Callable[[], T]) -> concurrent.futures.Future[T]:
         def call_unless_closing() -> T:

@@ -19,7 +19,7 @@ from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.config import MIB
 from raftkv.server.errors import TooManyRequests
-from raftkv.server.grpc_errors import REFUSALS
+from raftkv.server.grpc_errors import REFUSALS  # the gRPC code and message for each kind of `Refused` error
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.admission import Admission, RateLimiter
@@ -33,7 +33,7 @@ from raftkv.state.validate import DEFAULT_LIMITS, InvalidRequest, RequestLimits,
 
 STREAMS_MAX = 10_000
 WATCHES_MAX = 200_000
-"""Per-node limits. Further streams and watches are rejected."""
+"""A node rejects streams beyond `STREAMS_MAX` and watches beyond `WATCHES_MAX`."""
 KEY_BYTES_MAX = 256 * MIB
 """The node rejects new watches once the total length of all watched keys reaches this limit."""
 
@@ -70,6 +70,7 @@ class WatchService:
     def service(self) -> Service:
         """Return the service definition to register with the server."""
         # As in etcd, anyone may open the stream. Permissions are checked for each watch.
+        # Streams do not count toward the limits on in-flight requests.
         method = ServiceMethod("Watch", bidi=self.watch, inflight_limited=False, login=RequiredLogin.NONE)
         return Service(("raftkv.v1.Watch", "etcdserverpb.Watch"), (method,))
 
@@ -77,13 +78,13 @@ class WatchService:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
         caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
         if self.stream_count >= STREAMS_MAX:
-            raise TooManyRequests("watch_streams_max")
+            raise TooManyRequests("watch_streams_max")  # the name of the limit that was reached
         self.stream_count += 1
         rate_limiter = self._admission.rate_limiter
         buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
         watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
         try:
-            # During the block, the callback runs whenever users or roles change.
+            # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
             with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(_write_responses(stream, buffer, caller, rate_limiter))
@@ -91,10 +92,11 @@ class WatchService:
                         if rate_limiter:
                             await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
                         # The node handles only a limited number of watch requests per event-loop iteration.
+                        # Each request uses up `CALL_COST` units of that budget.
                         await self._admission.watch_budget.wait(CALL_COST)
                         await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
                         await buffer.wait_for_capacity()
-                    await stream.wait_end()
+                    await stream.wait_end()  # the client has half-closed; keep serving until the call ends
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
@@ -127,6 +129,7 @@ async def _write_responses(
     while True:
         batch: list[bytes] = []
         batch_bytes = 0
+        # `pop` returns one response. It has several fragments only if the watch has the option `fragment`.
         while batch_bytes < WRITE_BATCH_BYTES and (fragments := tuple(buffer.pop())):
             batch += fragments
             batch_bytes += sum(map(len, fragments))
@@ -144,7 +147,7 @@ async def _write_responses(
 
 def _status_text(error: Refused) -> str:
     """Format an error as grpc-go does, because etcd clients compare `cancel_reason` with that exact text."""
-    status = REFUSALS[error.refusal.code]  # the gRPC code and message for this error
+    status = REFUSALS[error.refusal.code]
     return f"rpc error: code = {status.code.name.title().replace('_', '')} desc = {status.text}"
 
 
@@ -170,14 +173,15 @@ class _Watches:
         self._next_id = 0
         self._with_progress_notify: set[int] = set()  # ids of watches with progress_notify
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
-        buffer.on_cancelled = self._on_cancelled
+        buffer.on_cancelled = self._on_cancelled  # the buffer cancels a watch whose next revision is compacted
 
     async def authorize_and_handle(self, caller: Caller, request: WatchRequest) -> None:
-        """Like `handle`, but reject a new watch on keys that the caller may not read."""
+        """Execute a request, unless it would create a watch on keys that the caller may not read."""
         if request.HasField("create_request"):
             create_request = request.create_request
             try:
-                # A failed permission check is repeated once this node has caught up with the leader.
+                # If the permission check fails, this node catches up with the leader and checks again.
+                # As in etcd, an empty key stands for b"\0", the lowest possible key.
                 await caller.check_with_catch_up(
                     partial(caller.check_read, create_request.key or b"\0", create_request.range_end), deadline=None
                 )
@@ -190,6 +194,7 @@ class _Watches:
         """Cancel the watches on keys that the caller may no longer read."""
         for watch_id, watch in list(self._by_id.items()):
             try:
+                # The watch covers the keys from `watch.key` up to, but excluding, `watch.stop`.
                 caller.require(caller.rights().read.covers_span(watch.key, watch.stop))
             except Refused as error:
                 self._cancel(watch_id, _status_text(error))
@@ -225,9 +230,8 @@ class _Watches:
         watch_id = request.watch_id or self._allocate_id()
         self._buffer.respond(revision, watch_id=watch_id, created=True)
         filters = request.filters
-        key, stop = key_interval(
-            request.key or b"\0", request.range_end
-        )  # `stop` is the exclusive end, or None for no end
+        # `stop` is the exclusive end, or None for no end.
+        key, stop = key_interval(request.key or b"\0", request.range_end)
         watch = self._hub.add(
             self._buffer,
             key,
@@ -297,6 +301,7 @@ class _Watches:
             watch = self._by_id[watch_id]
             if self._buffer.free_bytes() <= 0:
                 break  # the client is not reading, and its queued responses will show the progress anyway
+            # An *open* response is a queued response to which more events may be added.
             if self._hub.is_up_to_date(watch) and not self._buffer.has_open_response(watch):
                 self._buffer.respond(self._revision(), watch_id=watch_id)
         self._schedule_progress_report()

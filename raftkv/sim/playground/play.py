@@ -13,7 +13,7 @@ from raftkv.sim.playground.stage import ACTIONS, UNITS_PER_MS, Stage
 LENGTH_MS_MAX = 30_000
 ACTIONS_MAX = 500
 AFTER_ACTION_MS = 1500
-"""A run continues for at least this long after the last action."""
+"""A run continues for at least this long after the last action, but never beyond `LENGTH_MS_MAX`."""
 
 
 class _ScriptRunner:
@@ -26,8 +26,9 @@ class _ScriptRunner:
         self._stage = stage
         self._script: Script | None = script
         self._can_resume: Callable[[], object] = lambda: True
-        stage.scripted = True  # timers and automatic clients pause during the script
-        stage.conditions_changed()
+        # During the script, the nodes' timers stand still, and no simulated client writes on its own.
+        stage.scripted = True
+        stage.conditions_changed()  # makes `scripted` take effect
 
     def advance(self, until_ms: float) -> None:
         """Simulate up to this time. Between events, resume the script and record the nodes' states for the replay."""
@@ -35,6 +36,8 @@ class _ScriptRunner:
             while self._script is not None and self._can_resume():
                 self._wait_for(next(self._script, None))
             self._stage.record_states()
+            # `step` runs one event, and returns False if none is due by the given time.
+            # The scheduler counts time in its own units.
             if not self._stage.scheduler.step(round(until_ms * UNITS_PER_MS)):
                 return
 
@@ -57,9 +60,9 @@ class _ScriptRunner:
 
 
 def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), length_ms: float = 0) -> dict[str, Any]:
-    """Run a lesson. Return a recording for the browser to replay.
+    """Run the lesson called `name`. Return a recording for the browser to replay.
 
-    The result also describes the invariants that were checked ("checks"), and any violation that stopped the run.
+    The recording also describes the invariants that were checked ("checks"), and any violation that stopped the run.
 
     Args:
         actions: (time in milliseconds, action, target) tuples, such as (500, "kill", "n1"). The first action stops
@@ -86,13 +89,13 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
         runner.advance(min(max(length_ms, lesson.length_ms), LENGTH_MS_MAX))
     except InvariantViolation as error:
         violation = str(error)
-        stage.narrate(f"A check has failed: {violation}", major=True)
+        stage.narrate(f"A check has failed: {violation}", major=True)  # `major` marks an important event
     return {
         **stage.recording,
         "title": lesson.title,
         "end": stage.now_ms,
         "algorithm": "paxos" if isinstance(stage, PaxosStage) else "raft",
-        "actions": ACTIONS,
+        "actions": ACTIONS,  # the names of the actions that the user can choose from
         "checks": stage.check_descriptions,
         "violation": violation,
     }
