@@ -108,7 +108,7 @@ def call_endpoint(
 
 
 def call_with_auth_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
-    """Call `attempt` with the auth token metadata for `endpoint`, and return its result.
+    """Call `attempt` with the auth token metadata for `endpoint`, and return its result. `attempt` makes the RPC.
 
     This function logs in if no token is cached, or if the node rejects the cached token. If the user gave no
     credentials, `attempt` receives empty metadata.
@@ -124,7 +124,8 @@ def call_with_auth_token(settings: Settings, endpoint: str, attempt: Callable[[T
     try:
         metadata = ((TOKEN_HEADER, _call_with_metadata(settings, endpoint, AUTHENTICATE, request, _NO_TOKEN).token),)
     except InvalidRequest as error:
-        if error.code not in NO_TOKEN_NEEDED:  # no token is needed if authentication is disabled or unsupported
+        # The codes in `NO_TOKEN_NEEDED` mean that authentication is disabled or unsupported. Raise any other error.
+        if error.code not in NO_TOKEN_NEEDED:
             raise
     _token_cache[endpoint, credentials] = metadata
     return attempt(metadata)
@@ -138,11 +139,12 @@ def _call_with_metadata(
             method.path, request_serializer=method.serialize, response_deserializer=method.parse
         )
         deadline = time.monotonic() + settings.timeout_s
-        while True:  # retry only if the node is overloaded and its retry-after delay fits within the deadline
+        while True:
             try:
                 response: ResponseT = stub(request, timeout=deadline - time.monotonic(), metadata=metadata)
             except grpc.RpcError as cause:
                 error = to_sdk_error(cause, endpoint)
+                # Give up, unless the node is overloaded and its retry-after delay ends before the deadline.
                 if not isinstance(error, Overloaded) or not 0 < error.retry_after_s < deadline - time.monotonic():
                     raise error from cause
                 time.sleep(error.retry_after_s)
@@ -153,6 +155,7 @@ def _call_with_metadata(
 def to_sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
     """Convert a gRPC error into the corresponding SDK exception."""
     failed_call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks `code` and so on
+    # A *fault* is the SDK's classification of a failed RPC.
     return error_from_fault(
         fault_from_status(failed_call.code(), failed_call.details() or "", failed_call.trailing_metadata()),
         endpoint=endpoint,

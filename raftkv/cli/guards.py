@@ -1,4 +1,6 @@
-"""Implements `--guard KEY:TOKEN`, which allows a write only while the lock KEY is held with fencing token TOKEN.
+"""Implements `--guard KEY:TOKEN`, which allows a write only while a lock is held.
+
+KEY is the key that the lock's holder has created. TOKEN is the holder's fencing token, the create revision of KEY.
 
 Each guard is sent as a comparison in a transaction, so that it works with etcd too. raftkv's requests also have a
 `guards` field for this purpose, but etcd would ignore that field and apply the write unconditionally.
@@ -56,6 +58,8 @@ def guard_option(command: F) -> F:
 def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb2.TxnResponse:
     """Commit `request` if the locks of all guards are still held. The check and the writes are one transaction.
 
+    Args:
+        settings: the options that all commands share, such as the endpoints.
     Raises:
         click.ClickException: a lock is no longer held. Nothing was written.
     """

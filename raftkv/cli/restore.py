@@ -1,6 +1,7 @@
 """The commands `snapshot status`, `snapshot restore` and `recover`. They read stored data and need no running cluster.
 
-Server code is imported lazily, because `raftkv[server]` may not be installed.
+Server code is imported lazily, because `raftkv[server]` may not be installed. In that case, `explain_missing_package`
+turns the import error into installation advice.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def restore(
     config = _restore_config(name, data_dir, initial_cluster, initial_cluster_token, bump_revision)
     with (
         exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
-        temporary_umask(),  # only the owner may access the new files
+        temporary_umask(),  # its default mask lets only the owner access the new files
         seekable_backup(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
         progress("restoring") as show_progress,
     ):

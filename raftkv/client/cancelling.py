@@ -1,7 +1,8 @@
 """Detects whether the current task is being cancelled. `CancelledError` is not a reliable sign.
 
 If a gRPC stream is cancelled, the task that reads it gets `CancelledError`, although the task itself was not cancelled.
-`stream.cancelled()` cannot tell the two cases apart: it stays False if the stream finished just before its `cancel()`.
+`stream.cancelled()` does not reveal whether the stream or the task was cancelled: it stays False if the stream finished
+just before its `cancel()`.
 
 Conversely, a cancelled task may never see a `CancelledError`. If a TaskGroup is cancelled after one of its tasks has
 failed, the group raises only that failure.

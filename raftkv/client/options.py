@@ -12,7 +12,9 @@ from raftkv.client.errors import ConfigError
 # How fresh a read must be. A "serializable" read may be stale. A "read-your-writes" read may be stale too, but is never
 # older than what this client has written or read.
 Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writes"]
-# Which member receives a request. "auto" chooses the leader or a follower, depending on the kind of request.
+# Which member receives a request: the leader, any member, or ("auto") a member that suits the request. With "auto",
+# linearizable reads and retryable writes go to the leader, and other requests to a follower. On etcd, "auto" sends all
+# writes to the leader.
 Routing: TypeAlias = Literal["auto", "leader", "any"]
 
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable", "read-your-writes")
@@ -53,7 +55,7 @@ class Timeout:
                 check_seconds(f"timeout.{name}", value)
 
 
-TimeoutArg: TypeAlias = float | Timeout | Default | None
+TimeoutArg: TypeAlias = float | Timeout | Default | None  # the type of a call's `timeout` argument
 
 
 def check_seconds(field: str, value: object) -> None:
@@ -64,7 +66,10 @@ def check_seconds(field: str, value: object) -> None:
 
 
 def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") -> Timeout:
-    """Convert a call's `timeout` argument to a `Timeout`. A number or None overrides only `default.total`."""
+    """Convert a call's `timeout` argument to a `Timeout`.
+
+    A number or None sets `total`, and the other timeouts come from `default`. `field` names the argument in errors.
+    """
     if value is DEFAULT:
         return default
     if isinstance(value, Timeout):

@@ -1,4 +1,7 @@
-"""Computes request rates and latencies from the latency histograms that the nodes report to the dashboard."""
+"""Computes request rates and latencies from the latency histograms that the nodes report to the dashboard.
+
+A report covers only the requests since the node's previous report. All `at` arguments are seconds on one clock.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,7 @@ def _quantile_ms(counts: Counter[tuple[float, float]], quantile: float) -> float
 
     `counts` maps (low, high) bucket bounds to request counts. The bounds are in seconds. For p99, `quantile` is 0.99.
     """
-    rank = counts.total() * quantile
+    rank = counts.total() * quantile  # the position of the wanted request, if all requests are sorted by latency
     for (low, high), count in sorted(counts.items()):
         if rank <= count:
             return round(1000 * (low + (high - low) * rank / count), 3)

@@ -42,8 +42,8 @@ class ControlServer:
 
     Args:
         cluster: the cluster to control.
-        socket_file: the socket's name in the cluster's directory. If the full path is too long, the server uses a new
-            temporary directory instead.
+        socket_file: the socket's name in the cluster's directory. If the full path is too long, the server creates
+            the socket in a new temporary directory.
     """
 
     def __init__(self, cluster: AsyncLocalCluster, socket_file: str = SOCKET_FILE) -> None:
@@ -51,7 +51,7 @@ class ControlServer:
         self.down_requested: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         """Resolves when a client requests shutdown. The result is True if the data should be deleted too."""
         self.successor: int | None = None
-        """The pid of the new supervisor, if one has taken over during a version upgrade."""
+        """The pid of the new supervisor, if one has taken over the nodes during an upgrade of raftkv."""
         self._socket_file = socket_file
         self._server: asyncio.Server | None = None
         self._path: Path | None = None
@@ -108,6 +108,8 @@ class ControlServer:
         try:
             try:
                 request = json.loads(await reader.readline())
+                # "down" requests shutdown, and `confirm_down` responds to it later. During an upgrade, the request goes
+                # to `_execute`, which rejects it.
                 if request["op"] == "down" and not self.cluster.upgrading:
                     self.successor = request.get("successor")
                     self._down_clients.append(writer)
@@ -132,7 +134,8 @@ class ControlServer:
         if operation == "status":
             return [row.as_dict() for row in await cluster.status()]
         if operation == "overview":
-            # The overview lists the process states and the injected faults. Unlike "status", it needs no RPCs.
+            # The overview lists the process states and the injected faults, such as partitions. Unlike "status", it
+            # does not contact the nodes.
             return cluster.overview()
         if operation == "faults":
             return [fault.as_dict() for fault in cluster.faults]

@@ -7,6 +7,9 @@ cluster's directory, stores the *layout* (the nodes and their ports) and a recor
         await cluster.kill("leader")
         await cluster.wait_leader()
 
+A *fault* is a simulated problem, such as a network partition or a full disk. The supervisor sends each node its fault
+settings through a socket, the node's *fault channel*.
+
 No node process is left behind, even after an error or Ctrl-C. Normally, `close` stops the nodes. If `close` is never
 called, an `atexit` handler kills them. If the supervisor gets SIGKILL, the nodes die with it (see
 `raftkv.local.lifeline`).
@@ -58,9 +61,9 @@ NODE_COMMAND = (sys.executable, "-m", "raftkv", "node")
 NODES_DEFAULT = 5
 _POLL_S = 0.025  # polling interval while waiting for the cluster to reach a state
 _STATUS_TIMEOUT_S = 0.5  # timeout of one Status call
-_LEADER_TIMEOUT_S = 10.0  # how long `resolve` waits for a leader
+_LEADER_TIMEOUT_S = 10.0  # how long to wait for a leader; also the timeout for clearing the NOSPACE alarm
 _DISK_CHECK_S = 0.5  # time that a node needs to notice that its disk has free space again
-_PORT_ATTEMPTS = 3  # how often `start` tries if other processes take the chosen ports
+_PORT_ATTEMPTS = 3  # the maximum number of attempts in `start`, which retries if another process takes a chosen port
 _TEMPORARY_PREFIX = "raftkv-"  # temporary cluster directories are named raftkv-PID-RANDOM
 
 _clusters_to_kill: weakref.WeakSet[AsyncLocalCluster] = weakref.WeakSet()  # clusters that the atexit handler kills
@@ -203,7 +206,7 @@ class AsyncLocalCluster:
         In a child of os.fork(), this does nothing: the nodes belong to the parent process.
 
         Args:
-            grace_s: the time between SIGTERM and SIGKILL. Defaults to 5 s, or to 0 s for a temporary cluster.
+            grace_s: the time between SIGTERM and SIGKILL. Defaults to 5 s, or to 0 s if the directory is temporary.
         """
         if self.owner_pid != os.getpid():
             return
@@ -351,8 +354,8 @@ class AsyncLocalCluster:
 
         Args:
             wait: whether to wait for the restarted nodes. With active faults, wait until those nodes accept
-                connections. Without faults, wait until all running nodes agree on a leader. If too few nodes are
-                running to elect a leader, that second wait is skipped.
+                connections. Without faults, wait until all running nodes agree on a leader, but only if enough
+                nodes are running to elect one.
             command: a new start command for these nodes. None keeps their current command.
 
         Raises:
@@ -434,8 +437,8 @@ class AsyncLocalCluster:
             LocalClusterError: an argument is invalid, or the nodes do not support fault injection.
         """
         fault = await make_fault(kind, target, amount, self.resolve)
-        # Only network faults have `links`. They need support from every node, because the first network fault
-        # reroutes all peer connections through proxies.
+        # Only a network fault has `links`, the affected (sender, receiver) pairs. For such a fault, every node must
+        # support fault injection, because the first network fault reroutes all peer connections through proxies.
         injector = await self._injector_for(self.names if fault.links else fault.nodes)
         return await injector.add(fault)
 
@@ -457,7 +460,7 @@ class AsyncLocalCluster:
     async def power_cut(self, target: str) -> list[str]:
         """Simulate a power cut: let the nodes run for one second, then kill them. Return their names.
 
-        Writes made during that second are discarded unless they were synced to disk.
+        Data that the nodes wrote to their files during that second is discarded, unless they synced it to disk.
         """
         names = [name for name in await self.resolve(target) if self._processes[name].alive]
         await (await self._injector_for(names)).cut_power(names)
@@ -467,8 +470,8 @@ class AsyncLocalCluster:
         """Return the fault injector, after checking that the named nodes support fault injection."""
         for name in names:
             channel = self._processes[name].fault_channel
-            # A node that supports fault injection acknowledges its settings on the fault channel (a socket) before it
-            # listens for clients. So if a node listens but has not acknowledged, it lacks that support.
+            # A node that supports fault injection acknowledges its settings on the fault channel before it listens for
+            # clients. So if a node listens but has not acknowledged, it lacks that support.
             if not channel.has_acknowledged and await self._is_listening(name):
                 channel.send_and_poll()  # updates `has_acknowledged`
                 if not channel.has_acknowledged:
@@ -487,7 +490,8 @@ class AsyncLocalCluster:
                 if leader is None:
                     raise NoAnswer("there is no leader")
                 return await self._probes[leader].clear_space_alarms(_LEADER_TIMEOUT_S)
-            except NoAnswer as error:  # the subclass NotAllowed means that the node requires authentication
+            except NoAnswer as error:
+                # The subclass NotAllowed means that the node requires authentication, so a retry would not help.
                 if isinstance(error, NotAllowed) or not self._is_majority_running() or time.monotonic() > deadline:
                     raise LocalClusterError(
                         f"healed, but the NOSPACE alarm may still be active ({error}): `raftkv alarm disarm` clears it"
@@ -708,8 +712,8 @@ def remove_cluster(layout: Layout) -> None:
     """
     locks: list[int] = []
     try:
-        # The directory lock alone is not enough. During an upgrade, a second supervisor runs nodes while it holds only
-        # the upgrade lock.
+        # The directory lock alone is not enough. During an upgrade, a second supervisor runs nodes while it has locked
+        # only `UPGRADE_LOCK_FILE`.
         locks.append(take_lock(layout.directory, layouts.UPGRADE_LOCK_FILE))
         locks.append(take_lock(layout.directory))
         _remove_files(layout)
@@ -724,7 +728,7 @@ def _remove_files(layout: Layout) -> None:
     """Delete the cluster's files, and its directory if that is then empty. The caller must hold the lock."""
     for name in layout.names:
         shutil.rmtree(layout.directory / name, ignore_errors=True)
-    shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)  # copies of raftkv's code
+    shutil.rmtree(layout.directory / node_code.CODE_FOLDER, ignore_errors=True)  # the raftkv copies that nodes run
     shutil.rmtree(layout.directory / layouts.TLS_FOLDER, ignore_errors=True)
     files = [layouts.STATE_FILE, layouts.SUPERVISOR_LOG_FILE]
     files += [path.name for path in layout.directory.glob("cluster*.sock")]  # left by supervisors that were killed

@@ -82,7 +82,8 @@ class Log:
         self.applied = applied
         self.applying = applied
         self.snapshot_to_install: SnapshotMeta | None = None  # a received snapshot, to be handed out in the next Ready
-        self._offset = self.last + 1  # index of _entries[0]; _offset - 1 <= stable
+        # The log index of `_entries[0]`. Earlier entries are read from disk, so `_offset - 1 <= stable`.
+        self._offset = self.last + 1
         self._entries: list[Entry] = []  # the entries in memory
         self._bytes = 0  # total `entry_bytes` of `_entries`
         self._writes: deque[_Write] = deque()
@@ -144,7 +145,7 @@ class Log:
     def find_conflict_by_term(self, index: Index, term: Term) -> tuple[Index, Term]:
         """Find our last entry at or before `index` whose term is at most `term`. Return its index and term.
 
-        The returned term is 0 if that entry is compacted.
+        If the entry is compacted, its term is unknown, and the returned term is 0.
 
         The result is the last point at which our log can match a peer's log, given that the peer's entry at `index` has
         the term `term`. None of the peer's earlier entries has a higher term, so our entries with higher terms cannot
@@ -159,12 +160,15 @@ class Log:
             middle_term = self.term(middle)
             if middle_term is not None and middle_term > term:
                 high = middle - 1
-            else:  # a term of None means that `middle` has just been compacted
+            else:  # the term is low enough, or it is None because `middle` has just been compacted
                 low = middle
         return low, self.term(low) or 0
 
     def has_conf_change(self, low: Index, high: Index, bytes_max: int = 1 << 20) -> bool:
-        """Return whether [low, high) holds a conf change. If the entries are compacted, assume that it does."""
+        """Return whether [low, high) holds a conf change. Return True if the entries are compacted.
+
+        The entries are read in slices of up to `bytes_max`.
+        """
         while low < high:
             entries = self.slice(low, high, bytes_max)
             if not entries:
@@ -176,7 +180,7 @@ class Log:
 
     @property
     def durable(self) -> Index:
-        """The last index on disk. During a snapshot install, this is the end of the old log."""
+        """The same as `stable`, except during a snapshot install. Then it is the end of the old log on disk."""
         return self.stable or self._old_log_last
 
     # Changes.
@@ -236,10 +240,10 @@ class Log:
         self.commit = self.applying = meta.index
         self.last_submitted = meta.index
         self._old_log_last = self.durable
-        self.stable = 0
+        self.stable = 0  # no part of the new log is durable until the snapshot is persisted
         self.snapshot_to_install = meta
         for write in self._writes:
-            write.last = 0
+            write.last = 0  # this write belongs to the old log, so it must not advance `stable`
 
     def compacted(self, index: Index) -> None:
         """Record that the on-disk log was compacted up to `index`. Compacted entries may remain cached in memory."""
@@ -279,7 +283,7 @@ class Log:
         return meta
 
     def write_begins(self, number: int) -> None:
-        """Record the start of the disk write of Ready `number`. It persists what was just handed out for writing."""
+        """Record the start of the disk write of Ready `number`. The write covers the log up to `last_submitted`."""
         self._writes.append(_Write(number, self.last_submitted))
 
     def persisted(self, number: int) -> bool:

@@ -1,8 +1,8 @@
 """`Attempt`: one run of a user's function.
 
-The function is either a step of a saga (a multi-step workflow), or is decorated with `@once`, which deduplicates calls
-by request id. The process that runs the function is the *worker*. It owns the saga or request, and loses that ownership
-if its lease expires.
+Two kinds of functions run as attempts: the steps of a saga (a multi-step workflow), and functions decorated with
+`@once`, which deduplicates calls by request id. The process that runs the function is the *worker*. While the worker's
+lease is alive, the worker *owns* the saga or the request id, so that no other worker can commit a result for it.
 
 A `Guard` is a condition on a write. It allows the write only while a particular lock or ownership is held.
 """
@@ -18,7 +18,9 @@ from raftkv.client.txn import Comparison, Op
 
 
 class Attempt:
-    """Buffers the function's writes. One transaction commits the writes and the function's result, exactly once.
+    """Buffers the function's writes.
+
+    After the function returns, one transaction commits the writes and stores the function's result, exactly once.
 
     No method blocks, so the same class serves asyncio and threads.
 
@@ -28,7 +30,7 @@ class Attempt:
 
     def __init__(self, id: str, guard: Guard) -> None:
         self.id = id
-        self._guard = guard
+        self._guard = guard  # holds while this worker owns the saga or request
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
         self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
@@ -71,7 +73,10 @@ class Attempt:
             raise ConfigError("attempt", "the attempt has finished and accepts no more writes or conditions")
 
     def _close_and_release_locks(self) -> None:
-        """Reject further writes and release the locks in the background. Must run in the client's event loop."""
+        """Reject further writes and release the locks in the background.
+
+        The saga or `@once` calls this method when the attempt ends. It must run in the client's event loop.
+        """
         self._has_ended = True
         while self._locks:
-            self._locks.pop().abandon()
+            self._locks.pop().abandon()  # starts the release, without waiting for it

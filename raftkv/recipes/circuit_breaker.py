@@ -7,6 +7,9 @@
 
 You can also use `async with`, or decorate a function with `@payments`.
 
+A closed breaker allows all calls, and an open breaker rejects them. A half-open breaker allows a few *trial calls*,
+whose outcomes decide whether it closes or opens again.
+
 Every state change increments a counter, the *epoch*. The breaker ignores the outcome of a call that started in an
 earlier epoch. For example, a slow call may fail after the breaker has opened and closed again. That failure does not
 count. Likewise, an old call that finishes while the breaker is half-open does not count as a trial call.
@@ -40,12 +43,13 @@ class BreakerOpen(Unavailable):
 
 
 class _Breaker(Breaker):
-    """Extends the breaker that the SDK keeps for each endpoint. That breaker stays open for `config.reset_s`."""
+    """The breaker that the SDK keeps for each endpoint, with two extra methods."""
 
     def trip(self) -> None:
         self._open()
 
     def remaining_open_s(self) -> float:
+        """Return how much longer the breaker stays open. The full open duration is `config.reset_s`."""
         is_open = self.state is BreakerState.OPEN
         return max(0.0, self._opened_at + self._config.reset_s - self._clock()) if is_open else 0.0
 
@@ -56,7 +60,8 @@ class CircuitBreaker:
     Args:
         name: the name of the protected dependency, used in errors and logs.
         config: the failure threshold, the open duration, and the number of successful trials needed to close.
-        on: the errors that count as failures. Any other error counts as a success, since the dependency responded.
+        on: selects the errors that count as failures: an exception class, a tuple of classes, or a predicate. Any other
+            error counts as a success, since the dependency responded.
     """
 
     def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: ExceptionFilter = Exception) -> None:
@@ -70,7 +75,7 @@ class CircuitBreaker:
         return wrap_in_context(function, self.call)
 
     def call(self) -> DualContextManager:
-        """Return the context manager around one call. Entering it raises BreakerOpen if the call is rejected."""
+        """Return a `with` or `async with` context for one call. Entering raises BreakerOpen if the call is rejected."""
         return _Call(self)
 
     @property
@@ -95,7 +100,8 @@ class CircuitBreaker:
         """If the breaker is open, make it half-open now."""
         with self._lock:
             if self.state is BreakerState.OPEN:
-                self._breaker.connection_ready()  # the SDK's transition from open to half-open
+                # The SDK calls this method when an endpoint reconnects. It makes an open breaker half-open.
+                self._breaker.connection_ready()
 
     def _on_change(self, state: BreakerState) -> None:
         # The SDK's breaker ignores outcomes from an earlier `connection_epoch`, so that counter serves as our epoch.
@@ -113,12 +119,14 @@ class CircuitBreaker:
         raise error
 
     def _record_outcome(self, epoch: int, error: BaseException | None) -> None:
-        # A cancelled call is neither a success nor a failure. If it was a trial, another trial may take its slot.
+        # The default is for a cancelled call, which is neither a success nor a failure. If the call was a trial,
+        # `release_trial` lets another trial take its slot.
         record_outcome = self._breaker.release_trial
         try:
             if error is None:
                 record_outcome = self._breaker.succeeded
-            elif (failure := as_failure(error)) is not None:  # None for a cancellation, unless a deadline caused it
+            # `as_failure` returns None for a cancellation, but treats a cancellation at the deadline as a failure.
+            elif (failure := as_failure(error)) is not None:
                 record_outcome = self._breaker.failed if self._is_failure(failure) else self._breaker.succeeded
         finally:  # free the trial slot even if the user's `on` predicate raises
             with self._lock:

@@ -23,7 +23,7 @@ PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
 class PriorityQueue(Queue):
     """A `Queue` with priorities. It shares no items with a plain `Queue` of the same name."""
 
-    _key_kind = "priority-queue"  # part of the key prefix
+    _key_kind = "priority-queue"  # the queue's keys start with `<name>/.priority-queue/`
 
     async def put(self, value: Text, *, priority: int = PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT) -> bytes:
         """Add an item. Return its id.

@@ -26,8 +26,10 @@ from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.wrapping import LOG
 
-# The longest wait for the cluster when entering or leaving `share_breaker`. Also the delay between retries.
+# The longest wait for the cluster when entering or leaving `share_breaker`. Failed requests to the cluster are also
+# retried after this delay.
 WAIT_S: Final = 2.0
+# The bounds of the TTL of the key's lease.
 LEASE_MIN_S: Final = 1.0
 LEASE_MAX_S: Final = 86_400.0
 
@@ -35,29 +37,29 @@ LEASE_MAX_S: Final = 86_400.0
 @asynccontextmanager
 async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIterator[CircuitBreaker]:
     """Link `breaker` to all shared breakers of the same name for the duration of the block."""
-    sync = _BreakerSync(client, breaker)
+    link = _BreakerLink(client, breaker)
     tasks = BackgroundTasks(f"raftkv breaker {breaker.name}")
-    stop_listening = breaker.on_change(sync.on_change)
+    stop_listening = breaker.on_change(link.on_change)
     try:
-        sync.on_change(breaker.state)
-        tasks.start(sync.publish())
-        tasks.start(sync.subscribe())
-        await wait_until_set(sync.first_read_done, timeout_s=WAIT_S)
+        link.on_change(breaker.state)  # the breaker may be open already
+        tasks.start(link.publish())
+        tasks.start(link.subscribe())
+        await wait_until_set(link.first_read_done, timeout_s=WAIT_S)
         yield breaker
     finally:
         stop_listening()
         try:
             await asyncio.sleep(0)  # run any `_publish_soon` callback that `on_change` has scheduled
-            await wait_until_set(sync.published, timeout_s=WAIT_S)
+            await wait_until_set(link.published, timeout_s=WAIT_S)
         finally:
             await tasks.stop()
 
 
-class _BreakerSync:
+class _BreakerLink:
     """Publishes the local breaker's trips, and applies those of other processes. A *trip* is a change to OPEN."""
 
     def __init__(self, client: AsyncClient, breaker: CircuitBreaker) -> None:
-        check_client(client, AsyncClient)
+        check_client(client, AsyncClient)  # rejects a blocking client
         self._client = client
         self._breaker = breaker
         self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
@@ -66,7 +68,7 @@ class _BreakerSync:
         # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
         # avoid publishing that trip again.
         self._remote_trip_thread_id = 0
-        self._opened = asyncio.Event()
+        self._opened = asyncio.Event()  # wakes `publish` after a local trip
         self.first_read_done = asyncio.Event()  # set after the first read of the key
         self.published = asyncio.Event()  # set while no local trip is waiting to be published
         self.published.set()
@@ -81,13 +83,14 @@ class _BreakerSync:
         self.published.clear()
 
     async def publish(self) -> None:
+        """Put the key after each local trip. Retry a failed put for as long as the breaker stays open."""
         while await self._opened.wait():
             self._opened.clear()
             while open_s := self._breaker.retry_after():  # seconds for which the breaker stays open
                 try:
                     lease = await self._client.grant_lease(min(max(open_s, LEASE_MIN_S), LEASE_MAX_S))
                     await self._client.put(self._key, self._id, lease=lease.id)
-                except Closed:
+                except Closed:  # the client is closed, so give up on this trip
                     pass
                 except RaftkvError as error:
                     await self._log_and_back_off(error)
@@ -97,6 +100,7 @@ class _BreakerSync:
                 self.published.set()
 
     async def subscribe(self) -> None:
+        """Apply the key's changes to the local breaker, until the client is closed."""
         try:
             while True:
                 try:
@@ -109,11 +113,12 @@ class _BreakerSync:
             self.first_read_done.set()
 
     async def _follow(self) -> None:
-        async with aclosing(follow(self._client, self._key, prefix=False)) as states:
-            async for state in states:  # the key's current value first, and then each change
-                if state.deleted and self.published.is_set():
+        async with aclosing(follow(self._client, self._key, prefix=False)) as updates:
+            async for update in updates:  # the key's current value first, and then each change
+                # A local trip that is not published yet takes precedence over the deletion of the key.
+                if update.deleted and self.published.is_set():
                     self._breaker.allow_trials()
-                elif state.changed and state.changed[0].value != self._id:
+                elif update.changed and update.changed[0].value != self._id:  # another process has put the key
                     self._remote_trip_thread_id = threading.get_ident()
                     self._breaker.trip()
                     self._remote_trip_thread_id = 0

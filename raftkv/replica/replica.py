@@ -10,6 +10,10 @@ A *command* is a write to the state machine, such as a put. A log entry holds a 
 With each command or read, the caller passes a *waiter*: an opaque object that comes back with the outcome, in
 `Answers`. A command or read is *abandoned* if its caller has cancelled it or timed out.
 
+Reads share their read index requests. One request and its reads are a *round*, and the round's id is its `context`.
+Each disk write has a *write number*, which increases from one write to the next. Messages to a peer travel on a
+*stream*, a long-lived connection.
+
 The replica enforces three ordering rules:
   - a reply that promises durability is sent only after the write it depends on is durable (rule D1 in
     docs/invariants.md);
@@ -82,12 +86,12 @@ class Replica:
         self._proposals = Proposals(raft.node_id, incarnation)
         self._forward_filter = ForwardFilter()
         self._reads = PendingReads(read_retry_ticks)
-        # Commands that other nodes have forwarded, as one `Group` per message. The commands may be proposed only in
-        # `_forwarded_term`.
+        # Commands that other nodes have forwarded, as one `Group` per message. `_forwarded_term` is the term in which
+        # they were forwarded. They must not be proposed in any other term.
         self._forwarded_groups: deque[Group] = deque()
         self._forwarded_term = 0
         self._outbox: list[tuple[NodeId, PeerMessage]] = []  # messages for the next Effects
-        self._reconnected_peers: set[NodeId] = set()  # peers whose old stream may have lost commands
+        self._reconnected_peers: set[NodeId] = set()  # commands sent to these peers before the reconnect may be lost
         # For each in-flight write: (write number, messages to send once the write is durable).
         self._held_messages: deque[tuple[int, tuple[tuple[NodeId, Message], ...]]] = deque()
         # Index -> (term, command groups) for each entry that this node has proposed. With this cache, the node need not
@@ -179,7 +183,8 @@ class Replica:
 
     def connected(self, peer: NodeId) -> None:
         """Handle a new stream to `peer`, by retrying requests that may have been lost on the old stream."""
-        # Commands are resent only to the leader. But `peer` may yet turn out to lead this term, so always remember it.
+        # Commands are resent only to the leader. Remember `peer` even if it is not the known leader, because this node
+        # may learn later that `peer` leads the current term.
         self._reconnected_peers.add(peer)
         if peer == self.raft.leader:
             self._reads.cancel_round()  # the read index must be requested again
@@ -190,7 +195,7 @@ class Replica:
 
     def peer_died(self, peer: NodeId) -> None:
         """Handle proof that the process of `peer` is dead: its port refuses connections."""
-        self.raft.leader_unreachable(peer)
+        self.raft.leader_unreachable(peer)  # does nothing unless `peer` is the leader
 
     def applied(self, applies: Sequence[Apply], results: Sequence[Sequence[Sequence[object]]]) -> Answers:
         """Record that the driver has applied entries, and collect the resulting answers.
@@ -207,7 +212,8 @@ class Replica:
             entry = apply.entry
             if entry.term > self._applied_term:
                 self._applied_term = entry.term
-                # Requeue the lost commands of earlier terms. Lost leader-only commands are reported as unknown instead.
+                # Commands of earlier terms that are still pending are lost, so requeue them. Leader-only commands are
+                # not requeued: their waiters are told that the outcome is unknown.
                 answers.unknown_outcome_waiters.extend(self._proposals.requeue_lost(entry.term))
             for group, group_results in zip(apply.groups, results_by_group, strict=True):
                 self._proposals.applied(group, group_results, answers.results)
@@ -236,7 +242,8 @@ class Replica:
     def next_effects(self) -> Effects | None:
         """Return the driver's next work, or None. If `Effects.has_more` is set, call this method again."""
         raft, proposals, reads = self.raft, self._proposals, self._reads
-        # This method runs after every event, and usually there is nothing to propose. Checking here saves a call.
+        # This method runs after every event, and usually there is nothing to propose. This check saves the cost of
+        # calling `_send_proposals` in that case.
         if (
             proposals.queue
             or proposals.leader_only_queue
@@ -290,7 +297,7 @@ class Replica:
         if raft.role is not Role.LEADER or forward.term != raft.term:
             return  # dropping is safe: the sender resends its commands once it has applied an entry of a later term
         if any(command.kind > COMMAND_KIND_MAX for command in forward.commands):
-            return  # a malformed message: the kind could not be encoded in an entry
+            return  # a malformed message: an entry cannot hold such a high `kind`
         commands = self._forward_filter.unseen(forward.term, sender, forward.incarnation, forward.commands)
         if commands:
             if self._forwarded_term != raft.term:
@@ -315,6 +322,7 @@ class Replica:
             return
         if leader != raft.node_id:
             self._forwarded_groups.clear()
+            # Forward if the batch is large enough, or if no command of this term is in flight.
             if self._proposals.queued >= self._batch_commands_min or not self._proposals.has_sent(raft.term):
                 self._forward(leader, self._proposals.take(raft.term))
             return
@@ -336,7 +344,7 @@ class Replica:
         """Propose all waiting commands in one entry, or in several if they are large."""
         raft = self.raft
         if not raft.accepts_proposals():
-            return  # keep the commands queued during a leadership transfer, cluster formation or overload
+            return  # keep the commands queued during a leadership transfer, a new cluster's bootstrap or an overload
         groups: list[Group] = []
         # Leader-only commands come first. An overloaded leader must not delay lease expiries, because clients may be
         # waiting for them (etcd #20492).

@@ -165,10 +165,10 @@ def _adapt_handler(handler: Any) -> Handler:
 
     async def run(call: Call) -> None:
         if call.final_status is not None:
-            return
+            return  # the call ended before this task started
         task = asyncio.current_task()
         assert task is not None, "a handler must run inside a task"
-        call.on_end = task.cancel
+        call.on_end = task.cancel  # runs if the client cancels the call or disconnects
         deadline = timer = None
         if (timeout := call.headers.get("grpc-timeout")) is not None:
             loop = task.get_loop()
@@ -216,7 +216,7 @@ def _adapt_bidi_stream(method: Any, parse: Callable[[bytes], Any], serialize: Ca
             await _send_all(responses, context, serialize)
         else:
             await responses  # the method is a coroutine, which reads and writes through the context
-        call.send_response_headers()
+        call.send_response_headers()  # in case the method has sent no response
 
     return serve
 
@@ -238,8 +238,9 @@ async def _send_all(responses: AsyncGenerator[Any, None], context: Context, seri
 
 def _time_out(call: Call, task: asyncio.Task[Any]) -> None:
     call.on_end = None
-    if call.unsent:
-        call.cancel()  # a status would queue behind the buffered responses, which the client may never read
+    if call.unsent:  # responses are buffered, waiting for flow control or the socket
+        # Reset the stream. A status would queue behind those responses, which the client may never read.
+        call.cancel()
     else:
         call.close(CallStatus(grpc.StatusCode.DEADLINE_EXCEEDED, "context deadline exceeded"))
     task.cancel()

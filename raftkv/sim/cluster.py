@@ -1,14 +1,16 @@
 """`SimCluster`, which connects the simulated nodes, network, clients, faults and invariant checks.
 
 `SimConfig.draw` derives a run's configuration from its seed. Each component has its own random generator. Adding a
-random choice to one component therefore does not change the random numbers of the others.
+random choice to one component therefore does not change the random numbers of the others. In `Random(f"{seed}/...")`,
+the word after the slash serves only to make the generators differ.
 
 Terms used here:
 
 - The *model* is a minimal reference implementation of the state machine. Its answers count as correct.
-- A *store* is the identity of a node's disk. The conf state (the membership) records the store of each voter.
+- A *store* is the identity of a node's disk. The conf state (the membership) records the id of each voter's store.
 - *Coordination* means sessions, leases and locks. A *session* lets the cluster deduplicate a client's retries.
 - A *turn* is one round of a node's I/O: it writes to disk, sends messages and applies entries.
+- `node.post_event(f)` calls `f` and then schedules a turn. A node that is down drops `f`, and a paused node queues it.
 - Violation ids such as K1 refer to docs/invariants.md.
 
 The scheduler counts time in its own units, which are finer than Raft ticks.
@@ -81,7 +83,7 @@ class SimConfig:
         raft = RaftConfig(
             heartbeat_ticks=2,
             election_ticks=10,
-            disk_stall_ticks=10,
+            disk_stall_ticks=10,  # a leader whose disk hangs for this long tries to transfer its leadership
             pre_vote=random.random() < 0.9,
             campaign_stagger_ticks=random.choice((0, 1)),  # delay between the voters' campaigns after a leader crash
             append_bytes_max=random.choice((100, 1000, 1 << 20)),
@@ -96,29 +98,31 @@ class SimConfig:
             thrifty_bytes_max=Random(f"{seed}/thrift").choice((0, 100, 4096)),
             read_retry_ticks=5,
             founding_ticks=30,  # how long the first leader waits for missing members
-            # How many entries pass before the leader again records each voter's last index in the conf state.
+            # Each time this many entries are committed, the leader records each voter's last index in the conf state.
             store_record_interval_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
         )
-        # Half of the seeds choose (0, 0.0), which disables batched applies and synchronous writes.
+        # A node may buffer `unapplied_bytes_max` of committed entries before it applies them. With the probability
+        # `shortcut_chance`, it writes to disk synchronously, or leaves the rest of a turn's work to the next turn.
+        # Half of the seeds choose (0, 0.0), which disables all of this.
         driver_random = Random(f"{seed}/driver")
         unapplied_bytes_max, shortcut_chance = driver_random.choice(
             ((0, 0.0), (0, 0.0), (1 << 20, 0.2), (1 << 20, 0.9))
         )
         options = NodeOptions(
             raft=raft,
-            compact_entries=random.choice((3, 10, 1000)),
-            keep_entries=random.choice((0, 2, 10)),
+            compact_entries=random.choice((3, 10, 1000)),  # applied entries between two log compactions
+            keep_entries=random.choice((0, 2, 10)),  # applied entries that a compaction keeps
             read_retry_ticks=20,
             batch_commands_min=random.choice((1, 1, 5, 256)),
             entry_bytes_max=random.choice((1, 200, 1 << 20)),
-            merges_turns=random.random() < 0.7,
+            merges_turns=random.random() < 0.7,  # whether events in quick succession share a turn
             unapplied_bytes_max=unapplied_bytes_max,
-            shortcut_chance=shortcut_chance,  # how often a node writes synchronously, or postpones remaining work
+            shortcut_chance=shortcut_chance,
             # How often a leader broadcasts its commit index without waiting for the next heartbeat.
             commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
         )
         faults = FaultMix.draw(random)
-        faults.draw_newer_kinds(Random(f"{seed}/timing"))  # the fault kinds that `FaultMix.draw` leaves out
+        faults.draw_newer_kinds(Random(f"{seed}/timing"))  # rates for the fault kinds that `FaultMix.draw` leaves out
         faults.conditions.snapshot_ticks = Random(f"{seed}/snapshots").choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
         config = cls(
             nodes=nodes or random.choice((1, 2, 3, 3, 3, 4, 5, 5)),
@@ -171,6 +175,7 @@ class SimCluster:
         self.nodes: dict[NodeId, SimNode] = {}
         node_ids = range(1, config.nodes + config.spares + 1)
         for node_id in node_ids:
+            # Each node's clock runs faster or slower than simulated time, by a factor of up to 1 + `clock_spread`.
             factor = 1 + config.faults.clock_spread * clock_random.random()
             rate = factor if clock_random.random() < 0.5 else 1 / factor
             node_random = Random(f"{seed}/node/{node_id}")
@@ -180,7 +185,7 @@ class SimCluster:
                 node_id, initial_conf, config.options, self.scheduler, node_random, host=self, clock_rate=rate
             )
             if node_id in voters:
-                node.initial_conf = founding_conf  # used if the node's disk is wiped
+                node.initial_conf = founding_conf  # the node restarts with this conf state if its disk is wiped
             self.nodes[node_id] = node
         self.network = Network(self.scheduler, Random(f"{seed}/network"), node_ids, host=self)
         self.network.conditions = config.faults.conditions
@@ -293,6 +298,7 @@ class SimCluster:
     def send_snapshot(self, node: SimNode, receiver: NodeId, meta: SnapshotMeta, state: MemoryStore) -> None:
         self.add_to_trace(f"{node.id} -> {receiver}  snapshot {meta.term}/{meta.index} begins")
         term, receiver_node = node.raft.term, self.nodes[receiver]
+        # A node's `start_count` increases with each start, so a changed count reveals a restart.
         sender_start_count, receiver_start_count = node.start_count, receiver_node.start_count
 
         def is_sender_alive() -> bool:
@@ -315,7 +321,8 @@ class SimCluster:
 
         def install() -> None:
             # The receiver has the whole snapshot, so it installs the snapshot even if the sender has crashed or
-            # leadership has changed in the meantime.
+            # leadership has changed in the meantime. The `max` of the terms keeps Raft from discarding the snapshot as
+            # a stale message.
             if is_receiver_alive():
                 receiver_node.post_event(
                     lambda: receiver_node.receive_snapshot(node.id, max(term, receiver_node.raft.term), meta, state)
@@ -380,7 +387,7 @@ class SimCluster:
             return  # another node applied this entry first, or the entry has no commands
         answers = [operations.to_answer(result) for group in results for result in group]
         for (operation, expected_answer, session_alive), answer in zip(expected, answers, strict=True):
-            if operation is not None and operation.request is not None:
+            if operation is not None and operation.request is not None:  # a session, lease or lock request
                 self.coordination_checker.check_execution(operation.request, answer, session_alive)
             if answer != expected_answer:
                 description = operation or f"a leader's internal command in entry {apply.entry.index}"
@@ -409,7 +416,7 @@ class SimCluster:
                     "D1", f"answered before a leader committed its entry {operation.entry_index}: {operation}"
                 )
             self.history.record_return(operation, outcome, answer)
-            self.workload.remember_version(operation)
+            self.workload.remember_version(operation)  # remembers the key's version for later compare-and-swaps
         self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
             on_return = operation.on_return
@@ -427,7 +434,7 @@ class SimCluster:
 
     def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
         self.add_to_trace(f"{node.id} event   {describe_event(event)}")
-        if event.kind == "store_lost":  # `event.peer` is the node that is said to have lost entries
+        if event.kind == "store_lost":  # Raft claims that the disk of `event.peer` has lost acknowledged entries
             raise InvariantViolation(
                 "D8", f"node {node.id} wrongly reports that node {event.peer} has lost entries: {event.detail}"
             )
@@ -448,7 +455,7 @@ class SimCluster:
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
         self.add_to_trace(f"{node} connected to {peer}")
-        dialer, peer_node = self.nodes[node], self.nodes[peer]
+        dialer, peer_node = self.nodes[node], self.nodes[peer]  # `dialer` has opened the connection
         raft, store = dialer.raft, dialer.store
         term, last_index, knows_no_members = raft.term, raft.log.durable, not raft.conf.members()
         # According to the conf state of `node`, `peer` has this disk, and its log reaches at least this index.
@@ -474,7 +481,7 @@ class SimCluster:
         observer, network = self.nodes[node], self.network
         if peer == 0 or not observer.up or peer != observer.raft.leader:
             return
-        # A running peer looks dead only if its firewall refuses new connections and no connection is still open.
+        # A running peer does not look dead, unless its firewall refuses new connections and no connection is open.
         if self.nodes[peer].up and (peer not in network.firewalled or network.is_connected(node, peer)):
             return
         if self._random.random() < self.config.faults.crash_detection_chance:
@@ -491,6 +498,7 @@ def leads(node: SimNode) -> bool:
 def describe_node(node: SimNode) -> str:
     """Return a one-line description of a node's state, for the trace."""
     raft = node.raft
+    # `disk.visible` is the log with all completed writes.
     return (
         f"{raft.role.value} term={raft.term} leader={raft.leader} commit={raft.commit} "
         f"applied={node.machine.applied_index} log={node.disk.visible.first_index()}..{node.disk.visible.last_index()}"

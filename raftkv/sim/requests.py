@@ -1,4 +1,7 @@
-"""Defines the simulated session, lease and lock requests, and encodes them as log commands."""
+"""Defines the simulated session, lease and lock requests, and encodes them as log commands.
+
+The fields `lease` and `session` hold ids. A lock's `token` is its fencing token, the create revision of its key.
+"""
 
 from __future__ import annotations
 
@@ -68,12 +71,13 @@ Mutation = SimPut | CreateLockKey | DeleteLockKey | GrantLease | RevokeLease
 
 @dataclass(frozen=True, slots=True)
 class SessionCall:
-    """One attempt of a mutation within a client session.
+    """One attempt of a *call*, which is a mutation that a client sends within its session.
 
     A *session* lets the cluster recognize retries. All attempts of a call have the same sequence number, `seq`. The
     cluster executes one attempt, and caches its answer for the other attempts.
 
-    The client has received the answers to all calls numbered below `first_incomplete`, so the cluster can discard them.
+    The client has received the answers to all calls numbered below `first_incomplete`, so the cluster can drop those
+    answers from its cache.
     """
 
     session: int

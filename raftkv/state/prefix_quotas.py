@@ -6,8 +6,11 @@ The state machine calls three methods:
     after a command           `update_usage` accounts for the records that the command wrote
     after a log entry         `count_step` counts a batch of keys that predate their quota
 
-Puts with only a key and a value have a fast path, which calls `check_and_count_put` instead of the first two methods.
-All changes go to the `Overlay`, which buffers them in its `pending` dict until they are written to the store.
+A small put without a lease or other options takes a fast path, which calls `check_and_count_put` instead of the first
+two methods.
+
+The *store* is the state machine's database. All changes go to the `Overlay`, which buffers them in its `pending` dict
+until they are written to the store. A `Reader` reads the keys as they are at one moment.
 
 Each change of a key has a *change id*, which consists of a revision and the change's position in that revision. The
 store holds:
@@ -19,7 +22,8 @@ store holds:
 A command is rejected only if it increases usage beyond a limit, so a prefix that is over quota can still shrink.
 
 Counting a large prefix at once would stall every replica for seconds, so each log entry counts only a few keys.
-`StoredQuota.uncounted` is the first key that the usage does not include yet. It is empty once all keys are counted.
+`StoredQuota.uncounted` is the position of this count: the usage includes only the keys that sort before it. It starts
+as the prefix itself, and is empty once all keys are counted.
 """
 
 from __future__ import annotations
@@ -73,7 +77,8 @@ class PrefixQuotas:
         # A cache for `check_and_count_put`: the quotas that applied to the key of its latest call.
         # Each item is (`StoredQuota`, its `quota` field, its store key).
         self._cached_quotas: list[tuple[StoredQuota, PrefixQuota, bytes]] = []
-        self._cached_key_start = b""  # that key's first bytes, as many as the longest prefix has
+        # That key, cut to the length of the longest prefix. Keys with the same start have the same quotas.
+        self._cached_key_start = b""
         self._rebuild_index()
 
     def _rebuild_index(self) -> None:
@@ -104,7 +109,7 @@ class PrefixQuotas:
         deleted = self.by_prefix.pop(prefix, None) is not None
         if deleted:
             self._rebuild_index()
-            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)
+            overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)  # None deletes the store key
         return QuotaDeleteResponse(deleted=deleted)
 
     def check_writes(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
@@ -133,8 +138,8 @@ class PrefixQuotas:
             size: the length of the key plus the length of the new value.
             replaced_change_id: the id of the key's current record, or `NO_CHANGE_ID` for a new key.
         Returns:
-            The updated quotas, encoded for the hash that replicas compare. The caller must append the put's own bytes
-            to `overlay.hash_input` first, and then this list.
+            The updated quotas, encoded for `overlay.hash_input`, the input of the hash that replicas compare. The
+            caller must append this list to `overlay.hash_input` after the bytes that describe the put itself.
 
             None if the put needs the general path (`check_writes` and `update_usage`), for example because it exceeds a
             quota. In that case nothing has changed.
@@ -155,6 +160,7 @@ class PrefixQuotas:
             self._cached_quotas = [
                 (stored, stored.quota, QUOTA_PREFIX + stored.quota.prefix) for stored in self._quotas_of(key)
             ]
+        # Use the general path if one of the quotas still has uncounted keys, or if the put would exceed it.
         for stored, quota, _ in self._cached_quotas:
             if (self._incomplete_quotas and stored.uncounted) or _exceeded_limit(quota, added_keys, added_bytes):
                 return None
@@ -174,7 +180,7 @@ class PrefixQuotas:
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             for stored in self._quotas_of(key):
                 if stored.uncounted and key >= stored.uncounted:
-                    continue
+                    continue  # `count_step` will count this key later
                 size = 0 if flags & TOMBSTONE else key_length + value_length
                 old_size = 0 if replaced_id == NO_CHANGE_ID else _record_size(reader, replaced_id)
                 stored.quota.used_keys += bool(size) - bool(old_size)

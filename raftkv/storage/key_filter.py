@@ -1,9 +1,10 @@
 """An in-memory Bloom filter that avoids LevelDB lookups for keys that do not exist.
 
 Before the state machine writes a key, it checks whether the key exists. For a missing key, LevelDB searches one table
-on each level. That is cheap. But once a table has been the first one searched in about 400 such lookups, LevelDB
-compacts it. These "seek compactions" cannot be disabled. With many new keys per second, they would rewrite all tables
-in the searched key range after every memtable flush. The filter prevents most searches for missing keys.
+on each level. That is cheap. But LevelDB charges each such lookup to the first table that it searched, and compacts a
+table after about 400 charges. These "seek compactions" cannot be disabled. With many new keys per second, they would
+rewrite all tables in the searched key range after every memtable flush. The filter prevents most searches for missing
+keys.
 
 The existing keys are loaded incrementally by `step`. Until that is complete, every key is reported as "may exist".
 
@@ -23,10 +24,11 @@ from itertools import islice
 WORDS_MIN = 1 << 16
 """0.5 MiB: enough for 130,000 keys."""
 WORDS_MAX = 1 << 21
-"""16 MiB: enough for four million keys. At eight million keys, the false positive rate is 1 in 20."""
+"""16 MiB: enough for four million keys. More keys can be added, but they raise the false positive rate: to 1 in 20 at
+eight million keys."""
 KEYS_PER_WORD = 2
-"""The array doubles when it holds more keys per word than this. Doubling copies all set bits, so the false positive
-rate keeps rising. The rate is 1 in 500 before the first doubling, and reaches 1 in 80 after three doublings.
+"""The array doubles when it holds more keys per word than this. Doubling clears no bits, so it only slows the rise of
+the false positive rate. The rate is 1 in 500 before the first doubling, and reaches 1 in 80 after three doublings.
 """
 _PATTERN_SHIFT = 40  # the hash bits from this position up are an index into `_BIT_PATTERNS`
 # The bit patterns that a key can set in its word: any two bits, plus a third bit derived from their positions.
@@ -48,7 +50,7 @@ class KeyFilter:
         """
         self._words = array("Q", bytes(8 * WORDS_MIN))
         self._mask = WORDS_MIN - 1  # the bits of a hash that choose the word
-        self._count_max = WORDS_MIN * KEYS_PER_WORD
+        self._count_max = WORDS_MIN * KEYS_PER_WORD  # the array doubles when `_count` exceeds this
         self._count = 0  # the number of added keys that set at least one new bit
         self._unread_keys: Iterator[bytes] | None = keys  # initial keys that are still to be added; None when done
 
@@ -67,7 +69,7 @@ class KeyFilter:
         return self._unread_keys is not None
 
     def add_all(self, keys: Iterable[bytes]) -> None:
-        """Add keys that are being created."""
+        """Add keys to the filter. Call this for every key that is created in the database."""
         words, mask, count = self._words, self._mask, self._count
         for key in keys:
             key_hash = hash(key)

@@ -1,14 +1,14 @@
 """Creates a cheap copy of the *state*, the state machine's open LevelDB database, for another process to read.
 
 A copy is needed because only one process can open a LevelDB directory. Here, a *log* is one of LevelDB's write-ahead
-logs, not the Raft log. The steps are:
+logs, not the Raft log. A *table* is one of LevelDB's sorted data files (SSTables). The steps are:
 
     event loop         StateCopy(state, DIR)     lists the state's files, and notes the lengths of its logs
     another process    opened_copy(DIR, ...)     adds hard links to the tables, which never change, and reads the copy
     event loop         StateCopy.close()         removes the copy, and lets LevelDB resume deleting old tables
 
-A copy takes a few MiB for LevelDB's logs. While the copy exists, its tables stay on disk even if the live database no
-longer needs them.
+The tables are linked rather than copied, so a copy needs only a few MiB, for the logs. But while the copy exists, its
+tables stay on disk even if the live database no longer needs them.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class CopyContent:
     logs: dict[str, int]
     """LevelDB's logs by file name, with the number of bytes that belong to the copy."""
     manifest: str
-    """The name of LevelDB's list of tables."""
+    """The name of the *manifest*, the file in which LevelDB records each change to its list of tables."""
     tables: list[int]
     """The numbers in the tables' names."""
 
@@ -100,14 +100,15 @@ def opened_copy(
     # The manifest may have grown since the copy was made. Cut off the newer records.
     cut_manifest(directory / content.manifest, set(content.tables))
     (directory / _CURRENT).write_text(f"{content.manifest}\n")
-    # Link only the listed tables, not those that the live database has created since. Opening the copy makes LevelDB
-    # write new tables, which may get the same names as those. Writing through a hard link would damage the live file.
+    # Link only the listed tables. Opening the copy makes LevelDB write new tables, and one of them may get the name of
+    # a table that the live database has created since. If that name were a hard link, the write would damage the live
+    # database's table.
     for number in content.tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
     # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
-        copy = StateStore(engine, engine.handle, filter_prefix=b"")  # an empty prefix disables the Bloom filter
+        copy = StateStore(engine, engine.handle, filter_prefix=b"")  # b"" disables the in-memory Bloom filter of keys
         key, expected_value = expected_pair
         if copy.get(key) != expected_value:
             raise StoreDamaged(directory, "the copy is from a different point in time", "the original is unaffected")

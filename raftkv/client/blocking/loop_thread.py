@@ -1,4 +1,4 @@
-"""The thread in which the event loop of all blocking clients runs.
+"""The thread in which the event loop of all blocking clients runs. A blocking client wraps an `AsyncClient`.
 
 A signal handler may *interrupt* a waiting caller by raising an exception, such as KeyboardInterrupt. The call is then
 cancelled. If the call has already succeeded, its result is lost, so an optional `undo` callback reverts its effect.
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from raftkv.client.client import AsyncClient
 
 T = TypeVar("T")
-CANCEL_TIMEOUT_S: Final = 0.5  # at process exit: how long cancelled calls get to release their locks
+CANCEL_TIMEOUT_S: Final = 0.5  # at process exit: how long cancelled calls get to release their distributed locks
 EXIT_TIMEOUT_S: Final = 2.0  # at process exit: the timeout for closing the clients, and also for joining the thread
 
 
@@ -30,7 +30,7 @@ class _Call(Generic[T]):
 
     The waiting thread must never hold a lock that the loop thread needs. An exception from a signal handler could
     prevent the release of that lock, and all blocking clients would hang. `concurrent.futures.Future` uses such a lock
-    internally, so it cannot be used here.
+    internally, so it cannot be used here. `_completion_lock` is safe, because the loop thread never acquires it.
     """
 
     def __init__(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None) -> None:
@@ -141,8 +141,8 @@ class LoopThread:
     def run(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None = None) -> T:
         """Run `coroutine` in the loop and return its result. An exception during the wait cancels the coroutine.
 
-        Only this method supports `undo`. Python may run a signal handler just after a `__call__` method has returned,
-        when it is too late to call `undo`. No handler runs at that point when an ordinary method returns.
+        `__call__` cannot support `undo`. Python may run a signal handler just after a `__call__` method has returned,
+        when it is too late to call `undo`. Python does not do so after an ordinary method such as `run`.
 
         Args:
             undo: called with the result, in the loop thread, if the coroutine succeeded but the caller was interrupted.
@@ -157,7 +157,7 @@ class LoopThread:
             if call is None:
                 coroutine.close()
             else:
-                self.loop.call_soon_threadsafe(call.abandon)  # no effect if the call itself failed
+                self.loop.call_soon_threadsafe(call.abandon)  # no effect if the coroutine raised the exception
             raise
         finally:
             del call  # avoid a reference cycle: exception -> traceback -> this frame -> call -> exception
@@ -165,9 +165,12 @@ class LoopThread:
     def schedule_release(self, release: Callable[[], object], error: BaseException | None = None) -> None:
         """Schedule `release` in the loop thread, without waiting, to clean up after an interrupted call.
 
+        `release` does the cleanup: for example, it gives up a distributed lock or a lease.
+
         `error` is the exception that the caller caught, if any. After a raftkv error or a cancellation, this method
         does nothing, because the failed call has already cleaned up. Any other exception comes from a signal handler.
-        It may have been raised before the call even started, so `release` is still needed.
+        The handler may have run before the call even started. The call has then cleaned up nothing, so `release` is
+        still needed.
         """
         if not isinstance(error, (RaftkvError, CancelledError)) and self.pid == os.getpid() and not self._has_ended:
             self.loop.call_soon_threadsafe(release)
@@ -230,7 +233,8 @@ class LoopThread:
         self._thread.join(EXIT_TIMEOUT_S)
 
     async def _close_clients(self) -> None:
-        # Give cancelled calls time to clean up. For example, a lock waiter interrupted by Ctrl-C must delete its key.
+        # Give cancelled calls time to clean up. For example, if Ctrl-C interrupts the wait for a distributed lock, the
+        # call must delete its key from the lock's queue.
         abandoned_calls = [asyncio.ensure_future(call.wait()) for call in self._running_calls if call.abandoned]
         if abandoned_calls:
             await asyncio.wait(abandoned_calls, timeout=CANCEL_TIMEOUT_S)

@@ -9,8 +9,10 @@ Acquiring a free lock takes one round trip, because two requests are sent togeth
 second is a transaction that puts the contender's key and reads the oldest key.
 
 If another contender holds the lock, the client calls the `raftkv.v1.Lock` RPC. That RPC returns when our contender is
-first in the queue. On etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd is unsuitable,
-because it deletes the contender's key if the call is interrupted.
+first in the queue. If the cluster runs etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd
+is unsuitable, because it deletes the contender's key if the call is interrupted.
+
+Each request has a `RoutingPurpose`, such as READ or WRITE, which determines the node that receives it.
 """
 
 from __future__ import annotations
@@ -79,7 +81,11 @@ class _LockRpcFailed(Exception):
 
 
 class Contender(Acquisition):
-    """One acquisition of a lock, from joining its queue until releasing it."""
+    """One acquisition of a lock, from joining its queue until releasing it.
+
+    The base class tracks the lock's state. After `mark_held`, it monitors the lease and the key, to detect the loss of
+    the lock. If `_lost_reason` is set, `not_held_error` puts that explanation into its exception.
+    """
 
     def __init__(
         self,
@@ -95,7 +101,7 @@ class Contender(Acquisition):
         """
         Args:
             context: the client's settings, and its `pool` of connections to the nodes.
-            value: the value to store in our key. A lock stores its owner, and an election stores the candidate's value.
+            value: the value to store in our key: the owner's name for a lock, or the candidate's value for an election.
             lock_delay_s: if the holder stops renewing, the lock stays unavailable for this many extra seconds. The
                 delay is added to the lease's TTL on the server. The holder still considers the lock lost after `ttl_s`.
             lost_error_class: the exception class to raise when the lock is not held.
@@ -104,8 +110,9 @@ class Contender(Acquisition):
         self._context = context
         self._lock_delay_s = lock_delay_s
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
+        # `linger_s` is the time that is added to the lease's TTL on the server.
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
-        # `lease.chosen` is the lease id, which the client picks before the grant.
+        # `lease.chosen` is the lease id, which the client picks before the grant. `lease.id` is 0 until the grant.
         super().__init__(lease, value, key=self.prefix + b"%x" % lease.chosen, lost_error_class=lost_error_class)
 
     # --- acquiring --------------------------------------------------------------------------------------------------
@@ -121,7 +128,7 @@ class Contender(Acquisition):
             Unavailable: the cluster did not respond in time. Both `timeout_s` and the client's timeout apply.
         """
         name = self.prefix[:-1].decode("utf-8", "backslashreplace")
-        timeouts = self._context.timeout
+        timeouts = self._context.timeout  # `total` is the timeout of a whole call, including its retries
         if timeout_s and (timeouts.total is None or timeout_s < timeouts.total):
             timeouts = replace(timeouts, total=timeout_s)
         budget = TimeoutBudget(timeouts)
@@ -179,7 +186,7 @@ class Contender(Acquisition):
             async with asyncio.timeout_at(deadline):
                 await wait_for_lock
         except TimeoutError as error:
-            if isinstance(error, RaftkvError):
+            if isinstance(error, RaftkvError):  # a request has timed out; DeadlineExceeded is also a TimeoutError
                 raise
             failure = confirm_task.exception() if confirm_task.done() and not confirm_task.cancelled() else None
             if confirm_task.done() and failure is None:
@@ -194,7 +201,10 @@ class Contender(Acquisition):
             await asyncio.gather(confirm_task, return_exceptions=True)
 
     async def _check_key_at(self, check_at: float) -> None:
-        """Verify our key at the loop time `check_at`. Do nothing if `check_at` is in the past."""
+        """Verify our key at the loop time `check_at`.
+
+        If `check_at` is in the past, no check is needed: the cluster has just responded to our request to join.
+        """
         delay_s = check_at - asyncio.get_running_loop().time()
         if delay_s > 0:
             await asyncio.sleep(delay_s)
@@ -275,7 +285,7 @@ class Contender(Acquisition):
     async def _check_if_first(self) -> tuple[bool, int]:
         """Check with a linearizable read whether we are first in the queue.
 
-        Raise LockLost if our key is gone. If the key exists, our lease must still be alive.
+        Raise LockLost if our key is gone. The key is deleted with our lease, so this also checks the lease.
 
         Returns:
             Whether our key is the oldest, and the revision that was read.
@@ -300,6 +310,7 @@ class Contender(Acquisition):
         while pool.is_raftkv_cluster:
             pool.ensure_open()
             metadata = await pool.login.ensure_logged_in()  # the auth token
+            # `pick` returns None if no node is connected. `pick_for_stream` waits for a connection.
             endpoint = pool.router.pick(RoutingPurpose.READ) or await pool.pick_for_stream()
             try:
                 if await self._call_lock_rpc(endpoint, request, metadata):
@@ -314,7 +325,7 @@ class Contender(Acquisition):
                 # Give up on the RPC after a permanent or unclassified error.
                 if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
                     return False
-                # Skip the first backoff if another node may succeed.
+                # Back off, unless this is the first failure and another node may succeed right away.
                 if not fault.kind.needs_other_endpoint or failure_count:
                     await asyncio.sleep(
                         max(backoff_s(BACKOFF, failure_count, pool.random.random()), fault.retry_after_s)
@@ -373,8 +384,8 @@ class Contender(Acquisition):
         request = watch_pb2.WatchCreateRequest(
             key=key, start_revision=revision, filters=[watch_pb2.WatchCreateRequest.NOPUT], watch_id=WATCH_ID
         )
-        # `key` already includes the client's namespace prefix, so the watch adds none. With `limit_s=None`, it waits
-        # forever for a node to create it.
+        # `key` already includes the client's namespace prefix, so the watch adds none. `limit_s=None` sets no
+        # timeout for creating the watch. `progress=False` omits progress notifications.
         watch = Watch(pool, WatchStream(pool, Namespace(b""), request), limit_s=None, progress=False)
         try:
             await anext(watch)
@@ -392,6 +403,7 @@ class Contender(Acquisition):
         return revision
 
     def _start_key_watch(self) -> None:
+        """Start the base class's `_watch_key`, which marks the lock as lost when our key is deleted."""
         pool = self._context.pool
         if not pool.closed:
             # `spawn` starts a background task, and returns a function that cancels the task.
@@ -400,9 +412,10 @@ class Contender(Acquisition):
     def abandon(self) -> None:
         """Release the lock in the background.
 
-        If the lock has a lock delay, a lost lease is left to expire. Revoking the lease would cut the delay short.
+        If the lock has a `lock_delay_s`, a lost lease is left to expire. Revoking the lease would cut the delay short.
         """
-        # `_lost_reason` is empty if the lease itself reported the loss. It is set if, for example, our key was deleted.
+        # An empty `_lost_reason` means that the lock was lost because its lease was lost. Other causes, such as the
+        # deletion of our key, set `_lost_reason`.
         if self._lock_delay_s and self.state is LockState.LOST and not self._lost_reason:
             self.lease.let_run_out()
         else:

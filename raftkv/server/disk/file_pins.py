@@ -21,7 +21,7 @@ from raftkv.server.tasks import Spawn, to_thread_uncancellable
 START_BYTES = 1 << 20
 """Pinning starts after this many bytes have been written. Until then, LevelDB has little to delete."""
 IDLE_S = 5.0
-"""Pinning stops after this long without a write, so that an idle node does not poll."""
+"""Pinning stops after this long without a write, so that an idle node does not keep listing its directories."""
 REFRESH_S = 0.25
 """The interval at which new files are pinned and deleted files are released."""
 # The pattern must not match LevelDB's file LOCK. Closing any descriptor of that file would release the
@@ -37,7 +37,7 @@ class FilePins:
         Args:
             get_directories: returns the current directories of the databases.
             pins_max: how many descriptors may be used in total.
-            spawn: starts a background task.
+            spawn: starts a background task, given its coroutine and name.
         """
         self._get_directories = get_directories
         self._pins_max = pins_max
@@ -58,6 +58,7 @@ class FilePins:
     async def _pin_until_idle(self) -> None:
         try:
             while time.monotonic() - self._last_write_at < IDLE_S:
+                # If this task is cancelled, it still waits for the thread to finish.
                 await to_thread_uncancellable(self._pin_newest_files, self._get_directories())
                 await asyncio.sleep(REFRESH_S)
         finally:
@@ -70,7 +71,7 @@ class FilePins:
 
     def _pin_exactly(self, paths: set[str]) -> None:
         for path in self._descriptors.keys() - paths:
-            with contextlib.suppress(OSError):  # the descriptor is read-only, so no data is lost
+            with contextlib.suppress(OSError):  # a failed close loses no data, because the descriptor is read-only
                 os.close(self._descriptors.pop(path))
         for path in paths - self._descriptors.keys():
             with contextlib.suppress(OSError):  # LevelDB may have deleted the file already
@@ -78,10 +79,13 @@ class FilePins:
 
 
 def _list_newest_files(directory: Path, count: int) -> list[str]:
-    """Return the paths of the `count` newest data files. These are the files that LevelDB is most likely to delete."""
+    """Return the paths of the `count` newest data files.
+
+    LevelDB is most likely to delete these files, because it soon compacts new logs and tables into other tables.
+    """
     try:
         names = os.listdir(directory)  # noqa: PTH208 - creating a `Path` for each of many files is slow
-    except OSError:  # a snapshot has replaced the database
+    except OSError:  # the directory is gone, because a received Raft snapshot has replaced the database
         return []
     numbered_names = [(int(match[1]), name) for name in names if (match := _DATA_FILE.fullmatch(name))]
     return [f"{directory}/{name}" for _, name in sorted(numbered_names, reverse=True)[:count]]

@@ -1,7 +1,7 @@
 """The Prometheus endpoint, /metrics. It uses etcd's metric names where they exist. docs/metrics.md lists all metrics.
 
-Values are collected at scrape time. Between scrapes, the node only updates plain counters and histograms (`measures`).
-`runtime` is the running node, and `runtime.machine` is its state machine.
+Values are collected at scrape time. `runtime` is the running node, and `runtime.machine` is its state machine. Between
+scrapes, the node only updates plain counters and histograms, which it keeps in objects named `measures`.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Metrics:
             "Time from the old leader's last message until a new leader is known.",
             measures.failovers,
         )
-        # A follower adapts its election timeout to the gaps between heartbeats.
+        # A follower adapts its election timeout to the gaps between heartbeats. The learned timeout is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or raft.election_timeout
         silent_ticks = 0 if status.role is Role.LEADER else raft.election_elapsed
         suspicion = min(1.0, silent_ticks / timeout_ticks) if status.leader else 1.0
@@ -142,7 +142,7 @@ class Metrics:
         yield _gauge(
             "etcd_debugging_mvcc_compact_revision",
             "The revision of the last compaction.",
-            max(0, machine.compact_revision),
+            max(0, machine.compact_revision),  # `compact_revision` is -1 until the first compaction
         )
         yield _gauge("raftkv_watches", "Watches at this node.", len(watches))
         yield _gauge(
@@ -158,7 +158,7 @@ class Metrics:
 
     def _network_metrics(self) -> Iterator[Metric]:
         runtime, server = self._runtime, self._server
-        links = {f"{link.peer:x}": link for link in runtime.peers.links()}
+        links = {f"{link.peer:x}": link for link in runtime.peers.links()}  # a link is the connection to one peer
         active = {(f"{runtime.node_id:x}", peer): link.is_connected for peer, link in links.items()}
         yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")
         sent = {peer: link.measures.sent_bytes for peer, link in links.items()}
@@ -181,6 +181,8 @@ class Metrics:
         )
 
     def _call_metrics(self) -> Iterator[Metric]:
+        # Each gRPC method has a `counts` object. Its `failed` counts errors by status code, and its `reasons` counts
+        # them by raftkv's error name, such as "NO_LEADER".
         methods = {counts.labels: counts for counts in self._services.counts.values()}
         started = {labels: counts.started for labels, counts in methods.items()}
         yield _counter("grpc_server_started", "Calls that have begun.", started, *_METHOD_LABELS)
@@ -198,7 +200,8 @@ class Metrics:
         )
         reasons: Counter[str] = sum((counts.reasons for counts in methods.values()), Counter())
         yield _counter("raftkv_request_errors", "Errors returned to clients.", reasons, "reason")
-        # GUARD_FAILED refuses a write that was conditional on holding a lock. `REFUSALS` gives its error name.
+        # A write that requires a lock fails with GUARD_FAILED if the lock is lost. `REFUSALS` maps that code to the
+        # error name under which `reasons` counts it.
         lock_lost_count = reasons[REFUSALS[RefusalCode.GUARD_FAILED].name]
         yield _counter(
             "raftkv_fence_refusals", "Writes rejected because the client had lost its lock.", lock_lost_count
@@ -225,6 +228,7 @@ class Metrics:
         yield _histogram(
             "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", runtime.measures.loop_lag
         )
+        # `setting` is the name of the setting that specifies the certificate's file.
         expiry_timestamps = {
             setting: expiry.timestamp() for port in self._tls.ports for setting, expiry in port.expiries.items()
         }

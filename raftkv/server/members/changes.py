@@ -6,7 +6,8 @@ validated before anything is proposed. A request that fails validation or is rej
 The membership records each voter's *store*, the unique id of its data directory. A voter is *on record* while it uses
 that store. If it comes back with a different directory, its votes are ignored until MemberReplace readmits it.
 
-A peer is `active` if it has responded within the last election timeout.
+A peer is `active` if it has responded within the last election timeout. An error with `executed="no"` tells the client
+that its request had no effect.
 """
 
 from __future__ import annotations
@@ -121,12 +122,12 @@ class MemberChanges:
     async def _add(self, request_bytes: bytes, deadline: float | None) -> bytes:
         request = MemberAddRequest.FromString(request_bytes)
         urls = _normalize_peer_urls(request.peerURLs, self._node.config)
-        if request.name and not NAME_PATTERN.fullmatch(request.name):  # no node could start with this name
+        if request.name and not NAME_PATTERN.fullmatch(request.name):  # a node with an invalid name cannot start
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
         await self._ensure_leading(deadline)
         if not any(_share_address(member.peer_urls, urls) for member in node.members()):
-            await self._reject_node_with_data(address_of(urls[0]))
+            await self._reject_node_of_any_cluster(address_of(urls[0]))
         members = node.members()  # the members may have changed during the await
         if any(_share_address(member.peer_urls, urls) for member in members):
             raise PeerUrlExists
@@ -198,7 +199,8 @@ class MemberChanges:
         node = self._node
         member = self._require_member(member_id)
         other_joining_ids = [other_id for other_id in node.conf.joining if other_id != member_id]
-        if member_id not in node.conf.joining:  # a joining member is already being replaced
+        # A joining member is already waiting for its promotion, so only other members need a change.
+        if member_id not in node.conf.joining:
             if member.is_learner:
                 raise NotReplaceable(f"{_name_of(member)} is a learner, so it has no vote to restore")
             if other_joining_ids:
@@ -221,17 +223,17 @@ class MemberChanges:
     async def _ensure_leading(self, deadline: float | None) -> None:
         """Make sure that this node leads and has applied all earlier changes."""
         try:
-            await self._node.read_barrier(deadline)
+            await self._node.read_barrier(deadline)  # waits as a linearizable read would
         except RequestTimeout as error:
             raise RequestTimeout(error.kind, executed="no") from error
         if self._node.leader != self._node.node_id:
             raise NotLeader(self._node.leader)
-        # `conf.founders` is empty once the cluster has finished bootstrapping. By then `conf.stores` holds the voters'
-        # stores, unless a member's version is too old to support such records.
+        # `conf.founders` lists the members that bootstrap a new cluster. When bootstrapping ends, that list is cleared
+        # and `conf.stores` holds the voters' stores. If both are empty, a member is too old to support store records.
         if not self._node.conf.stores and not self._node.conf.founders:
             raise WrongVersion("a member runs an older version of raftkv: upgrade all nodes before changing members")
 
-    async def _reject_node_with_data(self, address: str) -> None:
+    async def _reject_node_of_any_cluster(self, address: str) -> None:
         """Raise if the node at `address` already belongs to a cluster, because such a node cannot join."""
         remote_cluster_id = await self._node.cluster_id_at(address)
         if remote_cluster_id == self._node.cluster_id:
@@ -288,7 +290,8 @@ class MemberChanges:
         if not unavailable_voters:
             return NoMajority(str(error))
         reason = f"no majority would answer: {', '.join(map(_name_of, unavailable_voters))} cannot be counted on"
-        # Return `Unhealthy` only if all these voters have run before. A voter has client URLs once it has started.
+        # As in etcd, there are two errors. `Unhealthy` says that all these voters have run before, and `NoMajority`
+        # says that one of them has never started. A voter has client URLs once it has started.
         return Unhealthy(reason) if all(member.client_urls for member in unavailable_voters) else NoMajority(reason)
 
 

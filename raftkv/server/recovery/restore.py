@@ -1,11 +1,13 @@
 """Creates the data directory for a node of a new cluster, from a backup or from the remains of a lost cluster.
 
 `restore` starts from a backup file. `recover` starts from the *surviving* data directories of a cluster that has lost
-its majority. The operator runs the chosen operation once for each node of the new cluster. Given the same source,
-members and `bump_revision`, all nodes start with the same state.
+its majority. Of several directories, it uses the one with the most up-to-date log, called *the* surviving directory.
 
-The *state* is the state machine's database. Its *head* (`StateHeader`) holds its revision and the index and term of its
-last applied entry.
+The operator runs the chosen operation once for each node of the new cluster. Given the same source, members and
+`bump_revision`, all nodes start with the same state.
+
+The *state* is the state machine's database. Its *header* (`StateHeader`) holds its revision and the index and term of
+its last applied entry.
 """
 
 from __future__ import annotations
@@ -52,6 +54,7 @@ class RestoreConfig:
     initial_cluster: Mapping[str, str]
     """The peer address of every node of the new cluster, by name."""
     initial_cluster_token: str
+    """As in etcd, a string that goes into the ids of the cluster and its members."""
     bump_revision: int = BUMP_MIN
     """The amount added to the old revision, log index and term, so that the new cluster never reuses their values."""
 
@@ -104,11 +107,11 @@ class RecoverConfig:
 
     def __post_init__(self) -> None:
         members = self.initial_cluster or {self.name: ""}
-        # Check the given fields now, with placeholders for the empty ones.
+        # Validate the given fields by building a `RestoreConfig`, with placeholders for the empty fields.
         self._restore_config(self.name or next(iter(members)), members)
 
     def complete(self, old_cluster: OldClusterSummary) -> RestoreConfig:
-        """Fill in the empty fields from `old_cluster`, which describes the old cluster.
+        """Fill in the empty fields from `old_cluster`, and return the complete configuration.
 
         Raises:
             ConfigError: a field is empty, and the surviving directories do not contain its value.
@@ -181,25 +184,24 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
-    heads: list[StateHeader] = []  # `renew_state` stores the old and the new head here
+    headers: list[StateHeader] = []  # `convert_state` stores the old and the new header here
 
-    def renew_state(state: StateStore) -> tuple[Index, Term]:
+    def convert_state(state: StateStore) -> tuple[Index, Term]:
         """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
-        old_head = read_state_header(state)
-        if old_head.applied_index != backup.meta.index:
+        old_header = read_state_header(state)
+        if old_header.applied_index != backup.meta.index:
             raise SnapshotFailed(
-                f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_head.applied_index}"
+                f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_header.applied_index}"
             )
-        new_head = convert_for_new_cluster(
-            state, config.bump_revision
-        )  # adds `bump_revision` to the revision, index and term
-        heads.extend((old_head, new_head))
-        return new_head.applied_index, new_head.applied_term
+        # The conversion adds `bump_revision` to the revision, index and term.
+        new_header = convert_for_new_cluster(state, config.bump_revision)
+        headers.extend((old_header, new_header))
+        return new_header.applied_index, new_header.applied_term
 
     with _as_restore_failed(file, config.data_dir), open_backup(file, show_progress) as backup:
-        restore_data_dir(config.data_dir, backup, config.identity, config.conf, renew_state)
-    old_head, new_head = heads
-    return Restored(config.identity.cluster_id, config.identity.node_id, new_head.revision, old_head.revision)
+        restore_data_dir(config.data_dir, backup, config.identity, config.conf, convert_state)
+    old_header, new_header = headers
+    return Restored(config.identity.cluster_id, config.identity.node_id, new_header.revision, old_header.revision)
 
 
 def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
@@ -222,6 +224,7 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
             )
     with _as_restore_failed(directories[0], config.data_dir), new_data_dir(config.data_dir) as staging_dir:
         # `new_data_dir` renames `staging_dir` to the data directory if this block succeeds.
+        # `recover_state` rebuilds the old state in `staging_dir / FIRST_STATE_NAME`.
         old_cluster = recover_state(directories, staging_dir, FIRST_STATE_NAME)
         if old_cluster.damage and not config.salvage:
             raise RestoreFailed(
@@ -230,24 +233,25 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
                 "Try another surviving directory, or use --salvage to continue with this one"
             )
         restore_config = config.complete(old_cluster)
-        heads: list[StateHeader] = []  # `renew_state` stores the new head here
+        headers: list[StateHeader] = []  # `convert_state` stores the new header here
 
-        def renew_state(state: StateStore) -> tuple[Index, Term]:
-            heads.append(convert_for_new_cluster(state, config.bump_revision))
-            return heads[0].applied_index, heads[0].applied_term
+        def convert_state(state: StateStore) -> tuple[Index, Term]:
+            headers.append(convert_for_new_cluster(state, config.bump_revision))
+            return headers[0].applied_index, headers[0].applied_term
 
-        create_log(staging_dir, restore_config.identity, restore_config.conf, renew_state)
+        # `create_log` calls `convert_state`, and creates a Raft log that begins after the returned (index, term).
+        create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
     restored = Restored(
-        restore_config.identity.cluster_id, restore_config.identity.node_id, heads[0].revision, old_cluster.revision
+        restore_config.identity.cluster_id, restore_config.identity.node_id, headers[0].revision, old_cluster.revision
     )
     return Recovered(old_cluster, restore_config, restored)
 
 
 @contextlib.contextmanager
 def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
-    """Turn the expected errors into `RestoreFailed`."""
+    """Turn the expected errors into `RestoreFailed`. `source` is the backup or old directory to name in messages."""
     try:
         yield
     except (BumpOverflow, StateDamaged) as error:

@@ -1,7 +1,8 @@
 """The Election service: clients campaign for a name, and the winner leads until it resigns or its lease expires.
 
 Each candidate has a key that is attached to its lease, and the candidate with the oldest key leads. In this module,
-"the leader" is that elected client, not the leader of the cluster.
+"the leader" is that elected client, not the leader of the cluster. `LockQueue` manages the keys, and raises `KeyGone`
+if the caller's key no longer exists or belongs to another lease.
 
 The API is etcd's v3 Election, with one difference. After waiting, `Campaign` verifies that the caller's key still
 exists. In etcd, a candidate whose lease has expired can still win.
@@ -46,11 +47,16 @@ class ElectionService:
         self._node = node
         self._access = access
         self._queue = queue  # candidates queue for a name just as waiters queue for a lock
+        # Counts the open `Observe` streams and enforces their limits. The string names those limits in errors.
         self.observers = Inflight(OBSERVERS_MAX, OBSERVER_BYTES_MAX, "election_observers")
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
-        # The node closes an `endless` stream at shutdown.
+        # The flags of a method:
+        #   mutates: the method may change replicated state.
+        #   inflight_limited: the general limits on in-flight requests apply.
+        #   waits_for_others: the method may wait for other clients, so the latency metrics exclude it.
+        #   endless: the stream never finishes by itself, so the node closes it at shutdown.
         return Service(
             ("raftkv.v1.Election", "v3electionpb.Election"),
             (
@@ -72,7 +78,7 @@ class ElectionService:
         )
 
     async def campaign(self, raw: bytes, context: Context) -> bytes:
-        """Wait until the caller is elected, and return its leader key."""
+        """Wait until the caller is elected, and return the `LeaderKey` that it needs for Proclaim and Resign."""
         request = CampaignRequest.FromString(raw)
         caller = self._access.caller(context)
         try:
@@ -90,7 +96,7 @@ class ElectionService:
             held_key.create_revision,
             held_key.lease,
         )
-        response.header.revision = held_key.revision
+        response.header.revision = held_key.revision  # the revision at which the key was found to be the oldest
         fill_header(self._node, response.header)
         return response.SerializeToString()
 
@@ -102,7 +108,8 @@ class ElectionService:
             raise LeaderNotGiven
         leader = request.leader
         response = ProclaimResponse()
-        # `leader.rev` is the key's create_revision, or 0 if the client has omitted it.
+        # `leader.rev` is the key's create_revision, or 0 if the client has omitted it. In that case the call must
+        # fail. A create_revision of 0 would match a missing key, so `_NO_SUCH_REVISION` takes its place.
         try:
             response.header.revision = await self._queue.proclaim(
                 caller, leader.key, leader.rev or _NO_SUCH_REVISION, leader.lease, request.value, deadline_of(context)
@@ -116,7 +123,8 @@ class ElectionService:
         """Return the key and value of the current leader."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
-        # The leader has the oldest of the candidates' keys.
+        # The leader has the oldest of the candidates' keys. Unlike Observe, this call does not retry while the cluster
+        # has no quorum.
         leader_kv, revision = await self._queue.read_oldest(
             caller, request.name, deadline_of(context), wait_for_quorum=False
         )

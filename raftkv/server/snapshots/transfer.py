@@ -1,6 +1,10 @@
 """Both sides of the snapshot transfer protocol. Each transfer is one call to the gRPC method `Peer.Snapshot`.
 
-A *block* is a sequence of consecutive records in the snapshot. A transfer has these steps:
+A snapshot is a file of *records*, the key-value pairs of a node's state. A *block* is a sequence of consecutive
+records. Every message from the receiver is called an *acknowledgement*, even if it is a request. `CallStatus` is the
+exception that reports the end of a gRPC call.
+
+A transfer has these steps:
 
 1. The sender sends a header. The header's flag `lists_blocks` says that the sender can list the snapshot's blocks.
 2. The receiver asks for that list with the flag `wants_list`, and checks which blocks it already has.
@@ -9,12 +13,12 @@ A *block* is a sequence of consecutive records in the snapshot. A transfer has t
 4. The receiver builds its new state, and then responds with the flag `done`.
 
 If the receiver has a different version of a block, only the difference is sent, much as in rsync. The receiver splits
-its own block into *pieces* and includes their digests in the want. The sender responds with a *recipe*. The recipe
+its version into *pieces* and includes their digests in the want. The sender responds with a *recipe*. The recipe
 says which pieces to reuse, and which new bytes to insert.
 
 *Legacy* nodes, which run raftkv's first release, support neither `lists_blocks` nor `wants_list`. If either side is a
-legacy node, the receiver responds to the header with an offset. The sender then sends the whole file from that offset,
-and waits for an acknowledgement after each chunk.
+legacy node, the receiver responds to the header with an offset: the number of bytes that it has from an interrupted
+transfer. The sender then sends the rest of the file, and waits for an acknowledgement after each chunk.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ CHUNK_BYTES: Final = 256 << 10
 BYTES_PER_S_MAX: Final = 64 << 20
 """The sender pauses between chunks to stay below this rate, so that its event loop has time for clients."""
 REQUESTED_BYTES_MIN: Final = 4 << 20
-"""The receiver requests more blocks whenever it is waiting for fewer bytes than this."""
+"""The receiver requests more blocks whenever fewer than this many requested bytes are still to arrive."""
 KEEPALIVE_INTERVAL_S: Final = 2.0
 """How often a receiver reports that it is still working."""
 SILENCE_S: Final = 10.0
@@ -168,6 +172,7 @@ async def sending_keepalives(call: Call) -> AsyncIterator[None]:
             await asyncio.sleep(KEEPALIVE_INTERVAL_S)
             acknowledge(call, raft_pb2.SnapshotAck(working=True))
 
+    # "life" in the task's name is short for "signs of life", that is, keepalives.
     keepalive_task = asyncio.create_task(send_keepalives(), name="snapshot-life")
     try:
         yield
@@ -184,9 +189,10 @@ async def receive(
         call: the call from which `header` was read.
         header: the header message, which describes the snapshot.
         data_dir: this node's data directory.
-        state: this node's current records, from which blocks are reused. The caller may close `state` afterwards.
+        state: this node's current records, from which blocks are reused. They are not read after this function returns.
     Returns:
-        The received snapshot, whose `finish` method builds the new state. None if the call was interrupted.
+        The received snapshot, whose `finish` method builds the new state. It is an `IncomingSnapshot` if the sender
+        is a legacy node, and an `AssembledSnapshot` otherwise. None if the call was interrupted.
     Raises:
         SnapshotFailed: the transfer cannot continue.
         NodeFatal: the disk fails.
