@@ -29,9 +29,9 @@ UNITS_PER_ITERATION: Final = 960
 """The budget of one iteration. Each new call costs one unit. A call that the overload check rejects costs nothing
 extra, unless rejections are very frequent (see `REJECTION_PENALTY`)."""
 CHECKED_CALL_UNITS: Final = 2
-"""The extra cost of a call that has passed the overload check. This cost is low, so that a burst of calls reaches the
-in-flight limit quickly. The excess calls are then rejected instead of held. The low cost is safe, because the handlers
-of these calls have their own per-iteration budget."""
+"""The extra cost of a call that has passed the overload check. The check rejects nothing until the node is full. So
+with a high cost, the node would fill slowly, and a burst of calls would wait long for its rejections. A low cost is
+safe, because the handlers of these calls have their own per-iteration budget."""
 UNCHECKED_CALL_UNITS: Final = 5
 """The extra cost of a call whose method has no overload check, such as Status or Watch."""
 RESERVE_PER_ITERATION: Final = 16
@@ -44,7 +44,7 @@ BYTES_MAX: Final = 1 << 20
 # Clients that ignore the retry delay could make an overloaded server spend most of its time on rejections. Each
 # rejection therefore takes a token from a bucket. While the bucket is empty, a rejection costs the budget
 # `REJECTION_PENALTY` units. The server then holds new calls longer, which is cheaper than rejecting them.
-REJECTIONS_PER_S: Final = 1_000  # the bucket's refill rate
+REJECTIONS_PER_S: Final = 400  # the bucket's refill rate
 REJECTIONS_BURST: Final = 30_000  # the bucket's capacity
 REJECTION_PENALTY: Final = 192
 
@@ -117,10 +117,9 @@ class HeldCalls:
 
     async def _start_held_calls(self) -> None:
         while call_count := min(len(self.frames), CALLS_PER_BATCH):
-            # `wait` waits until the budget has room, and charges it. The calls' methods are not known yet, so charge
-            # the highest possible cost. With a lower charge, the budget would wake too many connections at once.
-            # Then refund the extra units, because the server charges the actual extra cost as each call starts.
-            extra_units = call_count * UNCHECKED_CALL_UNITS
-            await self._budgets.shared.wait(call_count + extra_units)
-            self._budgets.shared.refund(extra_units)
+            # The server charges a call's extra cost only when the call starts. Until then, a deposit stands in for that
+            # cost. Without the deposit, the budget would wake too many connections at once.
+            deposit = call_count * UNCHECKED_CALL_UNITS
+            await self._budgets.shared.wait(call_count + deposit)
+            self._budgets.shared.refund(deposit)
             self._start_calls(self.release(call_count))
