@@ -25,7 +25,7 @@ def not_empty(ctx: click.Context, param: click.Parameter, value: str) -> str:
 
 
 def confirm_delete_all(settings: Settings) -> None:
-    """Ask for confirmation before deleting all keys in the cluster, as an empty KEY argument with --prefix does.
+    """Ask for confirmation before deleting all keys in the cluster. An empty KEY with --prefix selects all keys.
 
     `settings` says how to reach the cluster. The prompt appears only on a terminal, so that scripts written for
     etcdctl keep working.

@@ -28,7 +28,7 @@ SLOW_INTERVAL_S = 0.5
 SILENT_S = 0.7
 """A node counts as silent if no report has come for this long."""
 SAME_CLOCK_S = 1.0
-"""A node on loopback is assumed to share our monotonic clock if its timestamps lag that clock by less than this.
+"""If a node on loopback sends timestamps that are less than this old on our monotonic clock, it shares that clock.
 
 A larger difference means that the loopback address is a tunnel to another machine.
 """

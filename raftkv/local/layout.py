@@ -32,7 +32,7 @@ from raftkv.user_text import read_env_variable, read_toml
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
 
-# This folder is deleted with the cluster. With the name "tls", that could delete a user's own folder.
+# This folder is deleted with the cluster. Its name is not plain "tls", because a user may have a folder of that name.
 TLS_FOLDER = "cluster-tls"
 STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"

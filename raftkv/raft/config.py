@@ -99,9 +99,9 @@ class RaftConfig:
     members become learners, to be promoted later."""
 
     store_record_interval_entries: int = 10_000
-    """Each time this many entries have been committed, the leader writes a record of every voter's *store* (its data
-    directory) into the cluster's membership. The record holds the voter's last log index, so a later leader can detect
-    that entries have disappeared from the voter's log."""
+    """The cluster's membership has a *store record* for each voter, which holds the voter's last log index. With it, a
+    later leader can detect that entries have disappeared from the voter's disk. The leader updates the records each
+    time this many entries have been committed."""
 
     strict_conf_change: bool = True
     """Reject a conf change if the currently responsive voters would not form a majority after the change. A new node

@@ -53,5 +53,6 @@ class KeyCache(BaseCache[bytes]):
         key = key_text(event.key)
         old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
         if old_entry is not None:  # the key was cached, and its entry was older than the event
-            # A lagging watch may deliver an outdated value, so the new entry keeps the old entry's expiry time.
+            # If the watch lags, the cluster may already have an even newer value. So the event does not prove that the
+            # value is fresh, and the new entry keeps the old entry's expiry time.
             self._cache_value(key, event.value if event.kind == "put" else None, event.revision, old_entry.fresh_until)

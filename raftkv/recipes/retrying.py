@@ -70,7 +70,7 @@ def retry(
         timeout: seconds for all attempts and backoffs together. With None, only enclosing `deadline` blocks apply.
         attempt_timeout: seconds for each attempt.
         breaker: a circuit breaker through which all attempts pass. Retrying stops when the breaker opens.
-        interrupt: whether raftkv calls in synchronous code raise TimeIsUp when `timeout` or `attempt_timeout` expires.
+        interrupt: whether a blocking call to the cluster raises TimeIsUp when `timeout` or `attempt_timeout` expires.
     """
     if type(policy) is not Retry:
         raise ConfigError("policy", f"{policy!r} is not a raftkv.Retry; as a decorator, write @retry()")
@@ -133,8 +133,8 @@ class Retrying:
         """Describe `error` as a `Fault`, the input of the client's retry logic (`decide_retry`).
 
         The fault's kind only tells `decide_retry` whether to retry: TIMEOUT stands for every retryable error, and
-        INVALID for all other errors. `not_executed` is false only for the two errors that must never be retried unless
-        the operation is idempotent.
+        INVALID for all other errors. After OutcomeUnknown or TimeIsUp, the operation may have been executed. These two
+        errors are retried only if the operation is idempotent.
         """
         retryable_classes = NOT_EXECUTED_ERRORS + AMBIGUOUS_ERRORS if self.idempotent else NOT_EXECUTED_ERRORS
         is_retryable = isinstance(error, retryable_classes) or self.matches_on(error)

@@ -34,8 +34,8 @@ A corrupt voter is repaired in four steps:
 1. The leader raises a CORRUPT alarm for the node. The alarm outlasts leader changes.
 2. The node moves its data aside, restarts with an empty store, and receives a snapshot. The node is no longer on
    record, so Raft ignores its votes and acknowledgements.
-3. Once the node's hash is correct, the leader demotes the node to learner. This is necessary because the membership
-   records a new store only when a learner is promoted.
+3. Once the node's hash is correct, the leader demotes the node to learner, so that step 4 can promote it. Only a
+   promotion records the node's new store in the membership.
 4. Once the node has caught up, the leader promotes the node and clears the alarm.
 
 A cluster created by an older raftkv version initially records no stores. Its leader raises no alarms, because a member
@@ -46,7 +46,7 @@ stops serving until an operator intervenes.
 
 Apart from step 4, the leader clears an alarm in two cases:
 
-- The member was deliberately added as a learner, and reports the correct hash again. Such a member is not promoted.
+- The member was a learner before the alarm, and reports the correct hash again. Such a member is not promoted.
 - The member was removed. The next round clears its alarm.
 
 Limitation: the rolling hash covers the changes made by entries, not the data on disk. If a stored value is altered but

@@ -133,6 +133,7 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
     return RaftConfig(
         heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
         election_ticks=max(2, config.election_ms // config.tick_ms),
+        # A leader whose disk completes no write for this long transfers leadership.
         disk_stall_ticks=max(2, config.election_ms // config.tick_ms),
         thrifty_bytes_max=THRIFTY_BYTES_MAX,
     )
@@ -188,7 +189,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     client_server.before_read = runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
     client_server.tls = tls.client_port
     health = HealthService()
-    # `ActivityService` and `SampleService` supply the data for raftkv's dashboard. `measures` are the node's metrics.
+    # Two services feed the dashboard. `ActivityService` reports Raft events and metrics (`measures`). `SampleService`
+    # reports the keys, locks and leases that are on screen.
     activity = ActivityService(runtime, runtime.activity, runtime.measures, runtime.incoming.is_open)
     client_services = services.register(
         client_server,

@@ -174,8 +174,8 @@ class SimNode:
         self._turn_scheduled = False
         self.unanswered_operations: dict[SimOperation, PendingCommand | None] = {}
         """The operations that this node has yet to answer. Writes map to their `PendingCommand`, others to None."""
-        # Both dicts map the index of a received snapshot to its key in `_received_states`. A snapshot moves from
-        # `_received_names` to `_installing_names` when its installation starts.
+        # The next two dicts map the index of a received snapshot to its key in `_received_states`. A snapshot moves
+        # from `_received_names` to `_installing_names` when its installation starts.
         self._received_names: dict[Index, str] = {}
         self._installing_names: dict[Index, str] = {}
         self._last_state_number = 1  # number in the name of the newest state, as in "state-1"

@@ -135,7 +135,7 @@ def run_phases(cluster: SimCluster, ticks: float) -> None:
 
 def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
     """Check after the last fault that every session call is answered and every lease expires."""
-    # Allow ten attempts per call, because some nodes are no longer members, and some answers are lost.
+    # Allow ten attempts per call, because an attempt times out if it goes to a removed node or its answer is lost.
     call_timeout_ticks = _recovery_ticks(cluster) + 10 * (clients.config.deadline_ticks + RETRY_TICKS_MAX)
     if not cluster.run_until(lambda: not clients.unanswered_calls, call_timeout_ticks):
         raise InvariantViolation(

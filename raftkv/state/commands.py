@@ -14,8 +14,8 @@ Each node parses the payload once, when it applies the command. The layout is li
 The headers of a group are contiguous, because a single `iter_unpack` is twice as fast as unpacking them one by one.
 
 A *session* ensures that a retried command executes only once. Each command of a session is wrapped in a SESSION_CALL
-(*call* for short). Every node decodes every call, so calls use a fixed layout. It decodes four times as fast as
-protobuf:
+(*call* for short). Every node decodes every call, so calls use this fixed layout, which is four times as fast to
+decode as protobuf:
 
     call     session u64, seq u64, first incomplete u64, kind of the command u8, payload of the command
 

@@ -278,7 +278,7 @@ class Client(BlockingCoordination):
 
     @property
     def revision(self) -> int:
-        """See `AsyncClient.revision`."""
+        """The highest revision that this client has seen. See `AsyncClient.revision`."""
         return self._wrapped.revision
 
     def stats(self) -> ClientStats:
