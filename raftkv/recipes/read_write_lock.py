@@ -65,10 +65,10 @@ class _ReadOrWriteLock(RecipeLock):
     _noun_in_errors = "read-write lock"
 
     def __init__(
-        self, client: AsyncClient, key_prefix: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
+        self, client: AsyncClient, root: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
-        self._key_prefix = key_prefix  # the prefix of the keys of all readers and writers
+        self._key_prefix = root  # the prefix of the keys of all readers and writers
 
 
 class ReadLock(_ReadOrWriteLock):
