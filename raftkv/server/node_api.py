@@ -200,7 +200,7 @@ class NodeApi(Protocol):
     def feature_level(self) -> int:
         """The newest version of the log entry format that all members are known to support.
 
-        This node's own version is `raftkv.server.peers.greeting.FEATURE_LEVEL`.
+        This node's own version is `raftkv.replica.levels.FEATURE_LEVEL`.
         """
         ...
 

@@ -19,9 +19,10 @@ import structlog
 
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, Store, StoreId
+from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.peers.greeting import FEATURE_LEVEL, RESTRICTIONS_LEVEL, Greeting
+from raftkv.server.peers.greeting import Greeting
 from raftkv.server.peers.links import NOT_A_MEMBER_SUFFIX, Peers
 
 # The reasons why a member's votes may be ignored. These strings are shown in the member list.

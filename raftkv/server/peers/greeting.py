@@ -12,7 +12,7 @@ The greeting consists of the gRPC headers below. Older versions send only the fi
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
     raftkv-yours      the called node's store id and last log index, as recorded in the caller's membership; optional
     raftkv-version    version of the caller's program
-    raftkv-level      which log entries the caller understands; see FEATURE_LEVEL
+    raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
     raftkv-address    where the caller listens for peers
 """
 
@@ -23,20 +23,10 @@ from dataclasses import dataclass
 
 import raftkv
 from raftkv.raft.types import UNKNOWN_STORE, Index, Store, StoreId, Term
+from raftkv.replica.levels import FEATURE_LEVEL
 
 BLANK = "blank"
 """The value of `raftkv-log` for a node that does not know the cluster's members yet."""
-FEATURE_LEVEL = 3
-"""The feature level of this raftkv version. The level says which kinds of log entries the version understands.
-
-Raise the level when you add a kind of entry that older versions would apply differently. Nodes propose such entries
-only after all members support the new level. The levels added these features:
-
-    1    the membership records which store each voter uses
-    2    leases with negative ids
-    3    users, roles, and quotas for key prefixes, together called *restrictions*
-"""
-RESTRICTIONS_LEVEL = 3  # the feature level that added restrictions
 
 
 @dataclass(frozen=True, slots=True)

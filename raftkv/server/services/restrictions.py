@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 
+from raftkv.replica.levels import RESTRICTIONS_LEVEL
 from raftkv.server.auth.access import Caller
 from raftkv.server.errors import WrongVersion
 from raftkv.server.node_api import NodeApi
-from raftkv.server.peers.greeting import RESTRICTIONS_LEVEL
 from raftkv.state.commands import CommandKind, Group
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, Refused, Result

@@ -6,7 +6,8 @@ import pytest
 
 import raftkv
 from raftkv.raft.types import UNKNOWN_STORE, Store
-from raftkv.server.peers.greeting import FEATURE_LEVEL, Greeting
+from raftkv.replica.levels import FEATURE_LEVEL
+from raftkv.server.peers.greeting import Greeting
 
 
 @pytest.mark.parametrize(
