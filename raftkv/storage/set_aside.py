@@ -1,10 +1,12 @@
-"""Quarantines the data of a node whose state has diverged from the cluster, and keeps it as evidence for debugging.
+"""Moves a node's data out of the way when it does not agree with the cluster's, and keeps it.
 
-A diverged node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
+Such a node calls `mark` and stops. On its next start, it calls `set_aside` before opening any database, and then
 starts with no data. The data directory DIR gets these entries:
 
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
+    DIR/preserved-<time>-<random>/     the same for data that may hold writes which the cluster lacks; never deleted
+    DIR/preserved-.../reported         exists once the cluster has been told of those writes
 
 `set_aside` only renames files, so it needs no disk space. If it is interrupted, the next start completes the move.
 
@@ -16,7 +18,9 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import shutil
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -28,7 +32,10 @@ from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import sync_directory
 
 EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
+LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its cluster lacks
+OTHER_HISTORY = "history"  # a cause: the data stems from another bootstrap, restore or recovery than the cluster's
 _MARKER_FILE = "differs"  # the file that `mark` writes
+_REPORTED_FILE = "reported"
 _SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
 
 
@@ -41,7 +48,9 @@ def open_evidence(data_dir: Path) -> StateStore | None:
     # Each `state-N` directory is a state database, and the highest N is the newest.
     states = [
         state
-        for evidence in sorted(data_dir.glob("evidence-*"), key=lambda path: path.stat().st_mtime)
+        for evidence in sorted(
+            (*data_dir.glob("evidence-*"), *data_dir.glob("preserved-*")), key=lambda path: path.stat().st_mtime
+        )
         for state in sorted(evidence.glob("state-*"), key=lambda path: (len(path.name), path.name))
         if state.suffix != ".tmp"  # a .tmp directory is unfinished
     ]
@@ -74,7 +83,15 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     Args:
         data_dir: the node's data directory.
         facts: the `term` and `index` at which the divergence was found, plus any details to keep with the evidence.
+            With a `cause` (`LOST_WRITES` or `OTHER_HISTORY`) the data is preserved for good. `committed` then says
+            whether it ever took writes of clients.
     """
+    if "cause" in facts:
+        # The name is chosen here, so that an interrupted move goes on into the same directory.
+        name = f"preserved-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(3)}"
+        facts = {**facts, "directory": name}
+    elif "cause" in (read_facts(data_dir) or {}):
+        return  # data that is to be preserved must not become evidence, which is deleted in time
     temp_path = data_dir / f"{_MARKER_FILE}.tmp"
     with temp_path.open("w") as file:
         json.dump(dict(facts), file)
@@ -84,24 +101,35 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     sync_directory(data_dir)
 
 
+def read_facts(directory: Path) -> Mapping[str, Any] | None:
+    """Return the facts of a marked data directory, or of data that was set aside. Return None if there is no marker."""
+    try:
+        facts: Mapping[str, Any] = json.loads((directory / _MARKER_FILE).read_bytes())
+    except FileNotFoundError:
+        return None
+    return facts
+
+
 def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
-    """Move the files of a marked node to an evidence directory. Return that directory and the facts passed to `mark`.
+    """Move the files of a marked node to a directory of their own. Return that directory and the facts of `mark`.
 
     Returns None if there is no marker file, or if another process has `data_dir` open.
     """
-    try:
-        facts: Mapping[str, Any] = json.loads((data_dir / _MARKER_FILE).read_bytes())
-    except FileNotFoundError:
+    facts = read_facts(data_dir)
+    if facts is None or is_locked(data_dir / "log"):
         return None
-    if is_locked(data_dir / "log"):
-        return None
-    target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
+    if "cause" in facts:
+        target = data_dir / facts["directory"]
+        while (target / _MARKER_FILE).exists():  # that move was finished; the marker came back with a copy
+            target = target.with_name(f"{target.name}-again")
+    else:
+        target = data_dir / f"evidence-{facts['term']}-{facts['index']}"
+        older_dirs = sorted(
+            (path for path in data_dir.glob("evidence-*") if path != target), key=lambda path: path.stat().st_mtime
+        )
+        for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
+            shutil.rmtree(old_dir)
     target.mkdir(mode=0o700, exist_ok=True)
-    older_dirs = sorted(
-        (path for path in data_dir.glob("evidence-*") if path != target), key=lambda path: path.stat().st_mtime
-    )
-    for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
-        shutil.rmtree(old_dir)
     for path in node_files(data_dir):
         path.rename(target / path.name)
     sync_directory(target)
@@ -110,3 +138,21 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     (data_dir / _MARKER_FILE).rename(target / _MARKER_FILE)
     sync_directory(data_dir)
     return target, facts
+
+
+def unreported(data_dir: Path) -> list[Path]:
+    """Return the preserved directories whose alarm is still to be raised, the oldest first.
+
+    Data that never took writes of clients needs no alarm.
+    """
+    return [
+        path
+        for path in sorted(data_dir.glob("preserved-*"))
+        if path.is_dir() and not (path / _REPORTED_FILE).exists() and (read_facts(path) or {}).get("committed")
+    ]
+
+
+def mark_reported(preserved: Path) -> None:
+    """Durably record that `preserved` needs no alarm any more."""
+    (preserved / _REPORTED_FILE).touch()
+    sync_directory(preserved)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftkv.storage.set_aside import EVIDENCE_MAX, mark, set_aside
+import pytest
+
+from raftkv.storage.set_aside import EVIDENCE_MAX, mark, mark_reported, read_facts, set_aside, unreported
 
 
 def begin(data_dir: Path, text: str) -> None:
@@ -54,3 +56,57 @@ def test_the_oldest_evidence_goes(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == [
         f"evidence-1-{index}" for index in range(2, EVIDENCE_MAX + 2)
     ]
+
+
+def preserve(data_dir: Path, text: str, **facts: object) -> Path:
+    begin(data_dir, text)
+    mark(data_dir, {"term": 1, "index": 9, "cause": "lost-writes", "committed": True, **facts})
+    moved = set_aside(data_dir)
+    assert moved is not None
+    return moved[0]
+
+
+@pytest.mark.parametrize("cause", ["lost-writes", "history"])
+def test_preserved_data_is_never_deleted_or_overwritten(tmp_path: Path, cause: str) -> None:
+    kept = [preserve(tmp_path, str(number), cause=cause) for number in range(EVIDENCE_MAX + 2)]
+    for index in range(EVIDENCE_MAX + 2):
+        begin(tmp_path, "bad")
+        mark(tmp_path, {"term": 1, "index": index})
+        set_aside(tmp_path)
+    assert [(path / "log" / "data").read_text() for path in kept] == [str(number) for number in range(len(kept))]
+
+
+def test_preserving_that_was_cut_short_goes_on_into_the_same_directory(tmp_path: Path) -> None:
+    begin(tmp_path, "mine")
+    mark(tmp_path, {"term": 1, "index": 9, "cause": "history", "committed": True})
+    target = tmp_path / read_facts(tmp_path)["directory"]
+    target.mkdir()
+    (tmp_path / "log").rename(target / "log")
+    assert unreported(tmp_path) == []
+    set_aside(tmp_path)
+    assert list(tmp_path.iterdir()) == unreported(tmp_path) == [target]
+    assert sorted(path.name for path in target.iterdir()) == ["differs", "log", "state-4", "store"]
+
+
+def test_a_marker_that_comes_back_with_a_copy_overwrites_nothing(tmp_path: Path) -> None:
+    first = preserve(tmp_path, "first")
+    begin(tmp_path, "second")
+    (tmp_path / "differs").write_bytes((first / "differs").read_bytes())
+    set_aside(tmp_path)
+    assert [(path / "store").read_text() for path in unreported(tmp_path)] == ["first", "second"]
+
+
+def test_a_later_mark_does_not_turn_lost_writes_into_evidence(tmp_path: Path) -> None:
+    begin(tmp_path, "mine")
+    mark(tmp_path, {"term": 1, "index": 9, "cause": "lost-writes", "committed": True})
+    mark(tmp_path, {"term": 1, "index": 9})
+    set_aside(tmp_path)
+    assert len(unreported(tmp_path)) == 1
+
+
+def test_only_data_with_writes_is_reported_and_only_once(tmp_path: Path) -> None:
+    preserve(tmp_path, "never ran", committed=False)
+    path = preserve(tmp_path, "mine")
+    assert unreported(tmp_path) == [path]
+    mark_reported(path)
+    assert unreported(tmp_path) == []
