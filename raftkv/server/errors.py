@@ -92,6 +92,13 @@ class Stopping(Unavailable):
     """This node is stopping."""
 
 
+class OutOfService(Stopping):
+    """This node serves no data, for example because it was removed. Clients move on as if it were stopping."""
+
+    def __init__(self, reason: str, *, executed: Executed = "no") -> None:
+        super().__init__(f"this node is out of service: {reason}", executed=executed)
+
+
 class TransferTimeout(Unavailable):
     """The new leader did not take over in time; leadership stays where it was."""
 

@@ -92,6 +92,12 @@ class NodeApi(Protocol):
     on_applied: Callable[[], None]
     """Called after entries were applied or a snapshot has replaced the state machine, before any other task runs."""
 
+    out_of_service: str
+    """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
+
+    on_out_of_service: Callable[[str], None]
+    """Called with the reason when `out_of_service` is set."""
+
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
 

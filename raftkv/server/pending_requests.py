@@ -19,7 +19,7 @@ from raftkv.replica.effects import Answers
 from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
 from raftkv.replica.replica import Replica
-from raftkv.server.errors import OutcomeHidden, RequestTimeout, TimeoutKind
+from raftkv.server.errors import Executed, OutcomeHidden, OutOfService, RequestTimeout, TimeoutKind
 from raftkv.server.measures import Histogram, Measures
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
@@ -156,18 +156,26 @@ class PendingRequests:
     def expire(self) -> None:
         """Fail the requests whose deadline has passed. Call this periodically."""
         now = self._loop.time()
-        expired = [(waiter, handle) for waiter, (timeout_at, handle, _) in self._waiting.items() if timeout_at <= now]
-        for waiter, handle in expired:
-            if self._waiting.pop(waiter, None) is None:
+        if expired := [waiter for waiter, (timeout_at, _, _) in self._waiting.items() if timeout_at <= now]:
+            likely_cause = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
+            self._fail(expired, lambda executed: RequestTimeout(likely_cause, executed=executed))
+
+    def fail_all(self, reason: str) -> None:
+        """Fail every pending request, because the node has gone out of service for `reason`."""
+        self._fail(list(self._waiting), lambda executed: OutOfService(reason, executed=executed))
+
+    def _fail(self, waiters: list[Waiter], create_error: Callable[[Executed], Exception]) -> None:
+        for waiter in waiters:
+            if (request := self._waiting.pop(waiter, None)) is None:
                 continue  # failing an earlier waiter in this loop ran a callback that abandoned this request
+            _, handle, _ = request
             self._measures.writes_failed += isinstance(handle, PendingCommand)
             # Only a command that was sent to the leader can take effect. `handle.term` is 0 until then.
             has_no_effect = not isinstance(handle, PendingCommand) or handle.term == 0
             if handle is not None:
                 self._replica.abandon(handle)
-            likely_cause = TimeoutKind.LEADER_FAILURE if self._leader() == 0 else TimeoutKind.GENERAL
             if not waiter.done():
-                waiter.set_exception(RequestTimeout(likely_cause, executed="no" if has_no_effect else "unknown"))
+                waiter.set_exception(create_error("no" if has_no_effect else "unknown"))
 
     def effective_deadline(self, deadline: float | None) -> float:
         """Return `deadline`, capped at the configured request timeout from now."""

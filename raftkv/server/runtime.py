@@ -75,7 +75,7 @@ from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.measures import Measures
 from raftkv.server.members import relay
-from raftkv.server.members.store_check import StoreCheck
+from raftkv.server.members.store_check import NOT_A_MEMBER, StoreCheck
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus, SpooledSnapshot
 from raftkv.server.open_files import pinned_files_max
 from raftkv.server.peers.codec import PeerMessage
@@ -132,6 +132,10 @@ class Runtime:
         self.machine: StateMachine = storage.machine
         self.on_applied: Callable[[], None] = lambda: None
         """Called after entries have been applied or a snapshot has been installed."""
+        self.out_of_service = ""
+        """Why this node must serve no data, or "". While it is set, the services refuse their calls."""
+        self.on_out_of_service: Callable[[str], None] = lambda reason: None
+        """Called when `out_of_service` is set, to end the calls that are open."""
         self.peer_urls_lock = asyncio.Lock()
         """Held while a member's peer URL is checked and stored, so that two members cannot get the same URL."""
         self.stopping = False  # whether the node has begun to stop
@@ -906,16 +910,24 @@ class Runtime:
         # `refresh` issues a read too. One heartbeat round confirms both reads, so this costs no extra messages.
         self.freshness.refresh()
 
+    def _set_out_of_service(self, reason: str) -> None:
+        was_in_service, self.out_of_service = not self.out_of_service, reason
+        if reason and was_in_service:
+            self.on_out_of_service(reason)
+            # After this turn, which may still deliver the results of the entries that it has applied.
+            self._loop.call_soon(self.requests.fail_all, reason)
+
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = self._driver.is_installing or lag > self.config.apply_lag_max
         self.store_check.update()
+        self._set_out_of_service(self.store_check.reason if self.store_check.reason == NOT_A_MEMBER else "")
         # `awaited_index` is the log index that must be applied before the next read can be served.
         self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
         # `is_diverged` means that the state is corrupt. `store_check.reason` says why this node's votes are ignored.
-        reason = "replica differs" if self.machine.is_diverged else self.store_check.reason
+        reason = self.out_of_service or ("replica differs" if self.machine.is_diverged else self.store_check.reason)
         self.serving_status.update(
             self.leader,
             self._log_writer.late_since,  # the time at which the current disk write counts as overdue

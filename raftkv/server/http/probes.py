@@ -2,6 +2,9 @@
 
 By default, /health and /readyz fail whenever the gRPC health service reports NOT_SERVING. The node then has
 `not_serving_reasons`, such as a missing leader. If the node is serving, both endpoints test a linearizable read.
+
+A node that is out of service fails /health and /readyz with any options, but passes /livez: a restart would not help,
+and a crash loop would hide the advice in the node's log.
 """
 
 from __future__ import annotations
@@ -48,7 +51,7 @@ class Probes:
         liveness_checks: dict[str, Check] = {"serializable_read": self._serializable_read}
         readiness_checks: dict[str, Check] = {
             "data_corruption": self._data_corruption,
-            **liveness_checks,
+            "serializable_read": self._client_read,
             "linearizable_read": self._linearizable_read,
             "non_learner": self._non_learner,
         }
@@ -65,6 +68,8 @@ class Probes:
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
     async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:
+        if self._node.out_of_service:
+            return f"RANGE ERROR:{self._node.out_of_service}"
         for alarm in self._alarms():
             if (name := AlarmType.Name(AlarmType.ValueType(alarm))) not in excluded_alarms:
                 return f"ALARM {name}"
@@ -97,6 +102,9 @@ class Probes:
             self._node.exit_fatal(error)  # exits the process, so the next line is normally not reached
             return "the state cannot be read"
         return ""
+
+    async def _client_read(self) -> str:
+        return self._node.out_of_service or await self._serializable_read()
 
     async def _linearizable_read(self) -> str:
         if reasons := self._node.not_serving_reasons:

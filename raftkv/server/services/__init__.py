@@ -56,6 +56,7 @@ class Services:
         access = self._access = Access(node)
         self._passwords = Passwords(node.config.bcrypt_cost)
         node.on_applied = self._on_applied
+        node.on_out_of_service = self._on_out_of_service
         registry = MethodRegistry(node, access, admission)
         self._streams = registry.streams
         self.counts: dict[str, MethodCounts] = registry.counts
@@ -98,6 +99,10 @@ class Services:
     def _on_applied(self) -> None:
         self._access.on_applied()  # must run first, so that a watch that has lost its permission gets no changes
         self.watches.deliver_changes()
+
+    def _on_out_of_service(self, reason: str) -> None:
+        self._streams.end_data_streams(reason)
+        self._lock_queue.end_waiting(reason)
 
     def end_streams(self) -> None:
         """Close all long-lived streams with a gRPC status and reject new ones, so that the server stops promptly."""

@@ -69,7 +69,7 @@ class ActivityService:
         # The stream never ends by itself, and is exempt from the limits on in-flight requests.
         return Service(
             ("raftkv.v1.Activity",),
-            (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False),),
+            (ServiceMethod("Follow", stream=self.follow, endless=True, inflight_limited=False, serves_data=False),),
         )
 
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.raft import errors as raft_errors
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.errors import NoLeader, RequestError, RequestTimeout
+from raftkv.server.errors import NoLeader, OutOfService, RequestError, RequestTimeout
 from raftkv.server.grpc_errors import RelayedError
 from raftkv.server.members.changes import MemberChanges, members_to_wire
 from raftkv.server.node_api import NodeApi, fill_header
@@ -49,7 +49,9 @@ class ClusterService:
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
             (
-                ServiceMethod("MemberList", self.member_list, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod(
+                    "MemberList", self.member_list, inflight_limited=False, login=RequiredLogin.NONE, serves_data=False
+                ),
                 *(
                     ServiceMethod(name, self._make_handler(name), mutates=True, inflight_limited=False)
                     for name in method_names
@@ -68,6 +70,8 @@ class ClusterService:
         """List the members. A linearizable request sees every change that was committed before the call."""
         request = MemberListRequest.FromString(raw)
         if request.linearizable:
+            if self._node.out_of_service:
+                raise OutOfService(self._node.out_of_service)
             # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
         response = MemberListResponse(members=members_to_wire(self._node))
@@ -87,6 +91,8 @@ class ClusterService:
         if deadline is not None:
             retry_deadline = min(retry_deadline, deadline)
         while True:
+            if node.out_of_service:
+                raise OutOfService(node.out_of_service)
             last_error: Exception = NoLeader()  # raised if there is no time left to retry
             try:
                 if node.leader == node.node_id:

@@ -57,7 +57,7 @@ from raftkv._pb.kv_pb2 import (
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv.server.auth.access import Access, Caller
-from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stopping
+from raftkv.server.errors import NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
 from raftkv.server.limits import Inflight, request_limits
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.background_reads import LOOP_KEYS_MAX, BackgroundReads
@@ -145,6 +145,7 @@ class LockQueue:
         self._calls_by_key: dict[bytes, _KeyCalls] = {}
         self._withdrawal_tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
+        self._listeners: set[Listener] = set()  # of the calls that are waiting for a change
         self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, kind="lock_waiters")  # errors name the limits by `kind`
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
@@ -289,7 +290,23 @@ class LockQueue:
                 listener.fail(error)
 
         with Listener(self._hub) as listener, self._access.on_auth_change(recheck):
-            yield listener
+            self._check_serving()
+            self._listeners.add(listener)
+            try:
+                yield listener
+            finally:
+                self._listeners.discard(listener)
+
+    def end_waiting(self, reason: str) -> None:
+        """Make waiting calls fail because the node is out of service. Their keys are kept, as in a shutdown."""
+        for listener in self._listeners:
+            listener.fail(OutOfService(reason))
+
+    def _check_serving(self) -> None:
+        if self._is_stopping:
+            raise Stopping
+        if self._node.out_of_service:
+            raise OutOfService(self._node.out_of_service)
 
     def begin_shutdown(self) -> None:
         """Make waiting calls fail because the node is stopping. Their keys are kept for retries on other nodes."""
@@ -405,8 +422,7 @@ class LockQueue:
         start_mark = self._node.mark_log_end()  # the end of the Raft log at the start of this call
         has_read = False
         while True:
-            if self._is_stopping:
-                raise Stopping
+            self._check_serving()
             # The first read may be stale, because it only selects the predecessor to wait for. The read that decides
             # the result must be linearizable. That normally takes a round trip to a quorum.
             #
@@ -444,8 +460,7 @@ class LockQueue:
         loop = asyncio.get_running_loop()
         while True:
             self._quota.check_not_corrupt()
-            if self._is_stopping:
-                raise Stopping
+            self._check_serving()
             try:
                 await self._node.read_barrier(deadline)  # Raft's ReadIndex
                 break

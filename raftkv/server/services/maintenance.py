@@ -70,7 +70,9 @@ class MaintenanceService:
             ("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
             (
                 ServiceMethod("Alarm", self.alarm, mutates=True, inflight_limited=False, login=RequiredLogin.ANY_USER),
-                ServiceMethod("Status", self.status, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod(
+                    "Status", self.status, inflight_limited=False, login=RequiredLogin.NONE, serves_data=False
+                ),
                 ServiceMethod("Defragment", self.defragment, inflight_limited=False),
                 ServiceMethod("Hash", self.hash, inflight_limited=False),
                 ServiceMethod("HashKV", self.hash_kv, inflight_limited=False),

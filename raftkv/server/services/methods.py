@@ -2,8 +2,8 @@
 
 A unary method maps the bytes of a request to the bytes of the response. For streaming methods, see `ServiceMethod`.
 This layer counts each call, limits in-flight requests and request rates (`Admission`), and checks the caller's login
-(`Access`). During a leader outage, it rejects calls that require a leader. It also converts exceptions to a gRPC
-status (see `grpc_errors`).
+(`Access`). During a leader outage, it rejects calls that require a leader, and while the node is out of service, all
+calls that serve data. It also converts exceptions to a gRPC status (see `grpc_errors`).
 
 The layer uses no gRPC interceptors, because one interceptor would cost more per put than this whole layer.
 """
@@ -24,7 +24,7 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
 from raftkv.rpc.server import OverloadCheck
 from raftkv.server.auth.access import Access, RequiredLogin, token_of
-from raftkv.server.errors import DeadlineExceeded, NoLeader
+from raftkv.server.errors import DeadlineExceeded, NoLeader, OutOfService
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
 from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.measures import Histogram
@@ -89,6 +89,7 @@ class ServiceMethod:
         login: who may call the method while authentication is enabled: anyone (NONE), any logged-in user (ANY_USER), or
             only root (ROOT). Rate limits apply only to ANY_USER methods.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
+        serves_data: the method is refused while the node is out of service. False if it only describes the node.
     """
 
     name: str
@@ -100,6 +101,7 @@ class ServiceMethod:
     inflight_limited: bool = True
     login: RequiredLogin = RequiredLogin.ROOT
     waits_for_others: bool = False
+    serves_data: bool = True
 
 
 @dataclass(slots=True)
@@ -216,6 +218,8 @@ class MethodRegistry:
             try:
                 inflight.enter(size, is_unary=True)
                 try:
+                    if node.out_of_service and method.serves_data:
+                        raise OutOfService(node.out_of_service)
                     if not node.leader and requires_leader(context):
                         raise NoLeader
                     # A login token may mean that authentication is enabled, and this node has not applied that yet.
@@ -258,13 +262,15 @@ class MethodRegistry:
             try:
                 inflight.enter(size)
                 try:
+                    if self._node.out_of_service and method.serves_data:  # `_authorize` might wait for a leader
+                        raise OutOfService(self._node.out_of_service)
                     await self._authorize(method, context)
                     if rate_limiter:
                         rate_limiter.charge_request(caller := self._access.caller(context), size)
                     # `interrupt` ends an endless stream at shutdown. During a long leader outage, it also ends a stream
                     # that requires a leader.
                     with self.streams.open(
-                        requires_leader=requires_leader(context), endless=method.endless
+                        requires_leader=requires_leader(context), endless=method.endless, serves_data=method.serves_data
                     ) as interrupt:
                         async with (
                             interrupt.interruptible(),

@@ -34,7 +34,7 @@ from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.rpc.budget import Budget
 from raftkv.server.auth.access import Caller
-from raftkv.server.errors import DeadlineExceeded, InvalidField, NotSupported, Stopping, TooManyRequests
+from raftkv.server.errors import DeadlineExceeded, InvalidField, NotSupported, OutOfService, Stopping, TooManyRequests
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
@@ -339,6 +339,8 @@ class SessionStreamHandler:
     def _start(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         route = request.route
         try:
+            if self._node.out_of_service:  # the stream is about to end, but this request was already read
+                raise OutOfService(self._node.out_of_service)
             if request.trace is None:
                 route.handler(request, message, payload)
             else:

@@ -2,8 +2,8 @@
 
 As in etcd, a stream fails with `NoLeader` after three consecutive periodic checks have found no leader. This applies
 only if the client requires a leader (clientv3's `WithRequireLeader`). A stream fails with `Stopping` when the node
-shuts down. A handler that reads requests receives these errors from `Stream.read`. A handler that only sends
-responses gets them from whatever it is awaiting at that moment.
+shuts down, and with `OutOfService` when it may no longer serve data. A handler that reads requests receives these
+errors from `Stream.read`. A handler that only sends responses gets them from whatever it is awaiting at that moment.
 
 etcd's clientv3 abandons a watch on the first `NoLeader`, so a normal election must not cause that error. When a leader
 dies, its clients reopen their streams on a follower. An etcd follower accepts these streams, because it needs an
@@ -18,7 +18,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
 
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
-from raftkv.server.errors import NoLeader, RequestError, Stopping
+from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
 from raftkv.server.node_api import NodeApi
 
 CHECKS_WITHOUT_LEADER_MAX = 3
@@ -118,12 +118,13 @@ class Streams:
         self._loop = asyncio.get_running_loop()
         self._interrupt_on_stop: set[Interrupt] = set()  # one for each stream that never finishes by itself
         self._interrupt_without_leader: set[Interrupt] = set()  # one for each stream that requires a leader
+        self._interrupt_out_of_service: set[Interrupt] = set()  # one for each stream that serves data
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
 
     @contextlib.contextmanager
-    def open(self, *, requires_leader: bool, endless: bool) -> Iterator[Interrupt]:
+    def open(self, *, requires_leader: bool, endless: bool, serves_data: bool = True) -> Iterator[Interrupt]:
         """Register a stream for the duration of the block, and yield the `Interrupt` that can terminate it.
 
         The stream's handler must do its waiting inside `Interrupt.interruptible`.
@@ -131,17 +132,22 @@ class Streams:
         Args:
             requires_leader: the client would rather fail than wait for a leader.
             endless: the stream never finishes by itself, so it must be interrupted at shutdown.
+            serves_data: the stream must not be open while the node is out of service.
         Raises:
             NoLeader: the client requires a leader, and there has been none for a whole check interval.
-            Stopping: the node is shutting down.
+            Stopping: the node is shutting down, or out of service.
         """
         if self._stopping:
             raise Stopping
+        if self._node.out_of_service and serves_data:
+            raise OutOfService(self._node.out_of_service)
         if requires_leader and self._node.leaderless_s >= self._check_interval_s():
             raise NoLeader
         interrupt = Interrupt()
         if endless:
             self._interrupt_on_stop.add(interrupt)
+        if serves_data:
+            self._interrupt_out_of_service.add(interrupt)
         if requires_leader:
             self._interrupt_without_leader.add(interrupt)
             self._schedule_check()
@@ -150,6 +156,12 @@ class Streams:
         finally:
             self._interrupt_on_stop.discard(interrupt)
             self._interrupt_without_leader.discard(interrupt)
+            self._interrupt_out_of_service.discard(interrupt)
+
+    def end_data_streams(self, reason: str) -> None:
+        """Interrupt all streams that serve data, because the node has gone out of service for `reason`."""
+        for interrupt in self._interrupt_out_of_service:
+            interrupt.set(OutOfService(reason))
 
     def begin_shutdown(self) -> None:
         """Interrupt all endless streams and reject new streams, because the node is shutting down."""

@@ -88,6 +88,8 @@ class FakeNode:
         self.leases_asked: list[tuple[int, bool]] = []  # lease, renewed
         self.fatal_faults: list[BaseException] = []
         self.on_applied: Callable[[], None] = lambda: None
+        self.out_of_service = ""
+        self.on_out_of_service: Callable[[str], None] = lambda reason: None
         records = (StoreRecord(77, 7, 0), StoreRecord(self.node_id, 1, 0))
         self.conf = ConfState(voters=(77, self.node_id), stores=records)
         self.feature_level = FEATURE_LEVEL

@@ -1,0 +1,67 @@
+"""A node that is out of service refuses every call that serves data, and ends those that are open."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+from fake_node import Served, failure, trailers, until
+from lock_calls import elections, grant, keys, lock, lock_now, waiting
+
+from raftkv._pb import cluster_pb2, election_pb2, kv_pb2, lease_pb2, session_pb2, watch_pb2
+
+REASON = "not a member"
+DESCRIBING = {"raftkv.v1.Maintenance/Status", "raftkv.v1.Cluster/MemberList"}
+WITHIN_SESSION_STREAM = {"raftkv.v1.Session/Open", "raftkv.v1.Session/Close"}
+
+
+def go_out_of_service(served: Served) -> None:
+    served.node.out_of_service = REASON
+    served.node.on_out_of_service(REASON)
+
+
+async def assert_refused(call: object, executed: str = "no") -> None:
+    error = await failure(asyncio.wait_for(call, 20))
+    assert (error.code(), error.details()) == (
+        grpc.StatusCode.UNAVAILABLE,
+        f"raftkv: this node is out of service: {REASON}",
+    )
+    assert (trailers(error)["raftkv-error"], trailers(error)["raftkv-executed"]) == ("STOPPING", executed)
+
+
+async def test_every_method_is_refused_until_the_node_is_in_service_again(served: Served) -> None:
+    go_out_of_service(served)
+    for name in served.services.counts.keys() - DESCRIBING - WITHIN_SESSION_STREAM:
+        await assert_refused(served.raw(f"/{name}", b""))
+    await assert_refused(served.cluster.MemberList(cluster_pb2.MemberListRequest(linearizable=True)))
+    for name in DESCRIBING:
+        await served.raw(f"/{name}", b"")
+    assert not served.node.proposed
+    served.node.out_of_service = ""
+    await served.kv.Put(kv_pb2.PutRequest(key=b"k"))
+    await lock_now(served, b"l", await grant(served, 1))
+
+
+async def test_open_streams_and_waiting_locks_end(served: Served) -> None:
+    await lock_now(served, b"l", await grant(served, 1))
+    waiter = lock(served, b"l", await grant(served, 2))
+    await waiting(served, b"l", 2)
+    read = session_pb2.SessionRequest(
+        id=1, method=session_pb2.SESSION_METHOD_RANGE, payload=kv_pb2.RangeRequest(key=b"k").SerializeToString()
+    )
+    streams = [elections(served).Observe(election_pb2.LeaderRequest(name=b"l"))]
+    for name, request in {
+        "Watch/Watch": watch_pb2.WatchRequest(create_request=watch_pb2.WatchCreateRequest(key=b"k")),
+        "Lease/LeaseKeepAlive": lease_pb2.LeaseKeepAliveRequest(ID=1),
+        "Session/Stream": session_pb2.SessionRequests(requests=[read]),
+    }.items():
+        streams.append(served.channel.stream_stream(f"/raftkv.v1.{name}")())
+        await streams[-1].write(request.SerializeToString())
+    for stream in streams:
+        await stream.read()
+    go_out_of_service(served)
+    for stream in streams:
+        await assert_refused(stream.read())
+    await assert_refused(waiter, executed="unknown")
+    assert len(keys(served, b"l/")) == 2  # a retry at another node keeps its place
+    await until(lambda: not len(served.services.watches))
