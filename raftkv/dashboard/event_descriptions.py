@@ -29,7 +29,8 @@ _SENTENCES = {
     "transfer_aborted": "{node} gives up handing leadership to {peer}",
     "snapshot_needed": "{peer} is so far behind that {node} sends it a snapshot",
     "snapshot_accepted": "{node} has received a snapshot",
-    "store_lost": "{peer} has lost entries, so its votes no longer count",  # a "store" is a data directory
+    "store_lost": "{peer} has lost entries, so its votes no longer count",  # from nodes of older versions
+    "commit_conflict": "{node} and {peer} disagree about a committed entry",
     "last_write": "Last write under the old leader: revision {revision}",
     "first_write": "First write under the new leader: revision {revision}",
 }

@@ -89,7 +89,7 @@ def _propose_founding(raft: Raft) -> None:
     """Propose the founding change once all founders are present. Wait up to `founding_ticks` for other members."""
     members = raft.conf.voters
     # `current_record` builds a record from what the leader knows about the member's store. It returns None if the
-    # store is unknown or has lost entries.
+    # store is unknown.
     present_records = {
         voter: record for voter in members if _is_active(raft, voter) and (record := stores.current_record(raft, voter))
     }

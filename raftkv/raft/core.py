@@ -74,6 +74,7 @@ from raftkv.raft.types import (
     Index,
     LogReader,
     NodeId,
+    Promise,
     Role,
     Store,
     StoreId,
@@ -128,11 +129,12 @@ class Raft:
         self.sender_store = UNKNOWN_STORE  # the sender's store, while a message is being handled
         self.store_records: dict[NodeId, StoreRecord] = {}  # the records in the conf state, by node
         self.on_record = True  # whether this node's votes and acknowledgements count
-        # The stores that have lost entries, each with the last index that it had acknowledged.
-        self.lost_stores: dict[StoreId, Index] = {}
+        self.promises: dict[StoreId, Promise] = {}  # what this node has seen other stores hold
         self.stores_needing_snapshot: set[StoreId] = set()  # these stores lack the cluster's initial conf state
-        # Whether this node's disk was replaced, according to a peer. Such a node must not form a new cluster.
-        self.is_disk_replaced = False
+        self.is_barred = False  # whether this node must not lead; see `bar`
+        # The term and index of the newest entry that a connected peer has reported as committed. A majority has that
+        # entry unless a disk was rolled back, so a candidate that lacks it must not win.
+        self.commit_floor: tuple[Term, Index] = (0, 0)
         # Whether this leader won a *reunion*: an election in which too few stores were on record for a majority,
         # because the cluster was copied to new disks. Copies may vote in a reunion, but the vote must be unanimous.
         self.reunion = False
@@ -428,9 +430,15 @@ class Raft:
         """
         return membership.may_be_member(self, node)
 
-    def expected_store(self, peer: NodeId) -> tuple[StoreId, Index]:
-        """Return the store id on record for `peer`, and the index that its log must reach. Return (0, 0) if unknown."""
-        return stores.expected_store(self, peer)
+    def promise_of(self, peer: NodeId) -> Promise:
+        """Return the store on record for `peer`, and the least that it must hold."""
+        return stores.promise_of(self, peer)
+
+    def bar(self, reason: str) -> None:
+        """Stop leading or campaigning, until this method is called with an empty `reason`."""
+        self.is_barred = bool(reason)
+        if reason and self.role is not Role.FOLLOWER:
+            self.become_follower(self.term, leader=0, why=reason)
 
     def leader_unreachable(self, leader: NodeId) -> None:
         """Handle proof that the leader's process is dead: forget the leader and campaign after a short delay.
@@ -563,6 +571,8 @@ class Raft:
         """Set the known leader (0 for none). A leader change drops all unconfirmed reads."""
         if leader != self.leader:
             self.leader = leader
+            if leader not in (0, self.node_id):
+                stores.remember_promise(self, self.sender_store.id, self.term, 0)  # a leader's term is durable (R14)
             self.reads.drop()
             self.event("leader_changed")
 
@@ -576,6 +586,8 @@ class Raft:
         """
         assert term >= self.term, f"the term must not decrease from {self.term} to {term}"  # R11
         old_role = self.role
+        for progress in self.progress.values():
+            stores.remember_progress(self, progress)
         was_campaigning = old_role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
         # If the previous leader is known to be dead, waiting for it is pointless. So a failed campaign is retried soon.
         campaign_again = self.candidacy.leader_is_dead and not leader and was_campaigning

@@ -105,9 +105,8 @@ def promotable(raft: Raft) -> bool:
     return (
         raft.conf.is_voter(raft.node_id)
         and raft.log.snapshot_to_install is None
-        # `founders` is non-empty only while a new cluster is being formed. A node whose disk was replaced may start
-        # in that state too, although its cluster exists already. Such a node must not form a second cluster.
-        and not (raft.is_disk_replaced and raft.conf.founders)
+        and not raft.is_barred
+        and (raft.log.last_term, raft.log.last) >= raft.commit_floor
         # This node's store must be on record, or be a copy of the store on record.
         and (raft.on_record or stores.is_recorded_or_copy(raft, raft.node_id, raft.store))
     )
@@ -236,6 +235,14 @@ def _report_suspected_leader(raft: Raft, sender: NodeId) -> None:
         raft.event("leader_doubted", peer=sender)
 
 
+def _is_up_to_date(raft: Raft, request: PreVote | Vote) -> bool:
+    """Return whether the candidate's log covers this node's log, and all that peers have reported as committed."""
+    return (
+        raft.log.up_to_date(request.last_index, request.last_term)
+        and (request.last_term, request.last_index) >= raft.commit_floor
+    )
+
+
 def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
     """Reply whether we would vote for `sender`. Pre-votes are not binding, so we may grant several."""
     if raft.disk_stalled:
@@ -245,7 +252,7 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
         raft.candidacy.ignored_pre_votes[sender] = IgnoredPreVote(raft.now, message, raft.sender_store)
         return
     can_vote = message.term > raft.term or raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
-    if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
+    if can_vote and _is_up_to_date(raft, message):
         candidacy = raft.candidacy
         if not stores.is_on_record(raft, sender, raft.sender_store):
             pass  # a sender that is not on record needs every vote to win, so do not delay our campaign for it
@@ -306,7 +313,7 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
     if raft.disk_stalled:
         return
     can_vote = raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
-    if can_vote and raft.log.up_to_date(message.last_index, message.last_term):
+    if can_vote and _is_up_to_date(raft, message):
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, leader=0, why=f"votes for {sender}")
         assert raft.vote in (0, sender)  # R12 in docs/invariants.md: one vote per term

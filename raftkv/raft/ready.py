@@ -59,9 +59,9 @@ EVENT_KINDS = frozenset(
         "snapshot_needed",  # node `peer` needs entries that this node has already compacted
         "snapshot_accepted",  # a received snapshot replaces log and state
         "snapshot_ignored",  # the log already covers a received snapshot
-        # The data directory (store) of node `peer` lost entries that it had acknowledged (see `detail`). The votes
-        # of `peer` no longer count.
-        "store_lost",
+        # A committed entry is missing from the leader's log, which only a rolled-back disk can cause. Either this node
+        # has that entry and `peer` leads, or this node leads and `peer` has it.
+        "commit_conflict",
         "message_ignored",  # node `peer` sent an invalid message; `detail` describes the problem
     }
 )

@@ -205,7 +205,8 @@ def on_append_reply(raft: Raft, sender: NodeId, message: AppendReply) -> None:
             stores.reset_progress(raft, sender, progress.store)
         return
     if not 0 <= message.index <= log.last:
-        raft.report_ignored(sender, f"acknowledges index {message.index}, but the log ends at {log.last}")
+        detail = f"acknowledges index {message.index}, but the log ends at {log.last}"
+        raft.event("commit_conflict", peer=sender, detail=detail)
         return
     match_advanced = progress.record_accepted(message.index)
     if match_advanced or (progress.match == message.index and progress.state is ProgressState.PROBE):
@@ -272,6 +273,9 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
         return
     log = raft.log
     prev_index = message.prev_index
+    if prev_index <= log.commit and _contradicts_commit(raft, message):
+        raft.event("commit_conflict", peer=sender, detail=f"the leader lacks entries up to {log.commit}")
+        return
     if prev_index < log.commit:
         # This is an old message. Committed entries are the same on all nodes, so they can be acknowledged.
         reply_append(raft, sender, log.commit)
@@ -292,9 +296,6 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
             start += 1
         entries = entries[start:]
         if entries and entries[0].index <= log.last:
-            if entries[0].index <= log.commit:
-                raft.report_ignored(sender, f"entry {entries[0].index} conflicts with a committed entry")
-                return
             assert raft.role is Role.FOLLOWER  # R2: a leader never overwrites its own log
             log.truncate(entries[0].index)
             raft.verified_index = min(raft.verified_index, log.last)
@@ -305,6 +306,16 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
     if message.commit > log.commit:
         log.commit_to(min(message.commit, last))  # R9: commit only the entries that this append has verified
     reply_append(raft, sender, last)
+
+
+def _contradicts_commit(raft: Raft, message: Append) -> bool:
+    """Return whether the leader's log differs from this node's committed entries. `prev_index` must be committed."""
+    log = raft.log
+    count = min(len(message.entries), log.commit - message.prev_index)
+    index, term = message.prev_index + count, message.entries[count - 1].term if count else message.prev_term
+    own_term = log.term(index)
+    # Terms never decrease, so a compacted entry has at most the term of the last compacted one.
+    return term > (log.term(log.first - 1) or 0) if own_term is None else term != own_term
 
 
 def _describe_invalid_entries(message: Append) -> str:

@@ -5,8 +5,9 @@ store. A node whose data directory was emptied, or replaced by an older copy, ha
 must not count. The conf state (the cluster membership) records the store of each voter; that store is *on record*.
 Votes and acknowledgements from any other store are ignored.
 
-A store is *lost* (`Raft.lost_stores`) if its log lacks entries that its node had acknowledged. Replies from a lost
-store do not count either, although the conf state still lists that store.
+A disk that is rolled back as a whole keeps its id. So each node remembers what it has seen a store promise
+(`Promise`), and tells that store's node when they connect. A store that falls short of a promise is *lost*. Its node is
+not admitted until it has given the store a new id.
 
 To see why this is safe, treat each (node, store) pair as a separate server in Raft's safety proof. A lost store is then
 a permanently failed server. The same node with a different store is a new server. Like any new server, the node joins
@@ -35,7 +36,6 @@ from raftkv.raft import conf_changes, quorum
 from raftkv.raft.progress import Inflights, Progress
 from raftkv.raft.quorum import VoteResult
 from raftkv.raft.types import (
-    INDEX_MAX,
     UNKNOWN_STORE,
     ConfChange,
     ConfChangeKind,
@@ -43,6 +43,7 @@ from raftkv.raft.types import (
     EntryKind,
     Index,
     NodeId,
+    Promise,
     Role,
     Store,
     StoreId,
@@ -59,7 +60,7 @@ def is_on_record(raft: Raft, node: NodeId, store: Store) -> bool:
     if not raft.store_records:  # the cluster is still being formed, or was formed by an older raftkv version
         return True
     record = raft.store_records.get(node)
-    return record is not None and record.store == store.id and store.id not in raft.lost_stores
+    return record is not None and record.store == store.id
 
 
 def is_recorded_or_copy(raft: Raft, node: NodeId, store: Store) -> bool:
@@ -108,6 +109,7 @@ def progress_of_sender(raft: Raft, sender: NodeId) -> Progress | None:
 
 def reset_progress(raft: Raft, peer: NodeId, store: Store) -> Progress:
     """Reset and return the progress of `peer`, which has switched to another store or has lost entries."""
+    remember_progress(raft, raft.progress[peer])
     config = raft.config
     inflights = Inflights(config.inflight_appends_max, config.inflight_bytes_max)
     progress = Progress(next_index=raft.log.last + 1, tick=raft.now, inflights=inflights)
@@ -168,9 +170,7 @@ def _result_on_record(raft: Raft, conf: ConfState, *, on_record: bool) -> tuple[
     result = VoteResult.PENDING
     if on_record:
         counted_votes = {
-            voter: granted
-            for voter, granted in votes.items()
-            if records.get(voter) == voter_stores[voter].id and voter_stores[voter].id not in raft.lost_stores
+            voter: granted for voter, granted in votes.items() if records.get(voter) == voter_stores[voter].id
         }
         result = quorum.vote_result(conf, counted_votes)
     if result is not VoteResult.WON:
@@ -215,36 +215,43 @@ def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...
 
 
 def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
-    """Return the leader's up-to-date record of the store of `node`, or None if the store is unknown or lost.
+    """Return the leader's up-to-date record of the store of `node`, or None if the store is unknown.
 
     A record consists of the node's id, the store's id, and the last log index known to be durable in that store.
     """
     if node == raft.node_id:
         return StoreRecord(node, raft.store.id, raft.log.stable) if raft.store.id else None
     progress = raft.progress.get(node)
-    if progress is None or not progress.store.id or progress.store.id in raft.lost_stores:
+    if progress is None or not progress.store.id:
         return None
     return StoreRecord(node, progress.store.id, progress.match)
 
 
-def expected_store(raft: Raft, peer: NodeId) -> tuple[int, Index]:
-    """Return the id of the store that `peer` should have, and the index that its log must reach; (0, 0) if unknown.
+def remember_promise(raft: Raft, store: StoreId, term: Term, last: Index) -> None:
+    """Remember that `store` has durably reached `term`, and has the committed entries up to `last`."""
+    known = raft.promises.get(store, Promise())
+    raft.promises[store] = Promise(store, max(known.term, term), max(known.last, last))
 
-    Both values are sent to the peer. If the peer's log ends before that index, the peer gives its store a new id.
-    A lost store must take a new id even if its log has caught up since. So for a lost store the index is `INDEX_MAX`,
-    which no log reaches.
-    """
-    record, progress = raft.store_records.get(peer), raft.progress.get(peer)
-    if progress is not None and progress.store.id in raft.lost_stores:
-        return progress.store.id, INDEX_MAX
+
+def remember_progress(raft: Raft, progress: Progress) -> None:
+    """Remember what a follower has acknowledged to this leader. A later leader may truncate what is not committed."""
+    if progress.match:
+        remember_promise(raft, progress.store.id, raft.term, min(progress.match, raft.log.commit))
+
+
+def promise_of(raft: Raft, peer: NodeId) -> Promise:
+    """Return the recorded store of `peer`, and what this node has seen it promise. The id is 0 without a record."""
+    record = raft.store_records.get(peer)
     if record is None:
-        return 0, 0
-    # `record.last` was the store's last log index when the record was made.
-    return record.store, INDEX_MAX if record.store in raft.lost_stores else record.last
+        return Promise()
+    if peer in raft.progress:
+        remember_progress(raft, raft.progress[peer])
+    remember_promise(raft, record.store, 0, record.last)
+    return raft.promises[record.store]
 
 
 def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool) -> None:
-    """Check whether a newly connected peer needs a snapshot or has lost entries that it had acknowledged.
+    """Check whether a newly connected peer needs a snapshot or lacks entries that it had acknowledged.
 
     `store`, `term` and `last` (the last durable index) are reported by the peer. `blank` means that the peer is joining
     without knowing the cluster's initial conf state.
@@ -260,21 +267,11 @@ def peer_connected(raft: Raft, peer: NodeId, store: Store, term: Term, last: Ind
         raft.stores_needing_snapshot.add(store.id)
     else:
         raft.stores_needing_snapshot.discard(store.id)
-    record, progress = raft.store_records.get(peer), raft.progress.get(peer)
-    if progress is not None and progress.store.id not in (0, store.id):
-        progress = reset_progress(raft, peer, store)  # new conf changes must not record the old store
-    required_index = record.last if record is not None and record.store == store.id else 0
-    lacks_entries = last < required_index
-    if progress is not None and progress.match and progress.store.id == store.id and term <= raft.term:
-        # In our current term, the peer has acknowledged the entries up to `progress.match`. If it now reports a shorter
-        # log or an earlier term, it has lost data. A peer in a later term is exempt from this check, because a newer
-        # leader may have made it truncate uncommitted entries.
-        required_index = max(required_index, progress.match)
-        lacks_entries = last < required_index or term < raft.term
-    if not lacks_entries:
+    progress = raft.progress.get(peer)
+    if progress is None:
         return
-    if record is not None and record.store == store.id and store.id not in raft.lost_stores:
-        raft.lost_stores[store.id] = required_index
-        raft.event("store_lost", peer=peer, detail=f"its log ends at {last}, but it had acknowledged {required_index}")
-    if progress is not None:
+    # A peer in a later term may have truncated uncommitted entries for a newer leader. The greeting may also be an old
+    # one that was delayed; then the reset costs one probe.
+    lacks_entries = progress.store.id == store.id and term <= raft.term and last < progress.match
+    if lacks_entries or progress.store.id not in (0, store.id):
         reset_progress(raft, peer, store)

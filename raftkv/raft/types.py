@@ -63,6 +63,10 @@ class HardState:
     commit: Index
 
 
+TERM_STARTS_MAX = 256
+"""A node remembers where this many of the latest terms begin, even after it has compacted their entries. A leader can
+then tell whether another node's committed entry was ever part of its log."""
+
 ORIGINS_MAX = 16
 """The maximum number of earlier ids kept for a data directory (see `Store`). The oldest ids are dropped."""
 
@@ -95,6 +99,19 @@ class StoreRecord(NamedTuple):
     store: StoreId
     last: Index
     """The store's last log index when the record was made. If the log is shorter now, the store has lost entries."""
+
+
+class Promise(NamedTuple):
+    """The least that a store must hold for ever, because another node has seen it there."""
+
+    store: StoreId = 0
+    term: Term = 0
+    last: Index = 0
+    """The last of the committed entries that the store has acknowledged."""
+
+    def is_broken_by(self, store: Store, term: Term, last: Index) -> bool:
+        """Return whether this promise is that of `store`, whose term or last durable index falls short of it."""
+        return self.store == store.id and (term < self.term or last < self.last)
 
 
 @dataclass(frozen=True, slots=True)

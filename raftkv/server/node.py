@@ -18,6 +18,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 
 import structlog
 import uvloop
@@ -117,10 +118,14 @@ def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
         "replica_set_aside",
         node=config.name,
         path=str(path),
-        detail="kept so that you can investigate why it differed; delete it if you do not need it",
+        detail="it may hold writes that the cluster lacks; raftkv never deletes it"
+        if "cause" in cluster_info
+        else "kept so that you can investigate why it differed; delete it if you do not need it",
     )
+    if "members" not in cluster_info:
+        return None  # the cluster is not formed yet, so the node takes part in that as at its first start
     members = {int(node, 16): (name, address) for node, (name, address) in cluster_info["members"].items()}
-    return JoinInfo(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members)
+    return JoinInfo(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members, "cause" in cluster_info)
 
 
 def _first_leaf_exception(error: BaseException) -> BaseException:
@@ -177,8 +182,10 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     # `Replica` is the Raft logic without I/O. `Runtime` connects it to the disk, the peers and the clock.
     runtime = Runtime(config, storage, Replica(raft, incarnation), incarnation, tls.dial_peer)
     # `runtime.incoming` holds the streams that peers have opened to this node.
-    peer_service = PeerService(runtime.node_id, runtime.cluster_id, raft.may_be_member, runtime, runtime.incoming)
-    snapshots = SnapshotReceiver(peer_service.check_caller, storage, raft, runtime.on_snapshot)
+    peer_service = PeerService(runtime.node_id, runtime.gate, runtime, runtime.incoming)
+    snapshots = SnapshotReceiver(
+        partial(peer_service.check_caller, is_snapshot=True), storage, raft, runtime.on_snapshot
+    )
     peer_server = Server({STREAM_PATH: peer_service.stream, SNAPSHOT_PATH: snapshots.snapshot})
     peer_server.tls = tls.peer_port
     peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"
@@ -201,10 +208,9 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     )
     health.register(client_server)
     runtime.serving_status.on_change = health.update
-    if config.rejoin:
-        # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes. `store_check`
-        # notices that the votes are ignored, and `rejoin` then asks the cluster to readmit the node.
-        runtime.store_check.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.store_check), "rejoin")
+    if config.rejoin or (join_info is not None and join_info.was_preserved):
+        # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes.
+        runtime.gate_host.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.gate), "rejoin")
     await listeners.bind(client_server, config.listen_client, "listen_client")
     http = HttpPorts(runtime, client_services, client_server, tls)
     await http.start()

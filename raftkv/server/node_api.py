@@ -210,6 +210,10 @@ class NodeApi(Protocol):
         """
         ...
 
+    def invite(self, member: int) -> None:
+        """If `member` runs in another history, tell it to preserve its data and join this one."""
+        ...
+
     def peer_progress(self) -> Mapping[int, ProgressStatus]:
         """Return the replication progress of each peer by id. The result is empty unless this node is the leader."""
         ...

@@ -38,7 +38,6 @@ from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import (
-    UNKNOWN_STORE,
     ConfChange,
     ConfState,
     Entry,
@@ -46,8 +45,10 @@ from raftkv.raft.types import (
     NodeId,
     Role,
     SnapshotMeta,
-    Store,
 )
+from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.driver import Driver
 from raftkv.replica.effects import Answers, Apply, Persist
 from raftkv.replica.leases.lessor import LeaseTimeLeft
@@ -57,7 +58,6 @@ from raftkv.replica.replica import Replica
 from raftkv.rpc.connection import Dial, dial
 from raftkv.server.activity import Activity
 from raftkv.server.config import NodeConfig, has_port
-from raftkv.server.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.server.corruption_host import NodeCorruptionHost
 from raftkv.server.disk.file_pins import FilePins
 from raftkv.server.disk.log_compaction import LogCompaction
@@ -75,12 +75,11 @@ from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.measures import Measures
 from raftkv.server.members import relay
-from raftkv.server.members.store_check import NOT_A_MEMBER, StoreCheck
+from raftkv.server.members.gate_host import NodeGateHost
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus, SpooledSnapshot
 from raftkv.server.open_files import pinned_files_max
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.commit_notices import CommitNotices, LocalReaders
-from raftkv.server.peers.greeting import Greeting
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Peers
 from raftkv.server.pending_requests import PendingRequests, Waiter
@@ -150,7 +149,7 @@ class Runtime:
             storage.log, self._loop, self._on_persisted, storage.exit_fatal, self.measures.fsyncs
         )
         self.incoming = IncomingStreams()  # the streams that peers have opened to this node
-        self.peers = Peers(self.node_id, self.cluster_id, incarnation, self, dial)  # the streams to peers ("links")
+        self.peers = Peers(self.node_id, incarnation, self, dial)  # the streams to peers ("links")
         # Times the commands of traced requests. `_tracer.timings` is empty unless a command is being timed.
         self._tracer = CommandTracer(self._raft, self.peers.send, self.name_of)
         # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
@@ -203,9 +202,10 @@ class Runtime:
         self._closed = False
         self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
         self._last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
-        self._newcomer_addresses: dict[NodeId, tuple[str, ...]] = {}  # a newcomer is a peer not yet known as a member
-        # Checks that each member still has the data directory (its "store") that the cluster has on record.
-        self.store_check = StoreCheck(config, storage, self._raft, self.peers, self.on_peer_address)
+        self.gate_host = NodeGateHost(
+            config, storage, self._raft, self.peers, self.incoming, self.write_log, lambda: self._on_corrupt_state(True)
+        )
+        self.gate = self.gate_host.gate  # admits peers, and knows whether this node's data may be used
         self.freshness = Freshness(self._read_without_timeout)  # tracks how stale this node's state can be
         # A health check that issues a linearizable read about once a second.
         self._read_probe = ReadProbe(
@@ -393,7 +393,11 @@ class Runtime:
     @property
     def feature_level(self) -> int:
         """The highest feature level (version of the log entry formats) that all members are known to support."""
-        return self.store_check.feature_level
+        return self.gate.feature_level
+
+    def invite(self, member: NodeId) -> None:
+        """If `member` runs in another history, tell it to preserve its data and join this one."""
+        self.gate.invite(member)
 
     def peer_progress(self) -> Mapping[NodeId, ProgressStatus]:
         """Return the replication progress of each peer. The result is empty unless this node is the leader."""
@@ -462,7 +466,7 @@ class Runtime:
         for member, addresses in sorted(self.storage.peer_addresses(conf).items()):
             attributes = attributes_by_member.get(member)
             # As in etcd, a member that has never been started has no name.
-            configured_name = self.storage.name_of(member) if self.store_check.has_started(member) else ""
+            configured_name = self.storage.name_of(member) if self.gate.has_started(member) else ""
             member_infos.append(
                 MemberInfo(
                     member_id=member,
@@ -472,7 +476,7 @@ class Runtime:
                     else tuple(map(self.config.peer_url, addresses[:1])),
                     client_urls=tuple(attributes.client_urls) if attributes else (),
                     is_learner=not conf.is_voter(member),
-                    standing=self.store_check.reason_votes_ignored(member),  # "" if the member's votes count
+                    standing=self.gate.reason_votes_ignored(member),  # "" if the member's votes count
                 )
             )
         return member_infos
@@ -566,36 +570,33 @@ class Runtime:
         """Return the name of a member, or "" if it is unknown."""
         return self.storage.name_of(peer)
 
-    def greeting(self, peer: NodeId) -> Greeting:
+    def greeting(self, peer: NodeId, *, with_snapshot: bool) -> Greeting:
         """Return the handshake metadata that this node sends when it opens a stream to `peer`."""
-        return self.store_check.greeting(peer)
+        return self.gate.greeting(peer, with_snapshot=with_snapshot)
 
-    def on_greeted(self, sender: NodeId, greeting: Greeting) -> str:
-        """Check the handshake of a new stream from `sender`. Return the reason to reject it, or "" to accept it."""
-        reason = self.store_check.on_greeted(sender, greeting)
+    def on_greeted(self, caller: Caller | None) -> None:
+        """React to a greeting. An admitted `caller` may be a new member that this node does not know yet."""
+        if caller is not None and has_port(address := caller.greeting.address):
+            if not self.peers.has_link(caller.node) or caller.node not in self._raft.conf.members():
+                self._update_links(self._raft.conf)
+            if self.peers.has_link(caller.node):
+                self.peers.prefer(caller.node, address)
+        self._update_health()
         self._schedule_turn()
-        return reason
-
-    def on_peer_address(self, peer: NodeId, address: str) -> None:
-        """Record the address that a peer announced. The peer may be a new member that this node does not know yet."""
-        if not has_port(address):
-            return  # empty, or malformed
-        if not self.peers.has_link(peer):
-            self._newcomer_addresses[peer] = (address,)
-            self._update_links(self._raft.conf)
-        else:
-            self.peers.prefer(peer, address)  # dial this address first
 
     def _update_links(self, conf: ConfState) -> None:
-        """Maintain a stream to each member of `conf`, and to each newcomer that has announced its address."""
-        members = conf.members()
-        self._newcomer_addresses = {
-            node: addresses for node, addresses in self._newcomer_addresses.items() if node not in members
+        """Maintain a stream to each member of `conf`, and to each other peer that has an admitted stream open."""
+        callers: dict[NodeId, Sequence[str]] = {
+            caller.node: (caller.greeting.address,) for caller in self.gate.callers if has_port(caller.greeting.address)
         }
-        self.peers.update(self.spawn, {**self._newcomer_addresses, **self.storage.peer_addresses(conf)})
+        members = {node: addresses for node, addresses in self.storage.peer_addresses(conf).items() if addresses}
+        self.peers.update(self.spawn, callers | members)
 
-    def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store = UNKNOWN_STORE) -> None:
-        """Handle a batch of messages from a peer. `store` identifies the peer's data directory."""
+    def on_messages(self, caller: Caller, messages: list[PeerMessage]) -> None:
+        """Handle a batch of messages from a peer."""
+        sender, store = caller.node, caller.greeting.store
+        if not self.gate.trusts(caller):
+            messages = [message for message in messages if self.gate.screen(caller, message)]
         if self._ticker.skipped_ticks:
             self._deliver_skipped_ticks()
         if sender == self._last_seen_leader:
@@ -626,6 +627,7 @@ class Runtime:
 
     def on_connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to a peer."""
+        self.gate.accepted_by(peer)
         self.replica.connected(peer)
         self._leases.connected(peer)
         self._corruption_check.connected()
@@ -635,11 +637,14 @@ class Runtime:
         """Handle a broken stream to or from a peer, which may mean that the peer has crashed."""
         self.replica.disconnected(peer)
         self._leader_probe.probe_if_leader(peer)
+        if peer not in self._raft.conf.members() and not self.stopping:
+            self._update_links(self._raft.conf)
         self._schedule_turn()
 
-    def on_refused(self, peer: NodeId, reason: str) -> None:
+    def on_refused(self, peer: NodeId, refusal: Refusal) -> None:
         """Handle a peer's rejection of this node's stream."""
-        self.store_check.on_refused(peer, reason)
+        self.gate.refused_by(peer, refusal)
+        self.on_greeted(None)
 
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
@@ -707,6 +712,8 @@ class Runtime:
         If a synchronous write would be faster, return False instead. The driver then calls `write`.
         """
         if self._raft.role is Role.LEADER:
+            if not self.gate.history.id:
+                self.gate.begin_history()
             self._commit_notices.appended()
             if self._tracer.timings:
                 self._tracer.proposed(persist.entries)
@@ -774,7 +781,7 @@ class Runtime:
         self.on_applied()
         self._compaction.installed(meta.index)
         self._update_links(meta.conf)
-        self.store_check.update()
+        self._update_health()
         self.storage.close_replaced_states()
         self.measures.snapshots["installed"] += 1
         self._log.info("snapshot_installed", index=meta.index, term=meta.term)
@@ -823,7 +830,6 @@ class Runtime:
 
     def _conf_changed(self, conf: ConfState, applies: Sequence[Apply]) -> None:
         """Update the peer connections after a membership change, and answer the requests for that change."""
-        self._newcomer_addresses.clear()
         self._update_links(conf)
         log = self.storage.log
         # If older raftkv versions would misread this membership, switch to a log format that they cannot open.
@@ -881,8 +887,6 @@ class Runtime:
         self._corruption_check.work()  # starts or concludes a comparison of hashes, if one is due
         self.space.work()  # starts any compaction or measurement that is due
         self._tracer.drop_expired_timings()
-        # Cancel the incoming stream of each peer for which the lambda returns False.
-        self.incoming.cancel_removed_members(lambda peer: self.peers.has_link(peer) or self._raft.may_be_member(peer))
         self._update_health()
 
     def _has_background_work(self) -> bool:
@@ -921,13 +925,13 @@ class Runtime:
         lag = self._raft.commit - self.machine.applied_index
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = self._driver.is_installing or lag > self.config.apply_lag_max
-        self.store_check.update()
-        self._set_out_of_service(self.store_check.reason if self.store_check.reason == NOT_A_MEMBER else "")
+        standing = self.gate_host.update()
+        self._set_out_of_service("" if standing.serves else standing.reason)
         # `awaited_index` is the log index that must be applied before the next read can be served.
         self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
-        # `is_diverged` means that the state is corrupt. `store_check.reason` says why this node's votes are ignored.
-        reason = self.out_of_service or ("replica differs" if self.machine.is_diverged else self.store_check.reason)
+        # `is_diverged` means that the state is corrupt. `standing.reason` says why this node's votes are ignored.
+        reason = self.out_of_service or ("replica differs" if self.machine.is_diverged else standing.reason)
         self.serving_status.update(
             self.leader,
             self._log_writer.late_since,  # the time at which the current disk write counts as overdue
@@ -941,6 +945,7 @@ class Runtime:
         """Log a Raft event. If the leader has changed, update the health status."""
         self.measures.events[event.kind] += 1
         self.activity.on_event(event)
+        self.gate.on_event(event)
         fields: dict[str, object] = {"term": event.term}
         if event.leader:
             fields["leader"] = f"{event.leader:x}"
@@ -950,6 +955,8 @@ class Runtime:
             fields["detail"] = event.detail
         if event.kind in REPEATED_EVENTS:
             self._repeated_event_logs[event.kind].add(**fields)
+        elif event.kind == "commit_conflict":
+            self._log.error(event.kind, **fields)
         else:
             self._log.info(event.kind, **fields)
         if event.kind == "leader_doubted":  # another node suspects that the leader has failed

@@ -434,10 +434,8 @@ class SimCluster:
 
     def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
         self.add_to_trace(f"{node.id} event   {describe_event(event)}")
-        if event.kind == "store_lost":  # Raft claims that the disk of `event.peer` has lost acknowledged entries
-            raise InvariantViolation(
-                "D8", f"node {node.id} wrongly reports that node {event.peer} has lost entries: {event.detail}"
-            )
+        if event.kind == "commit_conflict":
+            raise InvariantViolation("R7", f"node {node.id} finds a conflict with node {event.peer}: {event.detail}")
         if event.kind == "leader_doubted":  # Raft asks the node to check whether its leader is still running
             self.on_connection_refused(node.id, node.raft.leader)
 
@@ -458,14 +456,11 @@ class SimCluster:
         dialer, peer_node = self.nodes[node], self.nodes[peer]  # `dialer` has opened the connection
         raft, store = dialer.raft, dialer.store
         term, last_index, knows_no_members = raft.term, raft.log.durable, not raft.conf.members()
-        # According to the conf state of `node`, `peer` has this disk, and its log reaches at least this index.
-        expected_store, expected_last_index = raft.expected_store(peer)
+        promise = raft.promise_of(peer)
 
         def accept() -> None:
-            if expected_store == peer_node.store.id and expected_last_index > peer_node.raft.log.durable:
-                raise InvariantViolation(
-                    "D8", f"node {node} wrongly expects entry {expected_last_index} on the intact disk of {peer}"
-                )
+            if promise.is_broken_by(peer_node.store, peer_node.raft.term, peer_node.raft.log.durable):
+                raise InvariantViolation("D8", f"node {node} wrongly expects {promise} of the intact disk of {peer}")
             peer_node.raft.peer_connected(node, store, term, last_index, blank=knows_no_members)
 
         peer_node.post_event(accept)

@@ -3,6 +3,8 @@
     key                       value
     "i"                       identity: format version, cluster id, node id, creation time, name
     "b"                       boot count: how many times this log has been opened
+    "h"                       the history that the entries belong to (`raftkv.replica.admission.history`); optional
+    "t"                       index and term of the first entry of the latest terms that are compacted; optional
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
     "s"                       name of the directory with the state machine's current database
     "x" <index>               entry: term of the entry before it, its own term, kind, data
@@ -52,6 +54,8 @@ KEY_IDENTITY = b"i"
 KEY_BOOT_COUNT = b"b"
 KEY_SNAPSHOT_META = b"m"  # a `SnapshotMeta` of the compacted prefix
 KEY_STATE_NAME = b"s"
+KEY_HISTORY = b"h"
+KEY_TERM_STARTS = b"t"
 KEY_ENTRY = b"x"
 KEY_ENTRY_END = b"y"  # after every entry's key
 _TAIL_SUFFIX = b"t"
@@ -63,6 +67,7 @@ CHECKSUM_BYTES = 4
 _pack_checksum = struct.Struct("<I").pack
 _U64 = struct.Struct(">Q")
 
+_TERM_START = struct.Struct(">QQ")  # index, term
 _ENTRY_KEY = struct.Struct(">cQ")
 _ENTRY_PREFIX = struct.Struct(">cQQQB")  # key, then previous term, term, kind
 _ENTRY_HEADER = struct.Struct(">QQB")  # previous term, term, kind
@@ -282,6 +287,14 @@ def decode_identity(value: bytes) -> Identity:
         raise BadRecord("the record is too short for its header")
     version, cluster_id, node_id, created_unix_s = _IDENTITY.unpack_from(body)
     return Identity(cluster_id, node_id, body[_IDENTITY.size :].decode(), created_unix_s, version)
+
+
+def encode_term_starts(starts: Sequence[tuple[int, int]]) -> bytes:
+    return append_checksum(KEY_TERM_STARTS, b"".join([_TERM_START.pack(*start) for start in starts]))
+
+
+def decode_term_starts(value: bytes) -> list[tuple[int, int]]:
+    return list(_TERM_START.iter_unpack(verify_checksum(KEY_TERM_STARTS, value)))
 
 
 def encode_number(key: bytes, number: int) -> bytes:

@@ -54,6 +54,8 @@ class LoadedLog:
     boot_count: int  # how many times the log has been opened before
     state_name: str  # the directory that holds the current state
     index: LogIndex  # the terms of all entries
+    history: bytes  # empty if none is stored
+    term_starts: list[tuple[int, int]]  # (index, term), in the compacted prefix
 
 
 def watermark_path(path: Path) -> Path:
@@ -293,7 +295,17 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
             f"the last write ended at index {tail.last_index}, term {tail.last_term}, commit {tail.commit}",
             DAMAGED_STORE_ADVICE,
         )
-    return LoadedLog(tail, meta, boot_count, state_name.decode(), log_index)
+    history = engine.get(keys.KEY_HISTORY, verify_checksums=True)
+    term_starts = engine.get(keys.KEY_TERM_STARTS, verify_checksums=True)
+    return LoadedLog(
+        tail,
+        meta,
+        boot_count,
+        state_name.decode(),
+        log_index,
+        keys.verify_checksum(keys.KEY_HISTORY, history) if history else b"",
+        keys.decode_term_starts(term_starts) if term_starts else [],
+    )
 
 
 def _last_tail(engine: Engine) -> Tail | None:

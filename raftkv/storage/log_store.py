@@ -24,7 +24,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.raft.types import Compacted, ConfState, Entry, HardState, SnapshotMeta
+from raftkv.raft.types import TERM_STARTS_MAX, Compacted, ConfState, Entry, HardState, SnapshotMeta
 from raftkv.storage import keys, log_opening
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import Engine, EngineOptions, error_text
@@ -64,6 +64,10 @@ class LogStore:
         """How many times this log has been opened, including this time. No two runs of the node get the same number."""
         self.repaired = repaired
         """A description of the torn last write that `open` discarded, or None if no repair was needed."""
+        self.history = loaded.history
+        """What `save_history` was last given; empty if it was never called."""
+        self.term_starts = loaded.term_starts
+        """The index and term of the first entry of each of the latest terms in the compacted prefix."""
         self.path = engine.path
         self._engine = engine
         self._watermark = watermark
@@ -195,6 +199,20 @@ class LogStore:
         self._write_batch(batch, self._tail)
         self._meta = meta
 
+    def save_history(self, history: bytes) -> None:
+        """Record to which history the entries belong."""
+        batch = self._engine.batch(sync=True)
+        batch.put(keys.KEY_HISTORY, keys.append_checksum(keys.KEY_HISTORY, history))
+        self._write_batch(batch, self._tail)
+        self.history = history
+
+    def save_term_starts(self, starts: Sequence[tuple[int, int]]) -> None:
+        """Replace `term_starts` with those of a snapshot."""
+        self.term_starts = list(starts)
+        batch = self._engine.batch(sync=True)
+        batch.put(keys.KEY_TERM_STARTS, keys.encode_term_starts(starts))
+        self._write_batch(batch, self._tail)
+
     def needs_format_for(self, conf: ConfState) -> bool:
         """Return whether storing `conf` requires a newer format version than the log has."""
         return keys.format_for(conf) > self.identity.format_version
@@ -249,6 +267,11 @@ class LogStore:
         assert meta.term == self._index.term(meta.index), f"cannot compact to {meta.index}: the terms differ"
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
+        _, known_term = self.term_starts[-1] if self.term_starts else (0, 0)
+        if meta.term > known_term:
+            new_starts = [(index, term) for index, term in self._index.term_starts(meta.index) if term > known_term]
+            self.term_starts = [*self.term_starts, *new_starts][-TERM_STARTS_MAX:]
+            batch.put(keys.KEY_TERM_STARTS, keys.encode_term_starts(self.term_starts))
         self._write_batch(batch, replace(self._tail, commit=max(self._tail.commit, meta.index)))
         self._meta = meta
         # Update `_index` before deleting from disk. Otherwise a concurrent `_read` would report a deleted entry as

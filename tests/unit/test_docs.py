@@ -14,9 +14,9 @@ import pytest
 
 import raftkv
 from raftkv.cli import cli, environment
+from raftkv.replica.admission import standing
 from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
-from raftkv.server.members import store_check
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("*/README.md")])
@@ -57,7 +57,7 @@ def test_every_reason_not_to_serve_is_explained() -> None:
     source = "".join(path.read_text() for path in (ROOT / "raftkv" / "server" / "health").glob("*.py"))
     reasons = {*re.findall(r'reasons\.add\("([^"]+)"\)', source), "replica differs"}
     reasons |= {read_probe.UNREACHABLE, read_probe.NO_QUORUM, read_probe.BEHIND}
-    reasons |= {store_check.NOT_ON_RECORD, store_check.NOT_A_MEMBER}
+    reasons |= {standing.NOT_ON_RECORD, standing.NOT_A_MEMBER, standing.OTHER_HISTORY, standing.LOST_WRITES}
     assert len(reasons) > 8
     assert not [reason for reason in reasons if f"`{reason}`" not in OPERATING]
 

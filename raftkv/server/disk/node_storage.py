@@ -48,6 +48,8 @@ class JoinInfo:
     node_id: NodeId
     members: Mapping[NodeId, tuple[str, str]]
     """Id to (name, peer address)."""
+    was_preserved: bool = False
+    """Whether the node has just put its data into a preserved directory. It then asks to be readmitted."""
 
 
 def must_join(config: NodeConfig) -> bool:
@@ -207,6 +209,25 @@ class NodeStorage:
             # Skip addresses without a valid port, which older raftkv versions may have stored.
             addresses_by_node[node] = tuple(dict.fromkeys(filter(has_port, addresses)))
         return addresses_by_node
+
+    def describe_membership(
+        self, conf: ConfState, cluster_id: int = 0, further_members: Mapping[NodeId, tuple[str, str]] | None = None
+    ) -> dict[str, object]:
+        """Return the facts from which the node makes its `JoinInfo` after it has set its data aside.
+
+        Args:
+            cluster_id: that of the cluster to join, if it is another one.
+        """
+        members = {
+            node: (self.name_of(node), addresses[0])
+            for node, addresses in self.peer_addresses(conf).items()
+            if addresses
+        }
+        return {
+            "cluster": f"{cluster_id or self.identity.cluster_id:x}",
+            "node": f"{self.identity.node_id:x}",
+            "members": {f"{node:x}": member for node, member in {**members, **(further_members or {})}.items()},
+        }
 
     def name_of(self, node: NodeId) -> str:
         """Return the name of a member, or "" if it is unknown."""

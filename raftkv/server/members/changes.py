@@ -36,6 +36,7 @@ from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
+from raftkv.replica.admission.standing import OTHER_HISTORY
 from raftkv.server.config import NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.server.errors import (
     InvalidField,
@@ -198,9 +199,15 @@ class MemberChanges:
         await self._ensure_leading(deadline)
         node = self._node
         member = self._require_member(member_id)
-        other_joining_ids = [other_id for other_id in node.conf.joining if other_id != member_id]
+        # A member that is down or was never started does not catch up, so there is no point in waiting for it.
+        other_joining_ids = [
+            other_id
+            for other_id, progress in node.peer_progress().items()
+            if other_id in node.conf.joining and other_id != member_id and progress.active and progress.store.id
+        ]
+        is_foreign_learner = member.is_learner and member.standing == OTHER_HISTORY
         # A joining member is already waiting for its promotion, so only other members need a change.
-        if member_id not in node.conf.joining:
+        if member_id not in node.conf.joining and not is_foreign_learner:
             if member.is_learner:
                 raise NotReplaceable(f"{_name_of(member)} is a learner, so it has no vote to restore")
             if other_joining_ids:
@@ -216,6 +223,7 @@ class MemberChanges:
                     f"{_name_of(member)} still uses the store on record, so there is nothing to replace"
                 )
             await self._propose(ConfChangeKind.JOIN, member_id, deadline)
+        node.invite(member_id)
         response = MemberReplaceResponse(members=members_to_wire(node))
         fill_header(node, response.header)
         return response.SerializeToString()

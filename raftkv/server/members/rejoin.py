@@ -13,9 +13,10 @@ import asyncio
 import structlog
 
 from raftkv._pb.cluster_pb2 import MemberReplaceRequest
+from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.standing import NOT_ON_RECORD
 from raftkv.server.grpc_errors import RelayedError
 from raftkv.server.logs.repeated import RateLimitedLog
-from raftkv.server.members.store_check import NOT_ON_RECORD, StoreCheck
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
 
@@ -25,19 +26,19 @@ REQUEST_TIMEOUT_S = 10.0
 """The timeout for one request."""
 
 
-async def rejoin(node: NodeApi, store_check: StoreCheck) -> None:
+async def rejoin(node: NodeApi, gate: Gate) -> None:
     """Send MemberReplace requests for this node until the cluster has readmitted it.
 
     The node rejoins as a learner, and is promoted after catching up.
 
     Args:
         node: this node.
-        store_check: reports whether this node is on record.
+        gate: reports whether this node is on record.
     """
     request = MemberReplaceRequest(ID=node.node_id).SerializeToString()
     log = structlog.get_logger()
     failures = RateLimitedLog(log, "rejoin_refused")  # `add` logs the event "rejoin_refused", at a limited rate
-    while store_check.reason == NOT_ON_RECORD:  # `reason` says why this node's votes are ignored
+    while gate.standing.reason == NOT_ON_RECORD:
         if node.leader:  # the leader's id, or 0 if no leader is known
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S

@@ -19,11 +19,11 @@ from dataclasses import asdict
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as raft_messages
 from raftkv.raft.types import ConfState, Entry, EntryKind, SnapshotMeta, StoreRecord
+from raftkv.replica.corruption_check import StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.server.corruption_check import StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.server.tracing import TraceReply, TraceRequest
 from raftkv.state.commands import Command
 

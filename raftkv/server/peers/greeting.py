@@ -1,93 +1,137 @@
-"""`Greeting`: the handshake metadata that a node (the caller) sends when it opens a stream to a peer.
+"""Converts a `Greeting` and a `Refusal` to gRPC metadata and back.
 
-A *store* is a node's data directory, identified by an id. The cluster membership records which store each voter uses,
-so that a node with a lost or replaced disk can be detected. A store gets a new id if it is copied or loses entries.
-
-The greeting consists of the gRPC headers below. Older versions send only the first group, and ignore unknown headers.
+Numbers are hexadecimal, and separated by dots. Older versions send only the first groups, and ignore unknown headers.
 
     raftkv-cluster, raftkv-from, raftkv-to    ids of the cluster, of the caller, and of the called node
     raftkv-incarnation                        a number that changes with each start of the caller
 
-    raftkv-store      the id of the caller's store, followed by the store's previous ids, separated by dots
+    raftkv-store      the id of the caller's store, followed by the store's previous ids
     raftkv-log        the caller's term and the last index of its durable log; "blank" if it knows no members yet
-    raftkv-yours      the called node's store id and last log index, as recorded in the caller's membership; optional
+    raftkv-yours      the called node's store id, and the index that its log must reach; optional
     raftkv-version    version of the caller's program
     raftkv-level      which log entries the caller understands; see `raftkv.replica.levels`
     raftkv-address    where the caller listens for peers
+
+    raftkv-history    the fields of the caller's `History`
+    raftkv-entries    the marks of the caller's last committed entry and of its last entry
+    raftkv-standing   the remaining fields of `Greeting`
+    raftkv-terms      with a snapshot: `Greeting.term_starts`
+    raftkv-verdict    in a refusal: the `Verdict`
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+import contextlib
+from collections.abc import Iterable, Mapping
+from dataclasses import astuple, replace
+from itertools import chain
+
+import grpc
 
 import raftkv
-from raftkv.raft.types import UNKNOWN_STORE, Index, Store, StoreId, Term
-from raftkv.replica.levels import FEATURE_LEVEL
+from raftkv.raft.types import Promise, Store
+from raftkv.replica.admission.greeting import EntryMark, Greeting, Refusal, Verdict
+from raftkv.replica.admission.history import History
+from raftkv.rpc.call import CallStatus
 
 BLANK = "blank"
 """The value of `raftkv-log` for a node that does not know the cluster's members yet."""
 
 
-@dataclass(frozen=True, slots=True)
-class Greeting:
-    """The contents of a greeting, except for the cluster id, the node ids and the incarnation."""
-
-    store: Store = UNKNOWN_STORE
-    term: Term = 0
-    last: Index = 0  # the last index of the caller's durable log
-    blank: bool = False  # whether the caller knows no members yet
-    recorded_store_id: StoreId = 0
-    """The store id that the membership records for the called node, or 0 if unknown."""
-    recorded_last_index: Index = 0
-    """The called node's last log index when its store was recorded. If that node's log is shorter, it lost entries."""
-    version: str = ""
-    """The caller's raftkv version; empty if the caller predates feature level 1."""
-    address: str = ""
-    """Where the caller listens for peers."""
-    level: int = 0
-    """The caller's feature level. Older callers send no `raftkv-level` header. They count as level 1 if they send
-    `raftkv-store`, and as level 0 otherwise."""
-
-    def headers(self) -> tuple[tuple[str, str], ...]:
-        """Return the greeting as gRPC metadata."""
-        headers = [
-            ("raftkv-store", ".".join([f"{store_id:x}" for store_id in (self.store.id, *self.store.origins)])),
-            ("raftkv-log", BLANK if self.blank else f"{self.term:x}.{self.last:x}"),
-            ("raftkv-version", raftkv.__version__),
-            ("raftkv-level", f"{FEATURE_LEVEL:x}"),
-            ("raftkv-address", self.address),
+def to_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
+    """Return the greeting as gRPC metadata."""
+    yours = greeting.yours
+    flags = (greeting.has_data, greeting.is_formed, greeting.has_leader)
+    headers = [
+        ("raftkv-cluster", _format([greeting.cluster_id])),
+        ("raftkv-store", _format([greeting.store.id, *greeting.store.origins])),
+        ("raftkv-log", BLANK if greeting.blank else _format([greeting.term, greeting.last])),
+        ("raftkv-version", raftkv.__version__),
+        ("raftkv-level", _format([greeting.level])),
+        ("raftkv-address", greeting.address),
+    ]
+    if yours.store:
+        headers.append(("raftkv-yours", _format([yours.store, yours.last])))
+    if greeting.history is not None:
+        headers += [
+            ("raftkv-history", _format(astuple(greeting.history))),
+            ("raftkv-entries", _format([*greeting.committed, *greeting.newest])),
+            ("raftkv-standing", _format([greeting.applied, yours.term, greeting.invited, *flags])),
         ]
-        if self.recorded_store_id:
-            headers.append(("raftkv-yours", f"{self.recorded_store_id:x}.{self.recorded_last_index:x}"))
-        return tuple(headers)
-
-    @classmethod
-    def from_headers(cls, headers: Mapping[str, str]) -> Greeting:
-        """Parse a greeting from the metadata of a call.
-
-        Raises:
-            ValueError: a header is malformed.
-        """
-        if "raftkv-store" not in headers:
-            return cls()
-        store_id, *previous_ids = _parse_hex_numbers(headers["raftkv-store"])
-        log = headers.get("raftkv-log", BLANK)
-        term, last = (0, 0) if log == BLANK else _parse_hex_numbers(log)
-        recorded_store_id, recorded_last_index = _parse_hex_numbers(headers.get("raftkv-yours", "0.0"))
-        return cls(
-            store=Store(store_id, origins=tuple(previous_ids)),
-            term=term,
-            last=last,
-            blank=log == BLANK,
-            recorded_store_id=recorded_store_id,
-            recorded_last_index=recorded_last_index,
-            version=headers.get("raftkv-version", ""),
-            address=headers.get("raftkv-address", ""),
-            level=int(headers.get("raftkv-level", "1"), 16),
-        )
+    if greeting.term_starts:
+        headers.append(("raftkv-terms", _format(chain.from_iterable(greeting.term_starts))))
+    return tuple(headers)
 
 
-def _parse_hex_numbers(text: str) -> list[int]:
-    """Parse dot-separated hexadecimal numbers."""
-    return [int(part, 16) for part in text.split(".")]
+def from_headers(headers: Mapping[str, str]) -> Greeting:
+    """Parse a greeting from gRPC metadata.
+
+    Raises:
+        ValueError: a header is malformed. The message names it.
+    """
+    cluster_id, *_ = _parse(headers, "raftkv-cluster", 1)
+    if "raftkv-store" not in headers:
+        return Greeting(cluster_id=cluster_id)
+    store_id, *previous_ids = _parse(headers, "raftkv-store", 1)
+    blank = headers.get("raftkv-log", BLANK) == BLANK
+    term, last, *_ = (0, 0) if blank else _parse(headers, "raftkv-log", 2)
+    your_store, your_last, *_ = _parse(headers, "raftkv-yours", 2) if "raftkv-yours" in headers else (0, 0)
+    greeting = Greeting(
+        cluster_id=cluster_id,
+        address=headers.get("raftkv-address", ""),
+        level=_parse(headers, "raftkv-level", 1)[0] if "raftkv-level" in headers else 1,
+        store=Store(store_id, origins=tuple(previous_ids)),
+        term=term,
+        last=last,
+        blank=blank,
+        yours=Promise(your_store, last=your_last),
+    )
+    if "raftkv-history" not in headers:
+        return greeting
+    history_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
+    entries = _parse(headers, "raftkv-entries", 6)
+    applied, your_term, invited, has_data, is_formed, has_leader, *_ = _parse(headers, "raftkv-standing", 6)
+    terms = _parse(headers, "raftkv-terms", 2) if "raftkv-terms" in headers else []
+    return replace(
+        greeting,
+        yours=Promise(your_store, your_term, your_last),
+        history=History(history_id, began_s, origin, base, bool(is_latecomer), bool(is_superseded)),
+        applied=applied,
+        committed=EntryMark(*entries[:3]),
+        newest=EntryMark(*entries[3:6]),
+        has_data=bool(has_data),
+        is_formed=bool(is_formed),
+        has_leader=bool(has_leader),
+        invited=invited,
+        term_starts=tuple(zip(terms[::2], terms[1::2], strict=False)),
+    )
+
+
+def to_status(refusal: Refusal) -> CallStatus:
+    """Return the status with which a refused call ends."""
+    trailers = () if refusal.greeting is None else to_headers(refusal.greeting)
+    if refusal.verdict is not Verdict.NONE:
+        trailers += (("raftkv-verdict", refusal.verdict.value),)
+    return CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal.reason, trailers)
+
+
+def from_status(status: CallStatus) -> Refusal:
+    """Return the refusal in the status of a call. What this version cannot read is left out."""
+    trailers, refusal = dict(status.trailers), Refusal(status.reason)
+    with contextlib.suppress(ValueError):
+        refusal = refusal._replace(greeting=from_headers(trailers))
+        refusal = refusal._replace(verdict=Verdict(trailers.get("raftkv-verdict", "")))
+    return refusal
+
+
+def _format(numbers: Iterable[int]) -> str:
+    return ".".join([f"{number:x}" for number in numbers])
+
+
+def _parse(headers: Mapping[str, str], name: str, count: int) -> list[int]:
+    """Parse a header with at least `count` numbers. Later versions may add more."""
+    with contextlib.suppress(KeyError, ValueError):
+        numbers = [int(part, 16) for part in headers[name].split(".")]
+        if len(numbers) >= count and all(0 <= number < 1 << 64 for number in numbers):
+            return numbers
+    raise ValueError(f"{name}: expected {count} or more hexadecimal numbers of 64 bits, separated by dots")

@@ -2,18 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Mapping
+from typing import Protocol
 
 import grpc
 import structlog
 
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import NodeId
+from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.peers import codec
-from raftkv.server.peers.greeting import Greeting
-from raftkv.server.peers.links import NOT_A_MEMBER_SUFFIX, PeerHandler
+from raftkv.server.peers.codec import PeerMessage
+from raftkv.server.peers.greeting import from_headers, to_status
+
+
+class IncomingHandler(Protocol):
+    """The callbacks through which the peers' streams reach the local node."""
+
+    def on_greeted(self, caller: Caller | None) -> None:
+        """React to a greeting that the gate has judged. `caller` is None unless a stream was admitted."""
+
+    def on_messages(self, caller: Caller, messages: list[PeerMessage]) -> None:
+        """Handle messages from a peer, in the order they were sent."""
+
+    def on_stream_lost(self, peer: NodeId) -> None:
+        """Handle the loss of a stream from `peer`."""
 
 
 class IncomingStreams:
@@ -25,33 +41,30 @@ class IncomingStreams:
 
     def __init__(self) -> None:
         self._streams: dict[NodeId, Call] = {}  # the newest stream from each peer
+        self._streams_by_caller: dict[Caller, Call] = {}
         self._message_counts: dict[NodeId, int] = {}  # the number of messages received from each peer
         self.received_bytes: dict[NodeId, int] = {}  # the total size of those messages
         self._last_check: tuple[NodeId, int, int] = (0, 0, 0)
         """(peer, message count, socket read count) as of the previous call to `is_receiving_message`."""
 
-    def opened(self, peer: NodeId, stream: Call) -> None:
-        """Register an accepted stream from `peer`, replacing any earlier stream."""
-        self._streams[peer] = stream
+    def opened(self, caller: Caller, stream: Call) -> None:
+        """Register an admitted stream."""
+        self._streams[caller.node] = self._streams_by_caller[caller] = stream
 
-    def closed(self, peer: NodeId, stream: Call) -> None:
-        """Unregister a closed stream, unless a newer stream has already replaced it."""
-        if self._streams.get(peer) is stream:
-            del self._streams[peer]
+    def closed(self, caller: Caller) -> None:
+        """Unregister a closed stream. An older stream of the same peer that is still open takes its place."""
+        del self._streams_by_caller[caller]
+        self._streams = {other.node: stream for other, stream in self._streams_by_caller.items()}
+
+    def cancel(self, caller: Caller) -> None:
+        """End a stream. The peer then dials again, and learns from the refusal what is wrong."""
+        if caller in self._streams_by_caller:
+            self._streams_by_caller[caller].cancel()
 
     def received(self, peer: NodeId, size: int) -> None:
         """Count a complete message of `size` bytes."""
         self.received_bytes[peer] = self.received_bytes.get(peer, 0) + size
         self._message_counts[peer] = self._message_counts.get(peer, 0) + 1
-
-    def cancel_removed_members(self, may_be_member: Callable[[NodeId], bool]) -> None:
-        """Cancel the streams of removed members: the peers for which `may_be_member` returns False.
-
-        A removed node then reconnects and is rejected. The rejection tells the node that it was removed.
-        """
-        for peer, stream in list(self._streams.items()):
-            if not may_be_member(peer):
-                stream.cancel()
 
     def is_open(self, peer: NodeId) -> bool:
         """Return whether a stream from `peer` is open."""
@@ -75,26 +88,16 @@ class IncomingStreams:
 class PeerService:
     """Implements the gRPC method `Peer.Stream`, over which a peer sends its messages to this node."""
 
-    def __init__(
-        self,
-        node_id: NodeId,
-        cluster_id: int,
-        may_be_member: Callable[[NodeId], bool],
-        handler: PeerHandler,
-        streams: IncomingStreams,
-    ) -> None:
+    def __init__(self, node_id: NodeId, gate: Gate, handler: IncomingHandler, streams: IncomingStreams) -> None:
         """
         Args:
             node_id: id of this node.
-            cluster_id: id of its cluster.
-            may_be_member: returns False if a node is known to be neither a member nor about to become one. Such a node
-                may not open a stream.
-            handler: receives the messages. It may reject a stream based on its greeting (the handshake metadata).
+            gate: judges each caller by its greeting.
+            handler: receives the messages.
             streams: records each stream and message.
         """
         self._node_id = node_id
-        self._cluster_id = cluster_id
-        self._may_be_member = may_be_member
+        self._gate = gate
         self._handler = handler
         self._streams = streams
         # A rejected peer keeps retrying, so repeats of this log event (same peer and reason) are rate-limited.
@@ -103,65 +106,74 @@ class PeerService:
     async def stream(self, call: Call) -> None:
         """Serve one peer's stream until it ends."""
         try:
-            sender = self.check_caller(call)
+            sender, greeting = self._identify(call.headers)
+            caller = self._gate.admit(sender, greeting)
+            if isinstance(caller, Refusal):
+                self._handler.on_greeted(None)
+                raise to_status(caller)
         except CallStatus as status:
             # The header is unvalidated, so cut it to the length of a node id: 16 hex digits.
             self._refusal_log.add(peer=call.headers.get("raftkv-from", "")[:16], reason=status.reason)
             raise
-        parse, handle_messages, count_message = (
+        await self._serve(caller, call)
+
+    async def _serve(self, caller: Caller, call: Call) -> None:
+        sender, parse, handle_messages, count_message = (
+            caller.node,
             raft_pb2.PeerBatch.FromString,
             self._handler.on_messages,
             self._streams.received,
         )
-        try:
-            greeting = Greeting.from_headers(call.headers)
-        except ValueError as error:
-            # These headers describe the sender's data directory, its log, and its record of this node's data directory.
-            raise CallStatus(
-                grpc.StatusCode.INVALID_ARGUMENT, f"raftkv-store, raftkv-log, raftkv-yours: {error}"
-            ) from None
-        store = greeting.store  # the identity of the sender's data directory
 
         def on_message(message: bytes) -> None:
             count_message(sender, len(message))
-            handle_messages(sender, codec.from_batch(parse(message)), store)
+            batch = parse(message)
+            if batch.messages:
+                handle_messages(caller, codec.from_batch(batch))
+            elif batch.greeting:
+                _, greeting = self._identify(batch.greeting)
+                refusal = self._gate.greeted(caller, greeting)
+                self._handler.on_greeted(None if refusal else caller)
+                if refusal:
+                    call.cancel()
 
-        refusal_reason = self._handler.on_greeted(sender, greeting)
-        if refusal_reason:
-            self._refusal_log.add(peer=f"{sender:x}", reason=refusal_reason)
-            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, refusal_reason)
-        call.send_response_headers()
-        self._streams.opened(sender, call)
+        self._streams.opened(caller, call)
         try:
+            self._handler.on_greeted(caller)
+            call.send_response_headers()
             call.set_message_handler(on_message)
             # All messages now go to `on_message`, so this `read` only waits for the end of the stream.
             await call.read()
         finally:
-            self._streams.closed(sender, call)
+            self._gate.closed(caller)
+            self._streams.closed(caller)
             self._handler.on_stream_lost(sender)
         call.send(raft_pb2.PeerClosed().SerializeToString())
 
-    def check_caller(self, call: Call) -> NodeId:
+    def check_caller(self, call: Call, *, is_snapshot: bool = False) -> NodeId:
         """Check that the caller may talk to this node, and return its id.
 
         Raises:
-            CallStatus: the call is addressed to another node or cluster, or the caller is not a member.
+            CallStatus: it may not.
         """
-        try:
-            cluster, sender, receiver = (
-                int(call.headers[key], 16) for key in ("raftkv-cluster", "raftkv-from", "raftkv-to")
-            )
-        except (KeyError, ValueError):
-            raise CallStatus(
-                grpc.StatusCode.INVALID_ARGUMENT, "raftkv-cluster, raftkv-from, raftkv-to: missing or invalid"
-            ) from None
-        reason = ""
-        if cluster != self._cluster_id:
-            reason = f"etcdserver: cluster ID mismatch: this node is in cluster {self._cluster_id:x}, not {cluster:x}"
-        elif receiver != self._node_id:
-            reason = f"this is node {self._node_id:x}, not {receiver:x}"
-        elif not self._may_be_member(sender):
-            reason = f"node {sender:x} {NOT_A_MEMBER_SUFFIX}"  # the sender recognizes this rejection by the suffix
-        if reason:
-            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        sender, greeting = self._identify(call.headers)
+        refusal = self._gate.check_call(sender, greeting, is_snapshot=is_snapshot)
+        self._handler.on_greeted(None)
+        if refusal:
+            raise to_status(refusal)
         return sender
+
+    def _identify(self, headers: Mapping[str, str]) -> tuple[NodeId, Greeting]:
+        """Return the caller's id and greeting. Raise `CallStatus` if they are malformed or meant for another node."""
+        try:
+            sender, receiver = (int(headers.get(key, ""), 16) for key in ("raftkv-from", "raftkv-to"))
+        except ValueError:
+            raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, "raftkv-from, raftkv-to: missing or invalid") from None
+        try:
+            greeting = from_headers(headers)
+        except ValueError as error:
+            raise CallStatus(grpc.StatusCode.INVALID_ARGUMENT, str(error)) from None
+        if receiver != self._node_id:
+            reason = self._gate.cluster_mismatch(greeting) or f"this is node {self._node_id:x}, not {receiver:x}"
+            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, reason)
+        return sender, greeting

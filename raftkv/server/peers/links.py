@@ -18,13 +18,15 @@ from typing import Final, Protocol
 
 import grpc
 
-from raftkv.raft.types import NodeId, Store
+from raftkv._pb.raft_pb2 import PeerBatch
+from raftkv.raft.types import NodeId
+from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial, dial
 from raftkv.server.measures import LinkMeasures
 from raftkv.server.peers import codec  # converts messages to and from protobuf
 from raftkv.server.peers.codec import PeerMessage
-from raftkv.server.peers.greeting import Greeting
+from raftkv.server.peers.greeting import from_status, to_headers
 from raftkv.server.peers.link_log import LinkLog
 from raftkv.server.tasks import Spawn
 
@@ -43,26 +45,18 @@ RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
 """The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
 CLOSE_AFTER_REMOVAL_S = 1.0
 """How long the stream to a removed member stays open, so that the member can learn that its removal is committed."""
-NOT_A_MEMBER_SUFFIX: Final = "is no member"
-"""The end of the error message with which a peer rejects a stream from a node that was removed or never added."""
 ADDRESSES_MAX = 8
 """The maximum number of addresses kept per peer. The least preferred addresses are discarded first."""
 
 
 class PeerHandler(Protocol):
-    """The callbacks through which the peer streams query and notify the local node."""
+    """The callbacks through which the links query and notify the local node."""
 
     def name_of(self, peer: NodeId) -> str:
         """Return the name of `peer` for logging, or "" if it is unknown."""
 
-    def greeting(self, peer: NodeId) -> Greeting:
+    def greeting(self, peer: NodeId, *, with_snapshot: bool) -> Greeting:
         """Return the handshake metadata that this node sends when it dials `peer`."""
-
-    def on_greeted(self, sender: NodeId, greeting: Greeting) -> str:
-        """Check the handshake of a new stream from `sender`. Return the reason to reject it, or "" to accept it."""
-
-    def on_messages(self, sender: NodeId, messages: list[PeerMessage], store: Store) -> None:
-        """Handle messages from a peer, in the order they were sent. `store` identifies the peer's data directory."""
 
     def on_connected(self, peer: NodeId) -> None:
         """Handle a newly opened stream to `peer`."""
@@ -70,7 +64,7 @@ class PeerHandler(Protocol):
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream to or from `peer`."""
 
-    def on_refused(self, peer: NodeId, reason: str) -> None:
+    def on_refused(self, peer: NodeId, refusal: Refusal) -> None:
         """Handle the rejection of this node's stream by `peer`."""
 
 
@@ -102,6 +96,8 @@ class Link:
         self._log = LinkLog(peer, lambda: handler.name_of(peer))
         self._outbox: list[PeerMessage] = []
         self._call: Call | None = None  # None while disconnected
+        self._opening: Call | None = None  # a stream that the peer has not answered yet
+        self._is_greeting_outdated = False  # whether the greeting has changed since the stream's metadata was made
 
     @property
     def address(self) -> str:
@@ -154,10 +150,16 @@ class Link:
             call.cancel()
 
     def reset(self) -> None:
-        """Cancel the stream if it is open. `run` then reconnects."""
-        call, self._call = self._call, None
+        """Cancel the stream if it is open or opening. `run` then reconnects."""
+        call, self._call = self._call or self._opening, None
         if call is not None:
             call.cancel()
+
+    def greet_again(self) -> None:
+        """Send the current greeting on the stream, ahead of all later messages."""
+        self._is_greeting_outdated = self._call is None
+        if self._call is not None:
+            self._call.send(PeerBatch(greeting=dict(self._metadata())).SerializeToString())
 
     async def run(self) -> None:
         """Open the stream, and open it again whenever it ends, until cancelled."""
@@ -176,7 +178,7 @@ class Link:
                 else:
                     delay_s = min(2 * delay_s, RECONNECT_MAX_S)
                     self._log.refused(address, status)
-                    self._handler.on_refused(self.peer, status.reason)
+                    self._handler.on_refused(self.peer, from_status(status))
             await asyncio.sleep(delay_s)
 
     def _deprioritize(self, address: str) -> None:
@@ -188,7 +190,8 @@ class Link:
         connection = await self._dial(address, DIAL_TIMEOUT_S)
         connection.on_round_trip = self.measures.round_trips.observe  # records the duration of each ping
         try:
-            call = connection.open(STREAM_PATH, self._metadata())
+            self._is_greeting_outdated = False
+            call = self._opening = connection.open(STREAM_PATH, self._metadata())
             await call.wait_for_response_headers()
             if call.final_status is not None:
                 if call.final_status.code in CONNECTION_LOST_CODES:
@@ -198,6 +201,8 @@ class Link:
             self.prefer([address])  # the list may have been reordered while we were connecting
             self._call = call
             call.on_unblocked = lambda: self.flush(encoded_batches={})
+            if self._is_greeting_outdated:
+                self.greet_again()
             self._log.connected(address)
             self._handler.on_connected(self.peer)
             try:
@@ -209,6 +214,7 @@ class Link:
                 self._outbox.clear()
                 self._handler.on_stream_lost(self.peer)
         finally:
+            self._opening = None
             connection.abort("this node closed the connection")
 
     def _next_batch(self) -> list[PeerMessage]:
@@ -225,20 +231,16 @@ class Link:
 class Peers:
     """The streams from one node to all others."""
 
-    def __init__(
-        self, node_id: NodeId, cluster_id: int, incarnation: int, handler: PeerHandler, dial: Dial = dial
-    ) -> None:
+    def __init__(self, node_id: NodeId, incarnation: int, handler: PeerHandler, dial: Dial = dial) -> None:
         """
         Args:
             node_id: id of this node.
-            cluster_id: id of its cluster.
             incarnation: a number that changes each time the node starts. Every gRPC call to a peer carries it.
             handler: is notified when a stream opens or closes.
             dial: connects to a peer.
         """
         self.dial = dial
         self._node_id = node_id
-        self._cluster_id = cluster_id
         self._incarnation = incarnation
         self._handler = handler
         self._links: dict[NodeId, Link] = {}
@@ -246,14 +248,13 @@ class Peers:
         self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}  # these close the links to removed members
         self._links_to_flush: dict[Link, None] = {}  # links with new messages; the dict serves as an ordered set
 
-    def metadata(self, peer: NodeId) -> tuple[tuple[str, str], ...]:
+    def metadata(self, peer: NodeId, *, with_snapshot: bool = False) -> tuple[tuple[str, str], ...]:
         """Return the gRPC metadata that identifies this node in every call to `peer`."""
         return (
-            ("raftkv-cluster", f"{self._cluster_id:x}"),
             ("raftkv-from", f"{self._node_id:x}"),
             ("raftkv-to", f"{peer:x}"),
             ("raftkv-incarnation", f"{self._incarnation:x}"),
-            *self._handler.greeting(peer).headers(),
+            *to_headers(self._handler.greeting(peer, with_snapshot=with_snapshot)),
         )
 
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:
@@ -283,11 +284,15 @@ class Peers:
         del self._links[peer]
         self._link_tasks.pop(peer).cancel()
 
-    def redial(self, peer: NodeId = 0) -> None:
-        """Reopen the stream to `peer`, so that the handshake is sent again. A `peer` of 0 means all peers."""
+    def redial(self) -> None:
+        """Reopen all streams, so that peers of every version get a new greeting."""
         for link in self._links.values():
-            if peer in (0, link.peer):
-                link.reset()
+            link.reset()
+
+    def greet_again(self) -> None:
+        """Send the current greeting on all streams."""
+        for link in self._links.values():
+            link.greet_again()
 
     def links(self) -> list[Link]:
         """Return the links to all peers."""

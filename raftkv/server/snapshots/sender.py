@@ -181,7 +181,8 @@ class SnapshotSender:
         connection = await self._peers.dial(address, DIAL_TIMEOUT_S)
         try:
             # `SNAPSHOT_PATH` names the gRPC method that receives snapshots.
-            transfer = OutgoingTransfer(connection.open(SNAPSHOT_PATH, self._peers.metadata(peer)), file)
+            call = connection.open(SNAPSHOT_PATH, self._peers.metadata(peer, with_snapshot=True))
+            transfer = OutgoingTransfer(call, file)
             await transfer.run(term)
             return transfer.sent_bytes
         finally:

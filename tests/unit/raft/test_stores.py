@@ -39,6 +39,12 @@ def readmit(cluster: Cluster, node: int) -> None:
     cluster.tick(5)
 
 
+def falls_short(cluster: Cluster, node: int, *, of: int) -> bool:
+    """Whether a node's store lacks something that node `of` has seen there."""
+    raft = cluster[node].raft
+    return cluster[of].raft.promise_of(node).is_broken_by(raft.store, raft.term, raft.log.durable)
+
+
 class TestVotes:
     """Whose votes count in an election."""
 
@@ -197,18 +203,28 @@ class TestComingBack:
 class TestSetBack:
     """A disk was set back as a whole, so the node itself does not notice."""
 
-    def test_the_leader_notices_when_the_node_connects(self) -> None:
+    def test_the_leader_remembers_what_it_had_even_when_it_has_caught_up(self) -> None:
         cluster = recorded()
         copy = cluster[2].copy_disk()
-        cluster.propose("x")
-        cluster[3].crash()
+        index = cluster.propose("x")
         cluster[2].put_back(copy, cluster[2].store)
+        assert falls_short(cluster, 2, of=1)
         cluster[2].greet(1)
-        cluster.tick(3)
-        index = cluster.propose("y")
-        assert cluster[1].raft.commit < index
+        cluster.elect(3)
+        assert cluster[1].raft.promise_of(2).last >= index
 
-    def test_any_later_leader_notices_when_the_record_was_renewed(self) -> None:
+    def test_what_is_not_committed_is_not_expected_but_no_longer_counts(self) -> None:
+        cluster = recorded(5)
+        copy = cluster[2].copy_disk()
+        cluster.cut([1, 2], [3, 4, 5])
+        index = cluster.propose("x")
+        assert cluster[1].raft.progress[2].match == index
+        cluster[2].put_back(copy, cluster[2].store)
+        assert not falls_short(cluster, 2, of=1)
+        cluster[2].greet(1)
+        assert cluster[1].raft.progress[2].match == 0
+
+    def test_any_node_notices_when_the_record_was_renewed(self) -> None:
         cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
         before = cluster[1].raft.store_records
         copy = cluster[2].copy_disk()
@@ -220,11 +236,7 @@ class TestSetBack:
         assert all(renewed[node].last >= before[node].last + 5 for node in before)
         cluster[1].crash()
         cluster[2].put_back(copy, cluster[2].store)
-        cluster[2].greet(3)
-        cluster.tick(100)
-        assert cluster.leader() is None
-        cluster[1].restart()
-        assert cluster.wait_leader().id != 2
+        assert falls_short(cluster, 2, of=3)
 
     def test_the_renewed_record_leaves_out_another_store(self) -> None:
         cluster = recorded(config=replace(FAST, store_record_interval_entries=5))
@@ -241,21 +253,51 @@ class TestSetBack:
         copy = cluster[2].copy_disk()
         cluster.elect(3)
         cluster[2].put_back(copy, cluster[2].store)
-        cluster[2].raft.log.last = 99  # however long its log is, it has acknowledged nothing in this term
-        cluster[3].raft.peer_connected(2, cluster[2].store, cluster[2].raft.term, 99)
-        assert not cluster[3].raft.progress[2].on_record
+        assert cluster[3].raft.promise_of(2).is_broken_by(cluster[2].store, cluster[2].raft.term, 99)
 
-    def test_such_a_store_is_told_even_when_it_has_caught_up(self) -> None:
+    def test_a_follower_remembers_the_term_of_its_leader(self) -> None:
+        cluster = recorded()
+        copy = cluster[3].copy_disk()
+        cluster.elect(3)
+        cluster[3].put_back(copy, cluster[3].store)
+        assert falls_short(cluster, 3, of=2)
+
+    def test_no_leader_is_elected_without_an_entry_that_a_peer_reports_as_committed(self) -> None:
         cluster = recorded()
         copy = cluster[2].copy_disk()
-        cluster.propose("x")
+        cluster[3].crash()
+        index = cluster.propose("x")
+        cluster[1].crash()
         cluster[2].put_back(copy, cluster[2].store)
-        cluster[2].greet(1)
-        cluster.tick(5)
-        assert cluster[2].raft.log.durable == cluster[1].raft.log.last
-        store, must = cluster[1].raft.expected_store(2)
-        assert store == cluster[2].store.id
-        assert must > cluster[2].raft.log.durable
+        cluster[3].restart()
+        cluster[2].raft.commit_floor = (1, index)
+        cluster.tick(100)
+        assert cluster.leader() is None
+
+    @pytest.mark.parametrize("further_writes", [0, 1, 5])
+    @pytest.mark.parametrize("is_compacted", [False, True])
+    def test_a_node_with_lost_writes_reports_them_and_acknowledges_nothing(self, further_writes, is_compacted) -> None:
+        cluster = recorded()
+        copy = cluster[2].copy_disk()
+        cluster[3].crash()
+        for write in "xyz":
+            cluster.propose(write)
+        cluster.tick()
+        if is_compacted:
+            cluster[1].compact()
+        cluster.isolate(1)
+        cluster[2].put_back(copy, cluster[2].store)
+        cluster[3].restart()
+        cluster.tick(100)
+        leader = cluster.leader()
+        for _ in range(further_writes):
+            leader.raft.propose([b"other"])
+        cluster.tick()
+        cluster.heal()
+        cluster.tick(10)
+        assert "commit_conflict" in [event.kind for event in cluster[1].events]
+        assert leader.raft.progress[1].match == 0
+        assert cluster[1].data == [b"first", b"x", b"y", b"z"]
 
     @pytest.mark.parametrize("is_greeted", [True, False])
     def test_what_it_lacks_is_sent_once_and_not_again_and_again(self, is_greeted: bool) -> None:
@@ -279,30 +321,6 @@ class TestSetBack:
         assert len(appends) < 30
         assert sum(len(entry.data) for append in appends for entry in append.entries) < 2 * 50 * 1000
 
-    def test_it_is_not_taken_in_before_it_has_another_id(self) -> None:
-        cluster = recorded()
-        copy = cluster[2].copy_disk()
-        cluster.propose("x")
-        cluster[2].put_back(copy, cluster[2].store)
-        cluster[2].greet(1)
-        readmit(cluster, 2)
-        assert cluster[1].raft.conf.voters == (1, 3)
-        cluster[2].store = cluster[2].store.renewed(cluster.new_store().id)
-        cluster[2].raft.adopt_store(cluster[2].store)
-        cluster.tick(5)
-        assert cluster[1].raft.conf.voters == (1, 2, 3)
-
-    def test_until_then_others_are_taken_in(self) -> None:
-        cluster = recorded()
-        copy = cluster[2].copy_disk()
-        cluster.propose("x")
-        cluster[2].put_back(copy, cluster[2].store)
-        cluster[2].greet(1)
-        readmit(cluster, 2)
-        cluster.add(4, ConfState((1, 2, 3)))
-        readmit(cluster, 4)
-        assert cluster[1].raft.conf.voters == (1, 3, 4)
-
     def test_a_leader_whose_store_has_lost_entries_steps_down(self) -> None:
         cluster = recorded()
         leader = cluster[1]
@@ -322,9 +340,7 @@ class TestSetBack:
         cluster.tick(5)
         assert cluster[3].raft.log.stable == 0  # of the new log
         cluster[3].greet(1)
-        assert not cluster[1].raft.lost_stores
-        _, must = cluster[1].raft.expected_store(3)
-        assert must <= cluster[3].raft.log.durable
+        assert not falls_short(cluster, 3, of=1)
 
 
 class TestReunion:

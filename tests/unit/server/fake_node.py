@@ -231,6 +231,9 @@ class FakeNode:
             for member in sorted(self.conf.members(), key=lambda member: member != self.node_id)
         ]
 
+    def invite(self, member: int) -> None:
+        pass
+
     def peer_progress(self) -> Mapping[int, ProgressStatus]:
         return self.progress
 

@@ -2,50 +2,67 @@
 
 from __future__ import annotations
 
+import grpc
 import pytest
 
-import raftkv
-from raftkv.raft.types import UNKNOWN_STORE, Store
-from raftkv.replica.levels import FEATURE_LEVEL
-from raftkv.server.peers.greeting import Greeting
+from raftkv.raft.types import UNKNOWN_STORE, Promise, Store
+from raftkv.replica.admission.greeting import EntryMark, Greeting, Refusal, Verdict
+from raftkv.replica.admission.history import History
+from raftkv.rpc.call import CallStatus
+from raftkv.server.peers.greeting import from_headers, from_status, to_headers, to_status
+
+FULL = Greeting(
+    cluster_id=(1 << 64) - 1,
+    address="[::1]:2380",
+    level=4,
+    store=Store(7, (5, 1 << 63)),
+    term=3,
+    last=12,
+    yours=Promise(9, 2, 4),
+    history=History(77, 1_800_000_000, 5, 10**9, is_latecomer=True),
+    applied=10,
+    committed=EntryMark(11, 2, 99),
+    newest=EntryMark(13, 3, 101),
+    has_data=True,
+    has_leader=True,
+    invited=15,
+    term_starts=((1, 1), (9, 2)),
+)
 
 
 @pytest.mark.parametrize(
     "greeting",
     [
-        Greeting(Store(7), 3, 12, address="10.0.0.1:2380"),
-        Greeting(Store(7, (5, 1 << 63)), 3, 12, recorded_store_id=9, recorded_last_index=4, address="[::1]:2380"),
-        Greeting(Store(7), blank=True, address="n1:2380"),
+        FULL,
+        Greeting(cluster_id=1, level=3, store=Store(7), term=3, last=12, yours=Promise(9, last=4), address="n1:2380"),
+        Greeting(cluster_id=1, level=4, store=Store(7), blank=True, history=History(is_superseded=True)),
     ],
 )
 def test_a_greeting_arrives_as_it_was_meant(greeting: Greeting) -> None:
-    arrived = Greeting.from_headers(dict(greeting.headers()))
-    assert arrived.version == raftkv.__version__
-    assert arrived == Greeting(
-        greeting.store,
-        greeting.term,
-        greeting.last,
-        greeting.blank,
-        greeting.recorded_store_id,
-        greeting.recorded_last_index,
-        raftkv.__version__,
-        greeting.address,
-        FEATURE_LEVEL,
-    )
+    assert from_headers(dict(to_headers(greeting))) == greeting
+
+
+@pytest.mark.parametrize("verdict", Verdict)
+def test_so_does_a_refusal(verdict: Verdict) -> None:
+    refusal = Refusal("no", verdict, FULL)
+    assert from_status(to_status(refusal)) == refusal
+
+
+def test_the_refusal_of_an_older_version_has_only_its_reason() -> None:
+    assert from_status(CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "no")) == Refusal("no")
 
 
 def test_a_node_without_a_level_understands_the_record_of_stores() -> None:
-    assert Greeting.from_headers({"raftkv-store": "1"}).level == 1
+    assert from_headers({"raftkv-cluster": "1", "raftkv-store": "1"}).level == 1
 
 
 def test_an_older_node_says_nothing() -> None:
-    greeting = Greeting.from_headers({"raftkv-cluster": "1", "raftkv-from": "2"})
-    assert (greeting.store, greeting.version, greeting.level) == (UNKNOWN_STORE, "", 0)
+    greeting = from_headers({"raftkv-cluster": "1", "raftkv-from": "2"})
+    assert (greeting.store, greeting.history, greeting.level) == (UNKNOWN_STORE, None, 0)
 
 
-@pytest.mark.parametrize("header", ["raftkv-store", "raftkv-log", "raftkv-yours"])
-@pytest.mark.parametrize("nonsense", ["", "x", "1.2.3.y"])
-def test_nonsense_is_an_error_and_not_a_crash(header: str, nonsense: str) -> None:
-    headers = {"raftkv-store": "1", "raftkv-log": "1.1", "raftkv-yours": "1.1", header: nonsense}
-    with pytest.raises(ValueError):
-        Greeting.from_headers(headers)
+@pytest.mark.parametrize("name", ["cluster", "store", "log", "yours", "level", "history", "entries", "standing"])
+@pytest.mark.parametrize("nonsense", ["", "x", "1.2.3.y", "-1.1.1.1.1.1", "1.1.1.1.1." + "f" * 17])
+def test_nonsense_is_an_error_that_names_the_header(name: str, nonsense: str) -> None:
+    with pytest.raises(ValueError, match=f"raftkv-{name}"):
+        from_headers({**dict(to_headers(FULL)), f"raftkv-{name}": nonsense})

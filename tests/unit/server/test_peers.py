@@ -14,12 +14,13 @@ from structlog.testing import capture_logs
 from raftkv._pb.raft_pb2 import PeerBatch
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
+from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc import connection
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.server import Handler, Server
 from raftkv.server.peers import codec, link_log, links
-from raftkv.server.peers.greeting import Greeting
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Link, Peers
 from tests.ports import own_port
@@ -28,7 +29,8 @@ from tests.ports import own_port
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams, stream = IncomingStreams(), cast("Any", FakeCall())
     assert not streams.is_receiving_message(2)
-    streams.opened(2, stream)
+    caller = Caller(2, Greeting())
+    streams.opened(caller, stream)
     assert not streams.is_receiving_message(2), "nothing is known of what came before"
     assert not streams.is_receiving_message(2)
     stream.socket_read_count += 1
@@ -37,16 +39,19 @@ def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
     streams.received(2, 10)
     assert not streams.is_receiving_message(2), "that was heard anyway"
     stream.socket_read_count += 1
-    streams.closed(2, stream)
+    streams.closed(caller)
     assert not streams.is_receiving_message(2)
 
 
-def test_the_streams_of_removed_members_are_ended() -> None:
-    streams, removed, member = IncomingStreams(), FakeCall(), FakeCall()
-    streams.opened(2, cast("Any", removed))
-    streams.opened(3, cast("Any", member))
-    streams.cancel_removed_members(lambda peer: peer == 3)
-    assert (removed.cancelled, member.cancelled) == (True, False)
+def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
+    streams, in_use, late = IncomingStreams(), Caller(2, Greeting()), Caller(2, Greeting())
+    calls = {in_use: FakeCall(), late: FakeCall()}
+    for caller, call in calls.items():
+        streams.opened(caller, cast("Any", call))
+    streams.cancel(late)
+    streams.closed(late)
+    assert [call.cancelled for call in calls.values()] == [False, True]
+    assert streams.is_open(2)
 
 
 class FakeCall:
@@ -77,7 +82,7 @@ class Named:
     def on_stream_lost(self, peer: int) -> None:
         pass
 
-    def on_refused(self, peer: int, reason: str) -> None:
+    def on_refused(self, peer: int, refusal: Refusal) -> None:
         pass
 
 
@@ -226,8 +231,8 @@ async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_strea
             events.append("accepted")
             accepted.set()
 
-        def on_refused(self, peer: int, reason: str) -> None:
-            events.append(reason)
+        def on_refused(self, peer: int, refusal: Refusal) -> None:
+            events.append(refusal.reason)
             if accepted.is_set():
                 refused_again.set()
 
@@ -264,11 +269,11 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
             ended.set()
 
     class Host(Named):
-        def greeting(self, peer: int) -> Greeting:
+        def greeting(self, peer: int, *, with_snapshot: bool) -> Greeting:
             return Greeting()
 
     async with serving(take) as address, asyncio.timeout(10):
-        peers = Peers(1, 5, 7, cast("Any", Host()))
+        peers = Peers(1, 7, cast("Any", Host()))
         tasks: list[asyncio.Task[None]] = []
 
         def spawn(coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:

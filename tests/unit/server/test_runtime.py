@@ -21,6 +21,8 @@ from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.errors import InvalidTransferee
+from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.replica import Replica
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
@@ -75,7 +77,7 @@ def slip_in(runtime: Runtime, key: bytes) -> asyncio.Future[object]:
     """As `submit`, but the node does not know that anybody waits: as commands of other nodes come."""
     future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
     runtime.replica.propose(CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString(), future)
-    runtime.on_messages(runtime.node_id, [])
+    runtime.on_messages(Caller(runtime.node_id, Greeting()), [])
     return future
 
 
@@ -165,7 +167,9 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(runtime: Runtime) ->
     await runtime.propose(CommandKind.MEMBER_ATTR, attributes.SerializeToString(), None)
     assert "127.0.0.1:2381" in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
     assert "127.0.0.1:2380?" not in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
-    runtime.on_peer_address(7, "127.0.0.1:2380#")
+    caller = Caller(7, Greeting(address="127.0.0.1:2380#"))
+    runtime.gate.callers[caller] = None
+    runtime.on_greeted(caller)
     assert not runtime.peers.has_link(7)
 
 

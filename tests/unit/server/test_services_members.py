@@ -159,9 +159,10 @@ async def test_only_a_member_whose_store_is_lost_is_replaced(served: Served) -> 
     node.progress[77] = progress(on_record=False)
     node.standing[77] = "store not on record"
     added = await served.cluster.MemberAdd(pb.MemberAddRequest(peerURLs=[NEW], name="n3"))
+    node.progress[added.member.ID] = progress()
     error = await failure(served.cluster.MemberReplace(ask))
     assert error.details() == "raftkv: n3 is still catching up: wait until it becomes a voter, or remove it first"
-    await served.cluster.MemberRemove(pb.MemberRemoveRequest(ID=added.member.ID))
+    node.progress[added.member.ID] = progress(active=False)  # nobody waits for a member that does not run
     members = (await served.cluster.MemberReplace(ask)).members
     assert [(each.isLearner, each.joining) for each in members if each.ID == 77] == [(True, True)]
     assert node.changes[-1].changes == ((ConfChangeKind.JOIN, 77),)

@@ -7,7 +7,7 @@ import pytest
 from raftkv._pb import raft_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
-from raftkv.server.corruption_check import (
+from raftkv.replica.corruption_check import (
     CorruptionCheck,
     Round,
     StateHashReply,

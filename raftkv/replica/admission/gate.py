@@ -1,0 +1,579 @@
+"""`Gate`: checks each peer before its terms, votes or entries count, and works out this node's own standing.
+
+A peer of another history is a *rival*. Its streams are refused. What follows for this node:
+
+    this node                the rival            this node
+    has not formed a cluster has data             forms none, and serves nothing
+    has no leader            has a leader         serves nothing, but goes on with the peers of its own history
+    was begun beside it      has a leader         is superseded: it stops for good, and so do the peers of its history
+
+Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
+with --rejoin if the node's history is the later one. The data is preserved.
+
+docs/membership.md has the reasons. Times are in Raft's ticks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Protocol
+
+from raftkv.raft.core import Raft
+from raftkv.raft.messages import Append, Heartbeat, PreVote, Vote
+from raftkv.raft.ready import RaftEvent
+from raftkv.raft.types import Index, NodeId, Role, Store, StoreId, Term
+from raftkv.replica.admission import evidence, standing
+from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
+from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
+from raftkv.replica.admission.standing import Standing
+from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL
+
+NOT_A_MEMBER_SUFFIX: Final = "is no member"
+"""Older versions recognize their removal by this end of a refusal's reason."""
+RIVAL_REDIALS = 10
+"""A refused peer keeps dialing. One that misses this many attempts is taken to have stopped."""
+PATIENCE_ELECTIONS = 5
+"""After this many election timeouts without a leader, a node gives advice that needs none."""
+
+_NO_GREETING = Greeting()
+_UPGRADE_ADVICE = "start the node with the same version as the other members"
+
+
+@dataclass(slots=True, eq=False)
+class Caller:
+    """A peer's admitted stream to this node."""
+
+    node: NodeId
+    greeting: Greeting
+    """The latest on this stream."""
+    removed_at: int | None = None
+    """The tick at which this node first found that the peer is no longer a member."""
+
+
+class _Rival(NamedTuple):
+    greeting: Greeting
+    heard_at: int
+
+
+class GateHost(Protocol):
+    """What `Gate` needs from its node."""
+
+    def save_history(self, history: History) -> None:
+        """Store the history, ahead of all later writes to the log."""
+
+    def new_history(self) -> tuple[int, int]:
+        """Return a random id above `LEGACY_ID`, and the Unix time."""
+
+    def term_starts(self) -> Sequence[tuple[Index, Term]]:
+        """Return the index and term with which the latest terms in the compacted part of the log begin."""
+
+    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+        """Store what `term_starts` is to return from now on."""
+
+    def has_had_restrictions(self) -> bool:
+        """Return whether the cluster has had users, roles or quotas."""
+
+    def renew_store(self, witness: NodeId) -> Store:
+        """Durably give the store a new id, because it lacks what `witness` has seen there."""
+
+    def redial(self) -> None:
+        """Open all streams to peers anew."""
+
+    def greet_again(self) -> None:
+        """Send a greeting on each open stream to a peer, ahead of all later messages."""
+
+    def close(self, caller: Caller) -> None:
+        """End a peer's stream, so that the peer dials again."""
+
+    def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
+        """Preserve the data and restart without it.
+
+        Args:
+            cause: why.
+            has_data: whether it may hold acknowledged writes.
+            cluster: a member of the cluster to join; None to begin as at the very first start.
+        """
+
+
+class Gate:
+    """Admits the peers of one process of a node."""
+
+    def __init__(
+        self,
+        raft: Raft,
+        history: History,
+        host: GateHost,
+        *,
+        cluster_id: int,
+        address: str,
+        redial_ticks: int,
+        rejoins: bool,
+    ) -> None:
+        """
+        Args:
+            history: see `history_at_start`.
+            address: where this node listens for peers.
+            redial_ticks: a running peer dials at least this often until it is admitted.
+            rejoins: whether the operator allows this node to join a running cluster that was there before its history.
+        """
+        self._raft = raft
+        self._host = host
+        self._cluster_id = cluster_id
+        self._address = address
+        self._redial_ticks = redial_ticks
+        self._rejoins = rejoins
+        self.history = history
+        self.standing = standing.GOOD
+        self.callers: dict[Caller, None] = {}  # an ordered set
+        self._greetings: dict[NodeId, Greeting] = {}  # the latest admitted one of each peer
+        self._rivals: dict[NodeId, _Rival] = {}
+        self._invited: dict[NodeId, StoreId] = {}
+        self._removed_by: set[NodeId] = set()  # the peers that know this node to be no member
+        self._has_met_cluster = False  # whether a peer has formed the cluster without this store
+        self._is_unrecorded = False  # whether such a peer has another store on record for this node
+        self._has_met_backup = False  # whether a peer is about to form the cluster from a backup
+        self._is_starting_over = False
+        self._leader_seen_at: int | None = None
+        self._greeted_as_formed = self._is_formed
+        self._trusted_id = -1  # messages from this history need no screening
+        self.update()
+
+    # This node, as its peers see it.
+
+    @property
+    def _is_formed(self) -> bool:
+        conf = self._raft.conf
+        return bool(conf.voters) and not conf.founders
+
+    @property
+    def _has_data(self) -> bool:
+        """Whether the log reaches the change that formed the cluster, after which clients' writes are taken."""
+        log = self._raft.log
+        return self._is_formed or log.has_conf_change(log.first, log.last + 1)
+
+    @property
+    def _is_stopped(self) -> bool:
+        return self.history.is_superseded or self._is_starting_over
+
+    @property
+    def _has_leader(self) -> bool:
+        return bool(self._raft.leader) and self._is_formed and not self._is_stopped
+
+    @property
+    def _applied(self) -> Index:
+        return max(self._raft.log.applied, self._raft.conf_history.latest_index)
+
+    def greeting(self, peer: NodeId, *, with_snapshot: bool = False) -> Greeting:
+        """Return this node's greeting for `peer`."""
+        raft, log = self._raft, self._raft.log
+        return Greeting(
+            cluster_id=self._cluster_id,
+            address=self._address,
+            level=FEATURE_LEVEL,
+            store=raft.store,
+            term=raft.term,
+            last=log.durable,
+            blank=not raft.conf.members(),
+            yours=raft.promise_of(peer),
+            history=self.history,
+            applied=self._applied,
+            committed=evidence.mark_of(log, log.commit),
+            newest=evidence.mark_of(log, log.last),
+            has_data=self._has_data,
+            is_formed=self._is_formed,
+            has_leader=self._has_leader,
+            invited=self._invited.get(peer, 0),
+            term_starts=evidence.committed_term_starts(log, self._host.term_starts()) if with_snapshot else (),
+        )
+
+    # Streams.
+
+    def admit(self, sender: NodeId, greeting: Greeting) -> Caller | Refusal:
+        """Judge a new stream. The host must call `closed` when an admitted stream ends."""
+        caller = Caller(sender, greeting)
+        return self.greeted(caller, greeting) or caller
+
+    def greeted(self, caller: Caller, greeting: Greeting) -> Refusal | None:
+        """Judge a greeting on a stream. After a refusal, the host must end the stream."""
+        refusal = self.check_call(caller.node, greeting)
+        if refusal is None:
+            caller.greeting = self._greetings[caller.node] = greeting
+            self.callers[caller] = None
+            self._raft.peer_connected(caller.node, greeting.store, greeting.term, greeting.last, blank=greeting.blank)
+            self._set_commit_floor()
+        else:
+            self.closed(caller)
+        return refusal
+
+    def check_call(self, sender: NodeId, greeting: Greeting, *, is_snapshot: bool = False) -> Refusal | None:
+        """Judge a single call of a peer."""
+        self._hear(sender, greeting)
+        refusal = self._objection(sender, greeting) or self._objection_to_store(sender, greeting)
+        if refusal is None and is_snapshot:
+            refusal = self._prepare_for_snapshot(sender, greeting)
+        self.update()
+        return refusal and refusal._replace(greeting=self.greeting(sender))
+
+    def _prepare_for_snapshot(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
+        """Make sure that a snapshot from `sender` cannot replace writes that it lacks."""
+        raft = self._raft
+        committed = evidence.mark_of(raft.log, raft.log.commit)
+        if committed.term and evidence.contradicts(committed, greeting.term_starts):
+            if greeting.term >= raft.term:
+                self._start_over(standing.AHEAD_OF_CLUSTER, (sender, greeting))
+            return Refusal("the snapshot lacks entries that this node has committed")
+        if not self.history.id:
+            self._bind(greeting.history or LEGACY)
+        if greeting.term_starts:
+            self._host.save_term_starts(greeting.term_starts)
+        return None
+
+    def closed(self, caller: Caller) -> None:
+        """Handle the end of an admitted stream."""
+        self.callers.pop(caller, None)
+        for other in self.callers:
+            if other.node == caller.node:  # the closed stream may have been an old one that arrived late
+                self._greetings[caller.node] = other.greeting
+        self._set_commit_floor()
+
+    def accepted_by(self, peer: NodeId) -> None:
+        """Handle the news that `peer` has admitted this node's stream."""
+        self._removed_by.discard(peer)
+
+    def refused_by(self, peer: NodeId, refusal: Refusal) -> None:
+        """Handle the refusal of this node's stream."""
+        if refusal.greeting is not None:
+            self._hear(peer, refusal.greeting)
+        if refusal.verdict is Verdict.LOST_WRITES:
+            self._start_over(standing.AHEAD_OF_CLUSTER, (peer, refusal.greeting or _NO_GREETING))
+        # An older version also refuses members that it has not heard of yet, so it is believed only if no data is at
+        # stake.
+        if refusal.verdict is Verdict.REMOVED or (
+            refusal.greeting is None and refusal.reason.endswith(NOT_A_MEMBER_SUFFIX) and not self._has_data
+        ):
+            self._removed_by.add(peer)
+        self.update()
+
+    def trusts(self, caller: Caller) -> bool:
+        """Return whether all messages of `caller` may be handled. If not, each has to pass `screen`."""
+        history = caller.greeting.history
+        return history is not None and history.id == self._trusted_id and caller in self.callers
+
+    def screen(self, caller: Caller, message: object) -> bool:
+        """Return whether a message may be handled. The first message of a leader binds this node to its history."""
+        raft, own, greeting = self._raft, self.history, caller.greeting
+        if self._is_stopped or caller not in self.callers or self._is_foreign(caller.node, greeting):
+            return False
+        other = greeting.history
+        if isinstance(message, (Append, Heartbeat)):
+            if not own.id and message.term >= raft.term:
+                self._bind(other or LEGACY)
+        elif isinstance(message, (PreVote, Vote)):
+            if self._is_waiting_for_greetings():
+                return False
+            if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
+                return False  # the sender cannot win, and each would take the other's term
+            if not own.id and (greeting.is_formed or self._must_not_form()):
+                return False  # this node's vote would not count, or would form a second cluster
+        return True
+
+    def _is_waiting_for_greetings(self) -> bool:
+        """Return whether a running voter may not have connected yet. It might know that this disk was rolled back."""
+        raft = self._raft
+        return (
+            raft.now < self._redial_ticks
+            and self._leader_seen_at is None
+            and any(voter != raft.node_id and voter not in self._greetings for voter in raft.conf.voters)
+        )
+
+    def _set_commit_floor(self) -> None:
+        marks = [caller.greeting.committed for caller in self.callers if caller.greeting.is_formed]
+        self._raft.commit_floor = max([(mark.term, mark.log_index) for mark in marks], default=(0, 0))
+
+    # Judging a peer.
+
+    def _is_own(self, store_id: StoreId) -> bool:
+        return store_id in (self._raft.store.id, *self._raft.store.origins)
+
+    def _has_on_record(self, peer: NodeId, store: Store) -> bool:
+        record = self._raft.store_records.get(peer)
+        return record is not None and record.store in (store.id, *store.origins)
+
+    def _is_foreign(self, peer: NodeId, greeting: Greeting) -> bool:
+        own = self.history
+        if greeting.cluster_id != self._cluster_id:
+            return True
+        if greeting.history is not None:
+            return own.excludes(greeting.history)
+        # An older version names no history. It is foreign if what it says rules out this node's.
+        if not own.excludes(LEGACY) or self._has_on_record(peer, greeting.store):
+            return False
+        if not greeting.level:
+            return bool(own.origin)
+        return 0 < greeting.last < own.base or self._claims_this_node(greeting)
+
+    def _claims_this_node(self, greeting: Greeting) -> bool:
+        """Return whether the sender has this member on record as a voter, with a store that is not this one."""
+        return bool(greeting.yours.store) and not self._is_own(greeting.yours.store)
+
+    def cluster_mismatch(self, greeting: Greeting) -> str:
+        """Return etcd's error for a peer with another cluster id, or ""."""
+        own, other = self._cluster_id, greeting.cluster_id
+        return (
+            "" if own == other else f"etcdserver: cluster ID mismatch: this node is in cluster {own:x}, not {other:x}"
+        )
+
+    def _objection(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
+        """Return why `sender` may not talk to this node, if anything speaks against it."""
+        raft = self._raft
+        if mismatch := self.cluster_mismatch(greeting):
+            return Refusal(mismatch)
+        if greeting.level < RESTRICTIONS_LEVEL and self._host.has_had_restrictions():
+            return Refusal(
+                f"this cluster has users, roles or quotas, which this node's version would ignore: {_UPGRADE_ADVICE}"
+            )
+        if not greeting.level and raft.store_records:
+            problem = "this cluster records its members' stores, which this node's version does not support"
+            return Refusal(f"{problem}: {_UPGRADE_ADVICE}")
+        if self._is_foreign(sender, greeting):
+            return Refusal("another history: the nodes' data stems from different bootstraps, restores or recoveries")
+        if self._is_stopped:
+            return Refusal(f"this node is out of service: {self.standing.reason}")
+        if self._is_removed(sender, greeting):
+            return Refusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", Verdict.REMOVED)
+        if (
+            raft.role is Role.LEADER
+            and greeting.has_data
+            and evidence.leader_lacks_entries_of(raft, greeting, self._host.term_starts())
+        ):
+            return Refusal(f"node {sender:x} has committed entries that the leader lacks", Verdict.LOST_WRITES)
+        return None
+
+    def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
+        """Return whether `peer` is certainly no member. It may have been added while this node was away."""
+        raft = self._raft
+        if raft.may_be_member(peer):
+            return False
+        if greeting.blank:
+            return raft.role is Role.LEADER and raft.log.applied >= raft.term_start_index
+        return self._applied >= (greeting.last if greeting.history is None else greeting.applied)
+
+    def _objection_to_store(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
+        """Refuse a store that seems to have lost something. Its node learns why, and checks that for itself."""
+        promise = self._raft.promise_of(sender)
+        if greeting.store.id and promise.is_broken_by(greeting.store, greeting.term, greeting.last):
+            return Refusal(f"node {sender:x} had reached term {promise.term} and index {promise.last}")
+        return None
+
+    # What a peer's greeting means for this node.
+
+    def _hear(self, sender: NodeId, greeting: Greeting) -> None:
+        raft, other = self._raft, greeting.history
+        if other is not None and other.id and greeting.cluster_id == self._cluster_id:
+            # Store ids are random, so a record of one proves a common history.
+            is_recorded = bool(greeting.yours.store) and self._is_own(greeting.yours.store)
+            if self.history.id == 0 and is_recorded and not self.history.excludes(other):
+                self._bind(other)
+            elif self.history.id == LEGACY_ID != other.id and (
+                is_recorded or self._has_on_record(sender, greeting.store)
+            ):
+                self._bind(other)  # an older version has filled this log, and stored no id
+        if self._is_foreign(sender, greeting):
+            self._hear_rival(sender, greeting)
+            return
+        self._rivals.pop(sender, None)
+        self._invited.pop(sender, None)
+        if other is not None and other.is_superseded:
+            if other.id == self.history.id:
+                self._save(replace(self.history, is_superseded=True))
+            return
+        if greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
+            raft.adopt_store(self._host.renew_store(sender))
+            self._host.redial()
+        if not raft.store_records and (greeting.is_formed or greeting.yours.store):
+            self._has_met_cluster |= not (greeting.yours.store and self._is_own(greeting.yours.store))
+            self._is_unrecorded = greeting.yours.store not in (0, raft.store.id)
+        self._has_met_backup |= other is not None and bool(other.origin)
+
+    def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
+        other = greeting.history or LEGACY
+        if greeting.cluster_id == self._cluster_id:
+            if other.id == LEGACY_ID and self._has_on_record(sender, greeting.store):
+                return  # it takes this history's id when it hears from this node
+        elif not self._claims_this_node(greeting) and sender not in self._raft.store_records:
+            return  # a cluster that has nothing to do with this one
+        self._rivals[sender] = _Rival(greeting, self._raft.now)
+        cluster = (sender, greeting) if greeting.is_formed else None
+        if greeting.invited == self._raft.store.id or self._has_nothing_to_lose(sender, greeting):
+            self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
+        elif greeting.has_leader and self._was_begun_beside(sender, greeting):
+            if self._has_data:
+                self._save(replace(self.history, is_superseded=True))
+            if self._rejoins:
+                self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
+
+    def _has_nothing_to_lose(self, rival: NodeId, greeting: Greeting) -> bool:
+        """Return whether this node was bound by an attempt to form the cluster, and another attempt has prevailed."""
+        own, other, founders = self.history, greeting.history or LEGACY, self._raft.conf.founders
+        if not own.id or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
+            return False
+        if greeting.cluster_id != self._cluster_id:
+            return False
+        if greeting.has_data:
+            return greeting.has_leader or not greeting.is_formed
+        return (rival in founders, other.id) > (self._raft.node_id in founders, own.id)
+
+    def _was_begun_beside(self, rival: NodeId, greeting: Greeting) -> bool:
+        """Return whether this node's history is the later of the two."""
+        if not self._has_data:
+            return True
+        # A history that has a voter on record which now runs in the other one was there first.
+        claims_rival = rival in self._raft.store_records
+        if self._claims_this_node(greeting) != claims_rival:
+            return not claims_rival
+        own, other = self.history, greeting.history or LEGACY
+        return (own.began_s, own.id) > (other.began_s, other.id)
+
+    def _bind(self, history: History) -> None:
+        self._save(replace(history, is_latecomer=self._has_met_cluster, is_superseded=False))
+        self._host.greet_again()
+        self.update()
+
+    def _save(self, history: History) -> None:
+        if history != self.history:
+            self.history = history
+            self._host.save_history(history)
+
+    def _start_over(self, cause: Standing, cluster: tuple[NodeId, Greeting] | None) -> None:
+        if not self._is_starting_over:
+            self._is_starting_over = True
+            self.standing = cause
+            self.update()
+            self._host.start_over(cause, has_data=self._has_data, cluster=cluster)
+
+    # Inputs from the node.
+
+    def begin_history(self) -> None:
+        """Draw the id of a new history. An unbound leader must call this before it writes its first entry."""
+        history_id, now_s = self._host.new_history()
+        # A cluster without founders was set up by an older version, which may still run on other members.
+        self._bind(replace(self.history, id=history_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
+
+    def on_event(self, event: RaftEvent) -> None:
+        """Handle an event of Raft."""
+        if event.kind == "commit_conflict" and event.peer == event.leader:
+            greeting = self._greetings.get(event.peer, _NO_GREETING)
+            self._start_over(standing.AHEAD_OF_CLUSTER, (event.peer, greeting))
+        elif event.kind == "commit_conflict":
+            for caller in [caller for caller in self.callers if caller.node == event.peer]:
+                self._close(caller)  # its next greeting has the details
+        elif event.kind == "became_leader":
+            for caller in list(self.callers):
+                refusal = self._objection(caller.node, caller.greeting)
+                if refusal is not None and refusal.verdict is Verdict.LOST_WRITES:
+                    self._close(caller)  # before a snapshot can replace its data
+
+    def invite(self, member: NodeId) -> None:
+        """If `member` runs in another history, tell it to join this one."""
+        rival = self._rivals.get(member)
+        if rival is not None:
+            self._invited[member] = rival.greeting.store.id
+
+    def update(self) -> None:
+        """Work out this node's standing, and end the streams that are no longer admitted. Call this periodically."""
+        raft = self._raft
+        if raft.leader and (self._is_formed or self._greetings.get(raft.leader, _NO_GREETING).is_formed):
+            self._leader_seen_at = raft.now
+        expired_at = raft.now - RIVAL_REDIALS * self._redial_ticks
+        self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > expired_at}
+        if self._has_met_cluster and self.history.id and raft.conf.founders:
+            self._save(replace(self.history, is_latecomer=True))
+        if self._greeted_as_formed != self._is_formed:
+            self._greeted_as_formed = self._is_formed
+            self._host.greet_again()
+        is_unbound_beside_backup = self._has_met_backup and not (self.history.id or self.history.origin)
+        is_barred = self._is_stopped or self._must_not_form() or is_unbound_beside_backup
+        raft.bar("its data must not be used to lead" if is_barred else "")
+        is_plain = self.history.id and not self._is_stopped and not self._is_waiting_for_greetings()
+        self._trusted_id = self.history.id if is_plain else -1
+        for caller in list(self.callers):
+            if self._is_stopped or self._is_foreign(caller.node, caller.greeting) or self._is_long_removed(caller):
+                self._close(caller)
+        if not self._is_starting_over:
+            self.standing = self._standing()
+
+    def _is_long_removed(self, caller: Caller) -> bool:
+        """Return whether the peer was removed, and has had time to hand over its leadership."""
+        raft = self._raft
+        if not self._is_removed(caller.node, caller.greeting):
+            caller.removed_at = None
+        elif caller.removed_at is None:
+            caller.removed_at = raft.now
+        return caller.removed_at is not None and raft.now - caller.removed_at >= 2 * raft.config.election_ticks
+
+    def _close(self, caller: Caller) -> None:
+        self.closed(caller)
+        self._host.close(caller)
+
+    def _rivals_with_data(self) -> list[Greeting]:
+        """Return the greetings of the rivals that may have something which this node's history lacks."""
+        return [
+            greeting
+            for greeting, _ in self._rivals.values()
+            if not (other := greeting.history or LEGACY).is_superseded
+            and (greeting.has_data or greeting.history is None or other.origin not in (0, self.history.origin))
+        ]
+
+    def _must_not_form(self) -> bool:
+        if not self._raft.conf.founders:
+            return False
+        # Once the change that forms the cluster is in this log, it may be committed and followed by clients' writes.
+        is_beside_rival = bool(self._rivals_with_data()) and not self._has_data
+        return self._has_met_cluster or self.history.is_latecomer or is_beside_rival
+
+    def _standing(self) -> Standing:
+        raft, rivals = self._raft, self._rivals_with_data()
+        leaderless_ticks = raft.now - (self._leader_seen_at or 0)
+        is_stuck = leaderless_ticks >= PATIENCE_ELECTIONS * raft.config.election_ticks
+        if self.history.is_superseded:
+            return standing.BESIDE_RUNNING_CLUSTER
+        if rivals and (self._leader_seen_at is None or is_stuck):
+            if any(rival.has_leader for rival in rivals):
+                return standing.BESIDE_RUNNING_CLUSTER
+            if is_stuck or not self._has_data:
+                return standing.BESIDE_OTHER_DATA
+        if not raft.may_be_member(raft.node_id) or (self._removed_by and not raft.leader):
+            return standing.REMOVED
+        if raft.store_records:
+            is_unrecorded = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
+        else:
+            is_unrecorded = self._is_unrecorded or (self._has_met_cluster and is_stuck and not self._is_formed)
+        if is_unrecorded:
+            return standing.UNRECORDED_WITHOUT_LEADER if is_stuck else standing.UNRECORDED
+        if is_stuck and (raft.log.last_term, raft.log.last) < raft.commit_floor:
+            return standing.WITHHOLDS_VOTE
+        return standing.GOOD
+
+    # Queries about the peers.
+
+    @property
+    def feature_level(self) -> int:
+        """The highest feature level that all members are known to support."""
+        peers = set(self._raft.conf.members()) - {self._raft.node_id}
+        return min([FEATURE_LEVEL, *(self._greetings[peer].level if peer in self._greetings else 0 for peer in peers)])
+
+    def has_started(self, member: NodeId) -> bool:
+        """Return whether the member has been started, as far as this node knows."""
+        return member in self._greetings or member == self._raft.node_id
+
+    def reason_votes_ignored(self, member: NodeId) -> str:
+        """Return the reason why a member's votes and acknowledgements are ignored, or "" if they count."""
+        if member == self._raft.node_id:
+            return self.standing.reason
+        if member in self._rivals:
+            return standing.OTHER_HISTORY
+        record, greeting = self._raft.store_records.get(member), self._greetings.get(member)
+        if record is None or greeting is None:
+            return ""
+        return standing.NOT_ON_RECORD if record.store != greeting.store.id else ""

@@ -1,0 +1,137 @@
+"""Carries out what `Gate` decides, with the node's disk and streams, and logs the node's standing."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from raftkv.raft.core import Raft
+from raftkv.raft.types import Index, NodeId, Store, Term
+from raftkv.replica.admission import standing
+from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.greeting import Greeting
+from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
+from raftkv.replica.admission.standing import Standing
+from raftkv.server.config import NodeConfig
+from raftkv.server.disk.log_compaction import WriteLog
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.peers.incoming import IncomingStreams
+from raftkv.server.peers.links import RECONNECT_MAX_S, Peers
+from raftkv.storage import set_aside
+
+
+class NodeGateHost:
+    """Implements `GateHost` for a real node, and owns the node's `gate`."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        storage: NodeStorage,
+        raft: Raft,
+        peers: Peers,
+        incoming: IncomingStreams,
+        write_log: WriteLog,
+        restart: Callable[[], None],
+    ) -> None:
+        """
+        Args:
+            write_log: runs a function on the thread that writes the log, between two of that thread's writes.
+            restart: restarts the node, whose data is marked to be set aside.
+        """
+        self._config = config
+        self._storage = storage
+        self._raft = raft
+        self._peers = peers
+        self._incoming = incoming
+        self._write_log = write_log
+        self._restart = restart
+        self._logged = standing.GOOD
+        self.on_votes_ignored: Callable[[], object] = lambda: None
+        """Called when this node's votes no longer count because its store is not on record."""
+        self.gate = Gate(
+            raft,
+            history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
+            self,
+            cluster_id=storage.identity.cluster_id,
+            address=config.advertise_peer,
+            redial_ticks=int(RECONNECT_MAX_S * 1000) // config.tick_ms + 5,
+            rejoins=config.rejoin,
+        )
+
+    def update(self) -> Standing:
+        """Work out the node's standing, log any change, and return it."""
+        self.gate.update()
+        self._log_standing()
+        return self.gate.standing
+
+    def _log_standing(self) -> None:
+        previous, current = self._logged, self.gate.standing
+        if current == previous:
+            return
+        self._logged = current
+        log = structlog.get_logger()
+        if current == standing.GOOD:
+            log.info(current.event)
+            return
+        way_out = current.remedy.value.replace("NAME", self._config.name)
+        log.error(current.event, detail=current.detail, **({"way_out": way_out} if way_out else {}))
+        if current.reason == standing.NOT_ON_RECORD != previous.reason:
+            self.on_votes_ignored()
+
+    def save_history(self, history: History) -> None:
+        log = self._storage.log
+        self._write_log(lambda: log.save_history(history.encode()))
+        structlog.get_logger().info("history", id=f"{history.id:x}", superseded=history.is_superseded)
+
+    def new_history(self) -> tuple[int, int]:
+        return LEGACY_ID + 1 + secrets.randbits(63), max(0, int(time.time()))
+
+    def term_starts(self) -> Sequence[tuple[Index, Term]]:
+        return self._storage.log.term_starts
+
+    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+        log = self._storage.log
+        self._write_log(lambda: log.save_term_starts(starts))
+
+    def has_had_restrictions(self) -> bool:
+        return self._storage.machine.has_had_restrictions
+
+    def renew_store(self, witness: NodeId) -> Store:
+        structlog.get_logger().error(
+            "store_lost",
+            peer=f"{witness:x}",
+            has=self._raft.log.durable,
+            detail="the data directory was rolled back: it lacks a term or entries that this peer has seen there",
+        )
+        return self._storage.renew_store()
+
+    def redial(self) -> None:
+        self._peers.redial()
+
+    def greet_again(self) -> None:
+        self._peers.greet_again()
+
+    def close(self, caller: Caller) -> None:
+        self._incoming.cancel(caller)
+
+    def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
+        self._log_standing()
+        storage, raft = self._storage, self._raft
+        facts: dict[str, object] = {
+            "cause": set_aside.LOST_WRITES if cause.reason == standing.LOST_WRITES else set_aside.OTHER_HISTORY,
+            "committed": has_data,
+            "term": raft.term,
+            "index": raft.commit,
+        }
+        if cluster is not None:
+            peer, greeting = cluster
+            members = {peer: (storage.name_of(peer), greeting.address)} if greeting.address else {}
+            facts |= storage.describe_membership(raft.conf, greeting.cluster_id, members)
+        try:
+            set_aside.mark(storage.directory, facts)
+        except OSError as error:
+            storage.exit_fatal(error)
+        self._restart()
