@@ -70,6 +70,7 @@ __all__ = [
     "LockLost",
     "LockState",
     "LockTimeout",
+    "LostWrites",
     "Member",
     "NoLeader",
     "NoLeaderInTime",

@@ -34,6 +34,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota. Delete keys or raise it."
 
+      - alert: RaftkvLostWrites
+        expr: max by (job) (raftkv_alarm{job=~"raftkv.*", alarm="LOST_WRITES"}) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }} lacks writes that a member had committed. Run raftkv alarm list."
+
       # A series may begin with the first calls that end with its code. increase() misses those, so a series that is
       # new on a node that was scraped before counts with its whole value.
       - record: job_code:raftkv_calls:increase5m

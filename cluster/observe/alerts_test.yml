@@ -76,6 +76,21 @@ tests:
           - exp_labels: {job: raftkv, instance: a, severity: critical}
             exp_annotations: {summary: a uses 97% of its quota. Delete keys or raise it.}
 
+  - name: lost writes are one alert for the cluster, until the alarm is cleared
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_alarm{job="raftkv", instance="a", alarm="LOST_WRITES"}', values: 0 1 0}
+      - {series: 'raftkv_alarm{job="raftkv", instance="b", alarm="LOST_WRITES"}', values: 0 1 0}
+      - {series: 'raftkv_alarm{job="raftkv", instance="a", alarm="NOSPACE"}', values: 1 1 1}
+    alert_rule_test:
+      - {alertname: RaftkvLostWrites, eval_time: 55s}
+      - alertname: RaftkvLostWrites
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {job: raftkv, severity: critical}
+            exp_annotations: {summary: raftkv lacks writes that a member had committed. Run raftkv alarm list.}
+      - {alertname: RaftkvLostWrites, eval_time: 2m}
+
   - name: the first errors come all at once, 11 in one cluster and 10 in the other
     interval: 1m
     input_series:

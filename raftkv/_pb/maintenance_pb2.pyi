@@ -35,6 +35,8 @@ class _AlarmTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AlarmType.V
     """The store has reached its quota; writes that need space are refused."""
     CORRUPT: _AlarmType.ValueType  # 2
     """Nodes disagree about the data; everything is refused."""
+    LOST_WRITES: _AlarmType.ValueType  # 100
+    """A member had committed entries that the cluster lacks. Nothing is refused; only nodes raise it."""
 
 class AlarmType(_AlarmType, metaclass=_AlarmTypeEnumTypeWrapper): ...
 
@@ -43,7 +45,46 @@ NOSPACE: AlarmType.ValueType  # 1
 """The store has reached its quota; writes that need space are refused."""
 CORRUPT: AlarmType.ValueType  # 2
 """Nodes disagree about the data; everything is refused."""
+LOST_WRITES: AlarmType.ValueType  # 100
+"""A member had committed entries that the cluster lacks. Nothing is refused; only nodes raise it."""
 Global___AlarmType: _TypeAlias = AlarmType  # noqa: Y015
+
+@_typing.final
+class LostWrites(_message.Message):
+    """What one preserved data directory has and the cluster lacks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    FIRST_REVISION_FIELD_NUMBER: _builtins.int
+    LAST_REVISION_FIELD_NUMBER: _builtins.int
+    EXACT_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    directory: _builtins.str
+    """On the member's machine."""
+    first_revision: _builtins.int
+    """As that directory counts them; the cluster may have used the numbers again. Both 0 if none is known to be lost."""
+    last_revision: _builtins.int
+    exact: _builtins.bool
+    """False if the cluster may have had some of these revisions, or if the comparison failed."""
+    detail: _builtins.str
+    """The same in words."""
+    def __init__(
+        self,
+        *,
+        directory: _builtins.str = ...,
+        first_revision: _builtins.int = ...,
+        last_revision: _builtins.int = ...,
+        exact: _builtins.bool = ...,
+        detail: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "directory", b"directory", "exact", b"exact", "first_revision", b"first_revision", "last_revision", b"last_revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LostWrites: _TypeAlias = LostWrites  # noqa: Y015
 
 @_typing.final
 class AlarmRequest(_message.Message):
@@ -67,20 +108,30 @@ class AlarmRequest(_message.Message):
     ACTION_FIELD_NUMBER: _builtins.int
     MEMBERID_FIELD_NUMBER: _builtins.int
     ALARM_FIELD_NUMBER: _builtins.int
+    ALL_TYPES_FIELD_NUMBER: _builtins.int
+    LOST_WRITES_FIELD_NUMBER: _builtins.int
     action: Global___AlarmRequest.AlarmAction.ValueType
     memberID: _builtins.int
     """0 means all members."""
     alarm: Global___AlarmType.ValueType
+    all_types: _builtins.bool
+    """Whether NONE stands for LOST_WRITES too. etcd's tools take a cluster with any listed alarm for unhealthy."""
+    @_builtins.property
+    def lost_writes(self) -> Global___LostWrites:
+        """With ACTIVATE of LOST_WRITES."""
+
     def __init__(
         self,
         *,
         action: Global___AlarmRequest.AlarmAction.ValueType = ...,
         memberID: _builtins.int = ...,
         alarm: Global___AlarmType.ValueType = ...,
+        all_types: _builtins.bool = ...,
+        lost_writes: Global___LostWrites | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lost_writes", b"lost_writes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "alarm", b"alarm", "memberID", b"memberID"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "alarm", b"alarm", "all_types", b"all_types", "lost_writes", b"lost_writes", "memberID", b"memberID"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -92,17 +143,23 @@ class AlarmMember(_message.Message):
 
     MEMBERID_FIELD_NUMBER: _builtins.int
     ALARM_FIELD_NUMBER: _builtins.int
+    LOST_WRITES_FIELD_NUMBER: _builtins.int
     memberID: _builtins.int
     alarm: Global___AlarmType.ValueType
+    @_builtins.property
+    def lost_writes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LostWrites]:
+        """With LOST_WRITES: each loss since the alarm was last cleared."""
+
     def __init__(
         self,
         *,
         memberID: _builtins.int = ...,
         alarm: Global___AlarmType.ValueType = ...,
+        lost_writes: _abc.Iterable[Global___LostWrites] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarm", b"alarm", "memberID", b"memberID"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alarm", b"alarm", "lost_writes", b"lost_writes", "memberID", b"memberID"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

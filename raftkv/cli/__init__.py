@@ -49,6 +49,7 @@ _COMMANDS = {
     "defrag": ("Cluster", "maintenance:defrag", "Reclaim unused disk space."),
     "snapshot": ("Cluster", "maintenance:snapshot", "Full backups: save, status, restore."),
     "recover": ("Cluster", "restore:recover", "Rebuild a cluster that has permanently lost its quorum."),
+    "lost-writes": ("Cluster", "lost_writes:command", "Export the writes that a LOST_WRITES alarm names."),
     "demo": ("On this machine", "demo:command", "Watch five nodes lose their leader three times."),
     "cluster": (
         "On this machine",
@@ -62,7 +63,19 @@ _COMMANDS = {
     "version": ("On this machine", "version:version", "Print the versions of raftkv and its dependencies."),
 }
 # Commands that run nodes, read their data, use file locks, or send signals. These need POSIX system calls.
-_NOT_ON_WINDOWS = {"lock", "elect", "snapshot", "recover", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
+_NOT_ON_WINDOWS = {
+    "lock",
+    "elect",
+    "snapshot",
+    "recover",
+    "lost-writes",
+    "demo",
+    "chaos",
+    "dashboard",
+    "sim",
+    "cluster",
+    "node",
+}
 EXIT_OUTCOME_UNKNOWN = 3
 _ALIASES = {"compaction": "compact", "delete": "del"}  # accepted, but not listed in the help
 

@@ -46,13 +46,17 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import ALARM
 
-    request = maintenance_pb2.AlarmRequest()  # the default action lists the alarms
+    request = maintenance_pb2.AlarmRequest(all_types=True)  # the default action lists the alarms
     if disarm:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
     # `ALARM` is the RPC. The `RoutingPurpose` determines which node gets the request.
     response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
     if settings.output == "json":
-        output.print_json(output.as_json(response))
+        document = output.as_json(response)  # it has only etcd's fields
+        for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
+            if entry.lost_writes:
+                shown["lost_writes"] = [output.as_json(loss) for loss in entry.lost_writes]
+        output.print_json(document)
         return
     if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
         fields.print_lines(
@@ -61,6 +65,8 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
         return
     for entry in response.alarms:
         click.echo(f"memberID:{entry.memberID} alarm:{_alarm_name(entry)} ")
+        for loss in entry.lost_writes:
+            click.echo(f"  {loss.detail}")
 
 
 def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:

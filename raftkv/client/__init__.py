@@ -69,6 +69,7 @@ from raftkv.client.results import (
     Event,  # a change reported by a watch
     HashKV,
     KeyValue,
+    LostWrites,
     Member,
     PutResult,
     RangeResult,
@@ -145,6 +146,7 @@ __all__ = [
     "LockLost",
     "LockState",
     "LockTimeout",
+    "LostWrites",
     "Member",
     "NoLeader",
     "NoLeaderInTime",

@@ -20,7 +20,7 @@ from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
-from raftkv.client.results import Alarm, HashKV, SavedSnapshot
+from raftkv.client.results import Alarm, HashKV, LostWrites, SavedSnapshot
 
 DIGEST_BYTES: Final = 32  # the size of the SHA-256 checksum at the end of a snapshot
 
@@ -96,7 +96,7 @@ class Maintenance:
 
         Same as etcd v3 `Alarm` with GET.
         """
-        request = maintenance_pb2.AlarmRequest(action=maintenance_pb2.AlarmRequest.GET)
+        request = maintenance_pb2.AlarmRequest(action=maintenance_pb2.AlarmRequest.GET, all_types=True)
         response = await self._context.call(ALARM, request, RoutingPurpose.READ, timeout)
         return tuple(map(_alarm_from_pb, response.alarms))
 
@@ -186,4 +186,7 @@ class Maintenance:
 
 
 def _alarm_from_pb(alarm: maintenance_pb2.AlarmMember) -> Alarm:
-    return Alarm(alarm.memberID, maintenance_pb2.AlarmType.Name(alarm.alarm))
+    losses = tuple(
+        LostWrites(loss.directory, loss.first_revision, loss.last_revision, loss.exact) for loss in alarm.lost_writes
+    )
+    return Alarm(alarm.memberID, maintenance_pb2.AlarmType.Name(alarm.alarm), losses)

@@ -252,12 +252,27 @@ class HashKV:
 
 
 @dataclass(frozen=True, slots=True)
+class LostWrites:
+    """Writes that a member had committed and the cluster lacks; see docs/backups.md."""
+
+    directory: str
+    """Where they are preserved, on that member's machine."""
+    first_revision: int
+    last_revision: int
+    """As that directory counts them. Both are 0 if no revision is known to be lost."""
+    exact: bool
+    """False if the cluster may have had some of these revisions, or if the directory could not be read."""
+
+
+@dataclass(frozen=True, slots=True)
 class Alarm:
     """An active alarm."""
 
     member_id: int
     name: str
-    """`NOSPACE` or `CORRUPT`."""
+    """`NOSPACE`, `CORRUPT` or `LOST_WRITES`."""
+    lost_writes: tuple[LostWrites, ...] = ()
+    """For `LOST_WRITES`: each loss since the alarm was last cleared."""
 
 
 @dataclass(frozen=True, slots=True)

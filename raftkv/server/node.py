@@ -36,6 +36,7 @@ from raftkv.server.health.service import HealthService
 from raftkv.server.http.ports import HttpPorts
 from raftkv.server.logs import exceptions
 from raftkv.server.logs import writer as log_writer
+from raftkv.server.lost_writes import report_lost_writes
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, join
 from raftkv.server.members.rejoin import rejoin
 from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
@@ -220,6 +221,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
         await peer_server.start()
         runtime.start(tasks)
         runtime.spawn(tls.reload_periodically(), "certificates")
+        runtime.spawn(report_lost_writes(runtime), "lost-writes")
         await client_server.start()
         log.info(
             "node_started",

@@ -25,6 +25,8 @@ executed only once.
     m/conf                             the membership as of the applied index; see `conf` in machine.py
     m/member/<id>                      a member's name and URLs, as published by that member
     m/alarm/<id><type>                 an active alarm of a member; the value is 01 if that member's state has diverged
+    m/lost/<id><directory name>        writes that a member has reported as lost; no value once the alarm was cleared
+    m/session-offset                   what is added to a log index to make a session id; absent if 0
     m/auth/head                        the *auth revision* (the number of changes to the authentication state), and
                                        the auth revision that enabled authentication (or 0)
     m/auth/u<name>, m/auth/r<name>     a user, a role
@@ -68,6 +70,8 @@ MEMBER_PREFIX = b"m/member/"
 MEMBER_END = b"m/member0"
 ALARM_PREFIX = b"m/alarm/"
 ALARM_END = b"m/alarm0"
+LOST_WRITES_PREFIX = b"m/lost/"
+SESSION_OFFSET_KEY = b"m/session-offset"
 AUTH_PREFIX = b"m/auth/"
 AUTH_END = b"m/auth0"
 AUTH_REVISIONS_KEY = b"m/auth/head"
@@ -116,6 +120,10 @@ RESTRICTED_FORMAT = 3
 """Replaces STATE_FORMAT once a user, role or quota has been created. Both formats have the same layout. Older raftkv
 versions would ignore permissions and quotas, so the different number keeps them from opening the store.
 """
+ROLLBACK_FORMAT = 4
+"""Replaces both once the revision has jumped or lost writes were reported. Older versions would give sessions other ids
+and misread the alarm.
+"""
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
 RECORD_HEAD_BYTES = RECORD_HEAD.size
@@ -157,8 +165,8 @@ class StateHeader(NamedTuple):
         Raises:
             StateDamaged: `stored` is not a value that this code can read.
         """
-        if len(stored) != STATE.size or stored[0] not in (STATE_FORMAT, RESTRICTED_FORMAT):
-            supported = f"{STATE_FORMAT} or {RESTRICTED_FORMAT}"
+        if len(stored) != STATE.size or stored[0] not in (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT):
+            supported = f"{STATE_FORMAT}, {RESTRICTED_FORMAT} or {ROLLBACK_FORMAT}"
             raise StateDamaged(f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}")
         state_format, *other_fields = STATE.unpack(stored)
         return cls._make((*other_fields, state_format))

@@ -43,7 +43,7 @@ from raftkv._pb.kv_pb2 import (
     TxnResponse,
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
-from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest
+from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NONE, NOSPACE, AlarmRequest, LostWrites
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import (
     AuthChange,
@@ -68,6 +68,7 @@ from raftkv.state.keys import (
     CONF_KEY,
     LEASE_DATA_END,
     LEASE_DATA_PREFIX,
+    LOST_WRITES_PREFIX,
     MEMBER_END,
     MEMBER_ID,
     MEMBER_PREFIX,
@@ -75,6 +76,7 @@ from raftkv.state.keys import (
     QUOTA_PREFIX,
     RECORD_PREFIX,
     RESTRICTED_FORMAT,
+    ROLLBACK_FORMAT,
     SESSION_DATA_END,
     SESSION_DATA_PREFIX,
     SIZE_KEY,
@@ -82,6 +84,7 @@ from raftkv.state.keys import (
     STATE_KEY,
     SWEEP_KEY,
     StateHeader,
+    prefix_end,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.leases import LeaseEvent, LeaseRecord, Leases
@@ -246,7 +249,7 @@ class StateMachine:
         results: list[Result] = []
         commands = iter(group.commands)
         while True:
-            if self.alarms:
+            if self.alarms and any(alarm_type != LOST_WRITES for _, alarm_type in self.alarms):
                 command = next(commands, None)
             else:  # Fast path for plain puts. It returns the first command that it cannot handle.
                 command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas)
@@ -361,7 +364,8 @@ class StateMachine:
         elif payload:
             return RefusalCode.MALFORMED
         if self.auth.users or self.auth.roles or self.quotas.prefixes:
-            self._format = RESTRICTED_FORMAT  # locks out older versions, which would ignore permissions and quotas
+            # This locks out older versions, which would ignore permissions and quotas.
+            self._format = max(self._format, RESTRICTED_FORMAT)
         return result
 
     def _apply_lease(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
@@ -434,7 +438,7 @@ class StateMachine:
     def _set_alarm(self, overlay: Overlay, request: AlarmRequest) -> Done | Refusal:
         """Activate an alarm, or deactivate all matching alarms.
 
-        When deactivating, member 0 and type NONE are wildcards.
+        When deactivating, member 0 and type NONE are wildcards; see `alarm_matches`.
         """
         member, alarm_type = request.memberID, request.alarm
         diverged = self.diverged_members
@@ -447,12 +451,20 @@ class StateMachine:
                 return Done(overlay.revision)
             alarms = self.alarms | {(member, int(CORRUPT))}
             diverged |= {member}
+        elif request.action == AlarmRequest.ACTIVATE and alarm_type == LOST_WRITES and request.lost_writes.directory:
+            key = _lost_writes_prefix(member) + request.lost_writes.directory.rpartition("/")[2].encode()
+            if overlay.get(key) is not None:  # a repeated report must not bring back an alarm that was cleared
+                return Done(overlay.revision)
+            overlay.set_internal_entry(key, request.lost_writes.SerializeToString(deterministic=True))
+            self._format = ROLLBACK_FORMAT
+            alarms = self.alarms | {(member, int(LOST_WRITES))}
         elif request.action == AlarmRequest.DEACTIVATE:
-            alarms = frozenset(
-                (active_member, active_type)
-                for active_member, active_type in self.alarms
-                if member not in (0, active_member) or alarm_type not in (NONE, active_type)
-            )
+            alarms = frozenset(alarm for alarm in self.alarms if not alarm_matches(request, *alarm))
+            for cleared_member, cleared_type in sorted(self.alarms - alarms):
+                if cleared_type == LOST_WRITES:
+                    prefix = _lost_writes_prefix(cleared_member)
+                    for key, _ in list(overlay.iterate(prefix, prefix_end(prefix))):
+                        overlay.set_internal_entry(key, b"")
             diverged = frozenset(member_id for member_id in diverged if (member_id, CORRUPT) in alarms)
         else:
             return Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
@@ -507,8 +519,18 @@ class StateMachine:
 
     @property
     def has_had_restrictions(self) -> bool:
-        """Whether a user, role or quota has ever existed. If so, every member must support these features."""
-        return self._format == RESTRICTED_FORMAT
+        """Whether every member must support users, roles and quotas: one has existed, or `has_had_rollback`."""
+        return self._format >= RESTRICTED_FORMAT
+
+    @property
+    def has_had_rollback(self) -> bool:
+        """Whether the revision has ever jumped, or lost writes were reported. If so, every member must support both."""
+        return self._format >= ROLLBACK_FORMAT
+
+    def lost_writes(self, member: int) -> list[LostWrites]:
+        """Return the losses that the LOST_WRITES alarm of `member` stands for, the oldest first."""
+        prefix = _lost_writes_prefix(member)
+        return [LostWrites.FromString(value) for _, value in self.store.iterate(prefix, prefix_end(prefix)) if value]
 
     def reader(self, view: KeyValueView | None = None) -> Reader:
         """Return a reader of the current key space.
@@ -616,6 +638,10 @@ class StateMachine:
         yield b"conf " + self.conf
         yield from (b"alarm " + ALARM_ID.pack(*alarm) for alarm in sorted(self.alarms))
         yield from (b"differs " + MEMBER_ID.pack(member) for member in sorted(self.diverged_members))
+        yield from (
+            b"lost " + key + value
+            for key, value in self.store.iterate(LOST_WRITES_PREFIX, prefix_end(LOST_WRITES_PREFIX))
+        )
         yield from (b"lease " + key + value for key, value in self.store.iterate(LEASE_DATA_PREFIX, LEASE_DATA_END))
         yield from (
             b"session " + key + value for key, value in self.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END)
@@ -623,6 +649,20 @@ class StateMachine:
         yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH_PREFIX, AUTH_END))
         yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA_PREFIX, QUOTA_END))
         yield from hashing.dump(self.reader(), self._encode_header(), members)
+
+
+def alarm_matches(request: AlarmRequest, member: int, alarm_type: int) -> bool:
+    """Return whether a GET or DEACTIVATE means this alarm.
+
+    Type NONE stands for LOST_WRITES only with `all_types`. Tools that do not know this alarm would otherwise report the
+    cluster as unhealthy, or clear the alarm unseen together with NOSPACE.
+    """
+    is_any_type = request.alarm == NONE and (request.all_types or alarm_type != LOST_WRITES)
+    return request.memberID in (0, member) and (is_any_type or request.alarm == alarm_type)
+
+
+def _lost_writes_prefix(member: int) -> bytes:
+    return LOST_WRITES_PREFIX + MEMBER_ID.pack(member)
 
 
 def _needs_user(kind: int, payload: bytes) -> bool:

@@ -73,7 +73,7 @@ def apply_plain_puts(
 ) -> CommandFields | None:
     """Apply commands as long as they are plain puts, and append their results to `results`.
 
-    Preconditions: no alarm is active, and `overlay.close_revision` has ended the previous command's revision.
+    Preconditions: no alarm refuses writes, and `overlay.close_revision` has ended the previous command's revision.
 
     A put that must be rejected is left to the general path.
 

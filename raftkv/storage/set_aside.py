@@ -6,6 +6,7 @@ starts with no data. The data directory DIR gets these entries:
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
     DIR/preserved-<time>-<random>/     the same for data that may hold writes which the cluster lacks; never deleted
+    DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
     DIR/preserved-.../reported         exists once the cluster has been told of those writes
 
 `set_aside` only renames files, so it needs no disk space. If it is interrupted, the next start completes the move.
@@ -148,8 +149,15 @@ def unreported(data_dir: Path) -> list[Path]:
     return [
         path
         for path in sorted(data_dir.glob("preserved-*"))
-        if path.is_dir() and not (path / _REPORTED_FILE).exists() and (read_facts(path) or {}).get("committed")
+        if path.is_dir() and not (path / _REPORTED_FILE).exists() and _took_writes(path)
     ]
+
+
+def _took_writes(preserved: Path) -> bool:
+    try:
+        return bool((read_facts(preserved) or {}).get("committed"))
+    except ValueError:  # a damaged marker must neither hide a loss nor stop the node
+        return True
 
 
 def mark_reported(preserved: Path) -> None:

@@ -20,6 +20,7 @@ from typing import Final
 import orjson
 from grpc import StatusCode
 
+from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.rpc.call import PREFIX_BYTES, Call, CallStatus
 from raftkv.rpc.headers import percent_encoded
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
@@ -128,6 +129,8 @@ class Gateway:
                     self._reserve_buffer(len(body), len(part))
                     body += part
             message, _ = await self._parse(json_codec.text_of(bytes(body)).strip() or "{}", route)
+            if route.request is AlarmRequest:  # LOST_WRITES is hidden only from etcd's gRPC tools; see `alarm_matches`
+                message += AlarmRequest(all_types=True).SerializeToString()
             return message
         finally:
             self._free_buffer_bytes += len(body)

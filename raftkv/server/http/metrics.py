@@ -20,7 +20,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 
 import raftkv
-from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmType
+from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmType
 from raftkv.raft.ready import EVENT_KINDS
 from raftkv.raft.types import Role
 from raftkv.rpc.server import Server
@@ -153,7 +153,7 @@ class Metrics:
             "raftkv_sessions", "Client sessions in the cluster, used to deduplicate writes.", len(machine.sessions)
         )
         active_alarms = {kind for _, kind in machine.alarms}
-        alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT)}
+        alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT, LOST_WRITES)}
         yield _gauge("raftkv_alarm", "1 while the alarm is active.", alarms, "alarm")
 
     def _network_metrics(self) -> Iterator[Metric]:

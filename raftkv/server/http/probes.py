@@ -19,7 +19,7 @@ from urllib.parse import parse_qs
 import orjson
 
 from raftkv._pb.kv_pb2 import RangeRequest
-from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmType
+from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmType
 from raftkv.server.errors import RequestError
 from raftkv.server.http.connection import JSON, Handler, HttpConnection, HttpRequest
 from raftkv.server.node_api import NodeApi
@@ -79,7 +79,7 @@ class Probes:
         return failure and f"RANGE ERROR:{failure}"
 
     def _alarms(self) -> list[int]:
-        """Return the types of the active alarms, except CORRUPT alarms that concern only another member."""
+        """Return the types of the active alarms, except LOST_WRITES, and CORRUPT for another member only."""
         machine = self._node.machine  # the state machine
         # A member has *diverged* if its state differs from the majority's.
         diverged_peers = machine.diverged_members - {self._node.node_id}
@@ -87,7 +87,7 @@ class Probes:
             {
                 alarm_type
                 for member, alarm_type in machine.alarms
-                if alarm_type != CORRUPT or member not in diverged_peers
+                if alarm_type != LOST_WRITES and (alarm_type != CORRUPT or member not in diverged_peers)
             }
         )
 

@@ -14,6 +14,7 @@ import hashlib
 from collections.abc import AsyncGenerator
 
 from raftkv._pb.maintenance_pb2 import (
+    LOST_WRITES,
     NONE,
     AlarmMember,
     AlarmRequest,
@@ -38,6 +39,7 @@ from raftkv.server.node_api import NodeApi, SpooledSnapshot, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.state.commands import CommandKind
+from raftkv.state.machine import alarm_matches
 from raftkv.state.results import Refusal, Refused
 
 ETCD_VERSION = "3.6.0"
@@ -88,33 +90,39 @@ class MaintenanceService:
         if request.action not in AlarmRequest.AlarmAction.values():
             raise InvalidField("action", f"{request.action} is not one of GET (0), ACTIVATE (1), DEACTIVATE (2)")
         if request.alarm not in AlarmType.values():
-            raise InvalidField("alarm", f"{request.alarm} is not one of NONE (0), NOSPACE (1), CORRUPT (2)")
+            raise InvalidField(
+                "alarm", f"{request.alarm} is not one of NONE (0), NOSPACE (1), CORRUPT (2), LOST_WRITES (100)"
+            )
         node = self._node
         await node.read_barrier(deadline_of(context))  # so that alarms and members are current
-        alarms_before = node.machine.alarms  # pairs of member id and alarm type
-        if request.action == AlarmRequest.GET:
-            reported_alarms = [
-                (member_id, alarm_type)
-                for member_id, alarm_type in sorted(alarms_before)
-                if request.memberID in (0, member_id) and request.alarm in (NONE, alarm_type)
-            ]
-        else:
-            if request.action == AlarmRequest.ACTIVATE and request.alarm == NONE:
-                raise InvalidField("alarm", "NONE (0) cannot be activated; use NOSPACE (1) or CORRUPT (2)")
+        alarms = [alarm for alarm in self._alarms() if alarm_matches(request, alarm.memberID, alarm.alarm)]
+        if request.action != AlarmRequest.GET:
+            if request.action == AlarmRequest.ACTIVATE and request.alarm in (NONE, LOST_WRITES):
+                name = f"{AlarmType.Name(request.alarm)} ({request.alarm})"
+                raise InvalidField("alarm", f"{name} cannot be activated; use NOSPACE (1) or CORRUPT (2)")
             caller = self._access.caller(context)  # the user who sent the request
             result = await caller.propose(CommandKind.ALARM, request.SerializeToString(), deadline_of(context))
             if isinstance(result, Refusal):
                 raise Refused(result)
             if request.action == AlarmRequest.ACTIVATE:
-                reported_alarms = [(request.memberID, request.alarm)]
+                alarms = [AlarmMember(memberID=request.memberID, alarm=request.alarm)]
             else:
-                reported_alarms = sorted(alarms_before - node.machine.alarms)
-        response = AlarmResponse(
-            alarms=[AlarmMember(memberID=member, alarm=AlarmType.ValueType(kind)) for member, kind in reported_alarms]
-        )
+                alarms = [alarm for alarm in alarms if (alarm.memberID, alarm.alarm) not in node.machine.alarms]
+        response = AlarmResponse(alarms=alarms)
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()
+
+    def _alarms(self) -> list[AlarmMember]:
+        machine = self._node.machine
+        return [
+            AlarmMember(
+                memberID=member,
+                alarm=AlarmType.ValueType(kind),
+                lost_writes=machine.lost_writes(member) if kind == LOST_WRITES else (),
+            )
+            for member, kind in sorted(machine.alarms)
+        ]
 
     async def status(self, raw: bytes, context: Context) -> bytes:
         """Return the status of this node."""

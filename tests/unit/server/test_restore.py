@@ -17,7 +17,7 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.restore import BackupStatus, RestoreConfig, RestoreFailed, inspect, restore
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.keys import RESTRICTED_FORMAT, STATE_FORMAT, STATE_KEY
+from raftkv.state.keys import ROLLBACK_FORMAT, STATE_FORMAT, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import BUMP_MAX, BUMP_MIN
 from raftkv.state.store import MemoryStore
@@ -151,7 +151,7 @@ def test_a_backup_without_a_state_is_refused(tmp_path: Path) -> None:
         inspect(file)
 
 
-@pytest.mark.parametrize("other", [STATE_FORMAT - 1, RESTRICTED_FORMAT + 1])
+@pytest.mark.parametrize("other", [STATE_FORMAT - 1, ROLLBACK_FORMAT + 1])
 def test_a_state_of_another_format_is_refused(tmp_path: Path, machine: StateMachine, other: int) -> None:
     stored = machine.store.get(STATE_KEY)
     assert stored is not None

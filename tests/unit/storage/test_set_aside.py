@@ -110,3 +110,9 @@ def test_only_data_with_writes_is_reported_and_only_once(tmp_path: Path) -> None
     assert unreported(tmp_path) == [path]
     mark_reported(path)
     assert unreported(tmp_path) == []
+
+
+def test_a_damaged_marker_does_not_hide_a_loss(tmp_path: Path) -> None:
+    path = preserve(tmp_path, "mine")
+    (path / "differs").write_bytes(b"\xff")
+    assert unreported(tmp_path) == [path]

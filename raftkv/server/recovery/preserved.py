@@ -1,0 +1,116 @@
+"""Finds and exports the writes that a preserved data directory has and its cluster lacks.
+
+The directory (see `raftkv.storage.set_aside`) is read like a survivor in a recovery: its state is copied, and its whole
+log is applied to the copy. A follower learns of a commit late, so an entry that looks uncommitted may have been
+acknowledged.
+
+Both sides count revisions alike up to the point at which they parted, and give the same numbers to different writes
+afterwards. So the lost revisions are those after the last one whose *records* (stored changes) agree. Below its compact
+revision, a side keeps only the records of the values that were current then. A missing record proves nothing there, and
+the result may include revisions that the cluster has had and overwritten.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from itertools import groupby
+from pathlib import Path
+
+from google.protobuf import json_format
+
+from raftkv._pb.common_pb2 import Event
+from raftkv._pb.maintenance_pb2 import LostWrites
+from raftkv.server.recovery.restore import RestoreFailed
+from raftkv.server.recovery.survivors import recover_state
+from raftkv.state.keys import CHANGE_ID, RECORD_PREFIX
+from raftkv.state.mvcc import Reader
+from raftkv.state.restoring import read_state_header
+from raftkv.state.store import StateDamaged
+from raftkv.storage.errors import NodeFatal, StoreUnusable
+from raftkv.storage.state_store import StateStore
+
+_LOSS_FILE = "lost"  # the result of the comparison, which cannot be repeated once the cluster has compacted
+
+
+@contextmanager
+def open_preserved(directory: Path, scratch_dir: Path) -> Iterator[tuple[Reader, bool]]:
+    """Yield a reader of all that `directory` holds, and whether nothing of it was damaged.
+
+    Args:
+        scratch_dir: a directory for the copy. It is emptied first, and removed at the end.
+    Raises:
+        RestoreFailed: the directory cannot be read, or there is no room for the copy.
+    """
+    shutil.rmtree(scratch_dir, ignore_errors=True)
+    try:
+        try:
+            scratch_dir.mkdir(mode=0o700)
+            summary = recover_state([directory], scratch_dir, "state")
+            state = StateStore.open(scratch_dir / "state", create=False)
+        except StoreUnusable as error:  # its advice is meant for `raftkv recover`
+            raise RestoreFailed(f"{error.path}: {error.fault}") from error
+        except (StateDamaged, NodeFatal, OSError) as error:
+            raise RestoreFailed(f"{directory}: {error}") from error
+        with closing(state), closing(state.view()) as view:  # a view lets other threads run while it is read
+            header = read_state_header(state)
+            yield Reader(view, header.revision, header.compact_revision), not summary.damage
+    finally:
+        shutil.rmtree(scratch_dir, ignore_errors=True)
+
+
+def compare(preserved: Reader, cluster: Reader, is_stopped: Callable[[], bool] = bool) -> LostWrites:
+    """Return which revisions of `preserved` are not those of `cluster`. If `is_stopped()`, the result is worthless."""
+    first = 2  # revision 1 is the empty store
+    records = preserved.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(cluster.revision + 1, 0))
+    for revision, changes in groupby(records, lambda pair: CHANGE_ID.unpack_from(pair[0], len(RECORD_PREFIX))[0]):
+        agreements = {
+            other == record
+            for key, record in changes
+            if (other := cluster.get(key)) is not None or revision >= cluster.compact_revision
+        }
+        if False in agreements or is_stopped():
+            break
+        if agreements:
+            first = revision + 1
+    if first > preserved.revision:
+        return LostWrites(exact=True)
+    exact = first >= max(preserved.compact_revision, cluster.compact_revision)
+    return LostWrites(first_revision=first, last_revision=preserved.revision, exact=exact)
+
+
+def describe(loss: LostWrites) -> str:
+    """Say in words which writes are lost."""
+    if loss.first_revision:
+        return f"{'' if loss.exact else 'some or all of '}revisions {loss.first_revision} to {loss.last_revision}"
+    return "no revision, but possibly changes of leases, users or members" if loss.exact else "unknown revisions"
+
+
+def save_loss(directory: Path, loss: LostWrites) -> None:
+    """Keep the result of the comparison in the preserved directory."""
+    (directory / _LOSS_FILE).write_text(json_format.MessageToJson(loss, preserving_proto_field_name=True))
+
+
+def load_loss(directory: Path) -> LostWrites | None:
+    """Return what `save_loss` has kept, or None if that is missing or was cut short."""
+    try:
+        return json_format.Parse((directory / _LOSS_FILE).read_text(), LostWrites())
+    except (OSError, ValueError, json_format.ParseError):
+        return None
+
+
+def export(directory: Path, first_revision: int, warn: Callable[[str], None]) -> Iterator[tuple[int, list[Event]]]:
+    """Yield the revisions of `directory` from `first_revision` on, with their changes. The directory is only read.
+
+    Raises:
+        RestoreFailed: see `open_preserved`.
+    """
+    with tempfile.TemporaryDirectory() as temp, open_preserved(directory, Path(temp, "copy")) as (reader, is_whole):
+        if not is_whole:
+            warn("the directory is damaged, so its newest writes may be missing")
+        if first_revision < reader.compact_revision:
+            warn(f"before revision {reader.compact_revision}, deletes and overwritten values were compacted away")
+        reader.compact_revision = -1  # what compaction has left is still worth having
+        yield from reader.changes(first_revision, limit=reader.revision)
