@@ -67,8 +67,8 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
     for problem in survivor.damage:
         yield f"Unreadable data: {problem}"
     if survivor.has_majority:  # the user supplied the directories of a majority of the old cluster's nodes
-        yield "Nothing, if these directories are exactly as the nodes left them. They are a majority of the old"
-        yield "cluster, so every acknowledged write is in one of them. In that case you need no new cluster:"
+        yield "Nothing, unless one of these directories was set back in place, as by a volume snapshot. They are a"
+        yield "majority of the old cluster, so every acknowledged write is in one of them. You need no new cluster:"
         yield "you can simply restart the nodes, which preserves sessions, watches and revisions."
         return
     yield "Writes that were acknowledged after this node received its last log entry, which arrived no later than"
@@ -76,6 +76,8 @@ def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
         f"{_format_time(survivor.last_written_at)}. This node cannot tell whether there were any such writes; "
         "a lost disk or a later backup would show them."
     )
+    for path in survivor.not_on_record if survivor.others else ():
+        yield f"{path} does not count towards a majority: it is not on record as a voter's directory, or is a copy."
 
 
 def _effects_on_clients(recovered: Recovered) -> Iterator[str]:
@@ -102,7 +104,7 @@ def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[
     peers = [name for name in config.initial_cluster if name != config.name]
     if peers:
         yield f"2. Run this command for {', '.join(peers)} too, with their --name and --data-dir. Then start all nodes."
-    yield f"{3 if peers else 2}. Start this node, adding any other options it had before:"
+    yield f"{3 if peers else 2}. Start this node with these options instead of its old ones; keep its other options:"
     yield f"   {shlex.join(_start_command(survivor, config))}"
 
 
@@ -116,7 +118,7 @@ def _start_command(survivor: OldClusterSummary, config: RestoreConfig) -> Iterat
     yield from ("--listen-peer", config.initial_cluster[config.name])
     member = survivor.members.get(config.name)
     if member is not None and member.client_urls:
-        yield from ("--listen-client", member.client_urls[0].removeprefix("http://"))
+        yield from ("--listen-client", member.client_urls[0].rpartition("://")[2])
 
 
 def _format_time(unix_time: float) -> str:

@@ -6,6 +6,7 @@ L1, L7, W3 and X3 over it: nothing that the old cluster gave out is taken for so
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 import shutil
 import sys
@@ -15,11 +16,13 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.client import AsyncClient, Compacted, Guard, KeyValue, LockLost
+from raftkv.client import AsyncClient, Client, Compacted, Guard, KeyValue, LockLost
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.layout import Layout
-from tests.integration.nodes import PATIENT
+from tests.integration.nodes import PATIENT, Nodes
 from tests.integration.test_exactly_once import Talk, revision_of
+from tests.integration.test_lost_writes import http
+from tests.integration.test_members import ours, until
 from tests.integration.test_restore import BUMP, check_alike, check_goes_on, content, raftkv
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -133,3 +136,87 @@ async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
         await check_nothing_comes_twice(client, cluster.endpoints[0], old)
         await check_alike(cluster)
         await check_goes_on(cluster, client)
+
+
+@pytest.mark.timeout(300)
+def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
+    """The rows of docs/backups.md, and what `recover` and the node say, each followed to the letter."""
+    with Nodes(tmp_path, 3) as nodes:
+        n1, n2, old = tmp_path / "n1", tmp_path / "n2", tmp_path / "old"
+
+        def write(name: str = "n1") -> int:
+            with Client(nodes.client[name], timeout=60) as client:
+                assert client.get("k").text == "acknowledged"
+                return client.put("k", "acknowledged").revision
+
+        def recover(*words: object) -> str:
+            _, out, error = ours(nodes.spare, "recover", *map(str, words))
+            return out + error
+
+        def run_as_printed(told: str) -> int:
+            nodes.start("n1", *shlex.split(told.splitlines()[-1])[2:])
+            revision = write()
+            nodes.stop("n1")
+            shutil.rmtree(n1)
+            return revision
+
+        for name in nodes.names:
+            nodes.start(name)
+        with Client(nodes.endpoints, timeout=60) as client:
+            client.put("k", "acknowledged")
+            until(lambda: not any(member.is_learner for member in client.cluster.members()), "all vote")
+        for name in ("n1", "n2"):
+            write(name)  # it has applied every change of the members
+        for name in nodes.names:
+            nodes.kill(name)
+
+        # A majority of the directories: start their nodes as they are.
+        assert "you can simply restart the nodes" in recover(n1, n2, "--data-dir", tmp_path / "unused")
+        nodes.start("n1")
+        nodes.start("n2")
+        last = write()
+        nodes.kill("n1")
+        nodes.kill("n2")
+
+        # Several, but no majority, because one is a copy. The node is started with its old settings at first.
+        n1.rename(old)
+        copy = shutil.copytree(n2, tmp_path / "copy")
+        told = recover(old, copy, "--data-dir", n1, "--name", "n1")
+        assert f"{copy} does not count towards a majority" in told
+        nodes.start("n1")
+        assert nodes.processes["n1"].wait(60) == 1
+        (flag,) = re.findall(r"keep the directory, and start the node with `(.*)`", nodes.log("n1"))
+        nodes.start("n1", *flag.split())
+        first = write()
+        assert first > last + BUMP
+        nodes.stop("n1")
+        shutil.rmtree(n1)
+
+        # A damaged directory is named alone and salvaged. This is a second recovery, so the numbers go further.
+        (copy / "log" / "CURRENT").write_text("damaged")
+        assert "recover from it alone" in recover(old, copy, "--data-dir", n1)
+        assert "use --salvage" in recover(copy, "--data-dir", n1)
+        again = ("--data-dir", n1, "--bump-revision", 2 * BUMP)
+        assert "--name: is required" in recover(copy, *again, "--salvage")
+        assert run_as_printed(recover(copy, *again, "--salvage", "--name", "n1")) > first + BUMP // 2
+
+        # Then from the others without it, and with a token that keeps the old nodes out.
+        assert run_as_printed(recover(old, *again, "--initial-cluster-token", "another one")) > first + BUMP // 2
+
+
+def test_an_alarm_comes_back_with_a_backup_and_is_cleared_as_documented(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 1) as nodes, Client(nodes.endpoints, timeout=60) as client:
+        endpoint, backup = nodes.client["n1"], str(tmp_path / "backup")
+        nodes.start("n1")
+        client.put("k", "v")
+        http(endpoint, "/v3/maintenance/alarm", b'{"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1}')
+        assert ours(endpoint, "snapshot", "save", backup)[0] == 0
+        nodes.kill("n1")
+        shutil.rmtree(tmp_path / "n1")
+        options = ("--name", "n1", "--data-dir", str(tmp_path / "n1"), "--initial-cluster", f"n1={nodes.peer['n1']}")
+        assert ours(endpoint, "snapshot", "restore", backup, *options, "--bump-revision", str(2 * BUMP))[0] == 0
+        nodes.start("n1")
+        assert client.maintenance.alarms()
+        assert "NOSPACE" in ours(endpoint, "alarm", "disarm")[1]
+        with Client(endpoint, timeout=60) as new:
+            assert new.put("k", "w").revision > 2 * BUMP

@@ -29,7 +29,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import make_private, remove_leftovers, remove_node
-from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import log_has_members, watermark_path
 from raftkv.storage.log_store import LogStore
@@ -146,8 +146,13 @@ class NodeStorage:
         log.close()
         if snapshot.index:
             # A log that has a snapshot before its cluster has bootstrapped was restored from a backup, so it must not
-            # be discarded. Opening it with the expected ids raises an error that reports the mismatch of ids.
-            return LogStore.open(path, expected_identity, create=True)
+            # be discarded. Its members' addresses are known only from the settings, so those must be the new ones.
+            raise StoreForeign(
+                self.directory,
+                f"was restored or recovered for cluster {cluster_id:x} of {len(snapshot.conf.voters)}, "
+                f"but these settings describe cluster {expected_identity.cluster_id:x}",
+                _restored_settings_advice(self._config, snapshot.conf),
+            )
         self.was_recreated = True
         remove_node(self.directory)
         return LogStore.open(path, expected_identity, create=True)
@@ -276,6 +281,17 @@ class NodeStorage:
         A node must answer nobody after a failed write (invariant Z1 in docs/invariants.md).
         """
         exit_fatal(error, self._config.name)
+
+
+def _restored_settings_advice(config: NodeConfig, conf: ConfState) -> str:
+    """Say how to start a restored or recovered directory with the membership `conf`, which `config` does not match."""
+    address = config.initial_cluster.get(config.name, "")
+    if conf.voters == (member_id(config.name, address, config.initial_cluster_token),):  # the default of `recover`
+        return f"keep the directory, and start the node with `--initial-cluster {config.name}={address}`"
+    return (
+        "keep the directory, and start the node with the --initial-cluster and --initial-cluster-token that "
+        "`raftkv snapshot restore` was given or `raftkv recover` has printed"
+    )
 
 
 def fill_in_node_name(text: str, name: str) -> str:

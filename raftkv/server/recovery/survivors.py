@@ -3,8 +3,7 @@
 A survivor's Raft log (`log/`) and state (`state-<n>/`) are copied, and the log is replayed onto the copy of the state.
 The result becomes the first state directory of a new data directory.
 
-Recovery picks the most up-to-date log, as a Raft election does: it compares the last term, and then the last index.
-That log contains every committed entry that any survivor has.
+`raftkv.replica.recovery` decides which survivor is used, and whether anything may be missing.
 
 Recovery applies the whole log. An entry that looks uncommitted may have been committed and acknowledged by the lost
 nodes. Applying a write that was never acknowledged is harmless.
@@ -12,6 +11,7 @@ nodes. Applying a write that was never acknowledged is harmless.
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -20,13 +20,16 @@ from pathlib import Path
 
 from raftkv._pb import raft_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.raft.types import ConfState, EntryKind
+from raftkv.raft.types import ConfState, EntryKind, StoreId
+from raftkv.replica import recovery
 from raftkv.server.peers.codec import conf_from_wire
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
+from raftkv.storage import store_identity
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
+from raftkv.storage.log_opening import watermark_path
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.snapshots import DISK_RESERVE_BYTES
 from raftkv.storage.state_store import StateStore
@@ -76,8 +79,9 @@ class OldClusterSummary:
     cluster_size: int
     """How many members the old cluster had, according to the state."""
     has_majority: bool
-    """Whether the directories belong to a majority of the voters, nothing is damaged, and no replayed entry changed the
-    membership. If so, no acknowledged write is missing."""
+    """Whether no acknowledged write can be missing; see `recovery.has_every_write`."""
+    not_on_record: Sequence[Path]
+    """The directories that do not count towards that majority."""
     others: Sequence[LogPosition]
     """The directories that were not used."""
     damage: Sequence[str]
@@ -102,6 +106,20 @@ class _OpenedSurvivor:
         last = log.last_index()
         return LogPosition(self.survivor.path, log.identity.name, log.term(last), last)
 
+    @property
+    def facts(self) -> recovery.SurvivorFacts:
+        if self.log is None:
+            return recovery.SurvivorFacts(is_damaged=True)
+        return recovery.SurvivorFacts(
+            cluster=self.log.identity.cluster_id,
+            node=self.log.identity.node_id,
+            history=0,
+            store=_original_store_id(self.survivor.path),
+            last_term=self.position.last_term,
+            last_index=self.position.last_index,
+            is_damaged=bool(self.damage),
+        )
+
 
 def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> OldClusterSummary:
     """Rebuild the state of the most up-to-date survivor in the directory `staging_dir / state_name`.
@@ -125,7 +143,7 @@ def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: st
             _open_survivor(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
         ]
         _check_comparable(candidates)
-        best = max(candidates, key=lambda candidate: (candidate.position.last_term, candidate.position.last_index))
+        best = candidates[recovery.furthest([candidate.facts for candidate in candidates])]
         report = _rebuild_state(best, candidates, staging_dir / state_name)
     shutil.rmtree(scratch_dir)
     return report
@@ -160,25 +178,30 @@ def _open_survivor(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _
     return candidate
 
 
+def _original_store_id(data_dir: Path) -> StoreId:
+    """Return the id of the store in `data_dir`, or 0 if it has none or is a copy. Unlike a node, change nothing."""
+    files = (data_dir / store_identity.FILE_NAME, watermark_path(data_dir / "log"))
+    try:
+        saved = json.loads(files[0].read_bytes())
+        births = zip(saved["born"], map(store_identity.birth_time_ns, files), strict=True)
+        return 0 if any(then and now and then != now for then, now in births) else int(saved["store"], 16)
+    except (OSError, ValueError, KeyError, TypeError):
+        return 0
+
+
 def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:
-    if len(candidates) == 1:
+    conflict = recovery.find_conflict([candidate.facts for candidate in candidates])
+    if conflict is None:
         return
-    path_by_cluster_id: dict[int, Path] = {}
-    for candidate in candidates:
-        path = candidate.survivor.path
-        # A damaged log cannot be compared with the others. Skipping its survivor could lose data, because that
-        # survivor's state may contain writes that no other survivor has.
-        if candidate.log is None or candidate.damage:
-            problem = f"cannot be compared with the others: {'; '.join(candidate.damage)}"
-            raise StoreUnusable(
-                path, problem, "recover from it alone to see how much data it has, then from the others without it"
-            )
-        cluster = candidate.log.identity.cluster_id
-        path_by_cluster_id.setdefault(cluster, path)
-        if len(path_by_cluster_id) > 1:
-            first_cluster, first_path = next(iter(path_by_cluster_id.items()))
-            problem = f"belongs to cluster {cluster:x}, but {first_path} belongs to {first_cluster:x}"
-            raise StoreForeign(path, problem, "specify directories from a single cluster")
+    one, other = candidates[conflict.position], candidates[conflict.other]
+    path, other_path = one.survivor.path, other.survivor.path
+    if conflict.reason == "cluster":
+        problem = f"belongs to cluster {one.facts.cluster:x}, but {other_path} belongs to {other.facts.cluster:x}"
+        raise StoreForeign(path, problem, "specify directories from a single cluster")
+    advice = "recover from it alone to see how much data it has, then from the others without it"
+    if conflict.reason == "history":
+        raise StoreForeign(path, f"stems from another bootstrap, restore or recovery than {other_path}", advice)
+    raise StoreUnusable(path, f"cannot be compared with the others: {'; '.join(one.damage)}", advice)
 
 
 def _rebuild_state(best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor], target: Path) -> OldClusterSummary:
@@ -238,7 +261,7 @@ def _replay(
         # This reads all records. `summary.head` is the state's header, with its revision and its last applied entry.
         summary = summarize(state.iterate(b"", None))
         conf = _membership(machine, log)
-        surviving_node_ids = {candidate.log.identity.node_id for candidate in candidates if candidate.log is not None}
+        facts = [candidate.facts for candidate in candidates]
         identity = None if log is None else log.identity
         return OldClusterSummary(
             path=best.survivor.path,
@@ -255,9 +278,8 @@ def _replay(
             alarms=len(machine.alarms),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
-            has_majority=2 * len(surviving_node_ids.intersection(conf.voters)) > len(conf.voters)
-            and not conf_changed
-            and not damage,
+            has_majority=not damage and recovery.has_every_write(facts, conf, conf_changes_follow=conf_changed),
+            not_on_record=[each.survivor.path for each in candidates if not recovery.is_on_record(each.facts, conf)],
             others=[candidate.position for candidate in candidates if candidate is not best],
             damage=damage,
             notes=notes,

@@ -57,7 +57,7 @@ def test_several_nodes_and_several_directories(tmp_path: Path, old: Path) -> Non
     shown = run("recover", shorter, old, *options, "--initial-cluster-token", "another one").stdout
     assert shown.startswith(f"Found in {old}, ")
     assert f"{shorter} of node n1, whose log is no newer: index 20, term 1" in shown
-    assert "Nothing, if these directories are exactly as the nodes left them. They are a majority" in shown
+    assert f"{shorter} does not count towards a majority" in shown  # this cluster has no record of its stores
     assert "node n2, one of the 3 nodes of a new cluster" in shown
     assert "Run this command for n1, n3 too" in shown
     assert "--initial-cluster-token 'another one'" in shown

@@ -17,7 +17,7 @@ import pytest
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.state_pb2 import MemberAttributes, SessionOpen
-from raftkv.raft.types import Entry, EntryKind, HardState, SnapshotMeta
+from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord
 from raftkv.server.config import NodeConfig, founding_conf
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import ConfigError
@@ -180,7 +180,6 @@ def test_the_furthest_is_taken_by_term_before_index(tmp_path: Path) -> None:
             ("n1", 1, 60),
             ("n2", 2, 21),
         }
-        assert found.has_majority
 
 
 def refused(directories: Sequence[Path], wanted: RecoverConfig) -> str:
@@ -440,14 +439,26 @@ def test_a_log_of_another_format_is_named(tmp_path: Path, old: Path) -> None:
 
 def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> None:
     """Otherwise acknowledged writes may exist only on other nodes."""
-    entries = history("n1", 20)
-    one = survivor(tmp_path / "n1", "n1", entries, applied=10, commit=10)
-    two = survivor(tmp_path / "n2", "n2", entries, applied=10, commit=10)
-    changed = survivor(tmp_path / "n3", "n3", entries, applied=3, commit=10)  # does not know yet what 4 has changed
-    assert recover([one, two], config(tmp_path / "new-1")).old_cluster.has_majority
-    assert not recover([one, one], config(tmp_path / "new-2")).old_cluster.has_majority
+    entries, records = history("n1", 20), []
+    one, two, changed = (
+        survivor(tmp_path / name, name, entries, applied=applied, commit=10)
+        for name, applied in (("n1", 10), ("n2", 10), ("n3", 3))  # n3 does not know yet what 4 has changed
+    )
+    for name in CLUSTER:
+        with started(tmp_path / name, name) as storage:
+            records.append(StoreRecord(storage.identity.node_id, storage.store.id, 10))
+    conf = ConfState(founding_conf(CLUSTER, TOKEN).voters, stores=tuple(sorted(records)))
+    for name in CLUSTER:
+        with started(tmp_path / name, name) as storage:
+            storage.apply([], conf)
+    copy = shutil.copytree(two, tmp_path / "copy")
+    with started(emptied := tmp_path / "emptied", "n2"):
+        pass
     n3 = {"name": "n3", "initial_cluster": {"n3": CLUSTER["n3"]}}
-    assert not recover([changed, one], config(tmp_path / "new-3", **n3)).old_cluster.has_majority
+    for number, given in enumerate(([one, two], [one, one], [changed, one], [one, copy], [one, emptied])):
+        found = recover(given, config(tmp_path / f"new-{number}", **n3)).old_cluster
+        assert found.has_majority == (given == [one, two])
+        assert found.not_on_record == [path for path in given if path in (copy, emptied)]
 
 
 @pytest.mark.parametrize(

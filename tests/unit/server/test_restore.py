@@ -99,7 +99,10 @@ def test_a_restored_node_starts_again_and_again(tmp_path: Path, file: Path) -> N
 
 def test_only_the_node_it_was_made_for_starts(tmp_path: Path, file: Path) -> None:
     restore(file, config(tmp_path, initial_cluster_token="another"))
-    with pytest.raises(Exception, match="belongs to node 'n1'"), started(tmp_path, "n1"):
+    with (
+        pytest.raises(Exception, match="--initial-cluster-token that `raftkv snapshot restore` was given"),
+        started(tmp_path, "n1"),
+    ):
         pass
     with started(tmp_path, "n1", initial_cluster_token="another"):
         pass
