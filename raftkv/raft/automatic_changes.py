@@ -118,7 +118,11 @@ def _record_stores(raft: Raft) -> bool:
     required_members = raft.conf.voters if raft.reunion else raft.conf.members()
     if not records_by_node.keys() >= set(required_members):
         return False
-    membership.append(raft, ConfChange(stores=tuple([records_by_node[voter] for voter in raft.conf.voters])))
+    context = raft.reunion_context() if raft.reunion else b""
+    if context is None:
+        return False
+    records = tuple([records_by_node[voter] for voter in raft.conf.voters])
+    membership.append(raft, ConfChange(context=context, stores=records))
     return True
 
 

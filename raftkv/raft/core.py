@@ -138,6 +138,8 @@ class Raft:
         # Whether this leader won a *reunion*: an election in which too few stores were on record for a majority,
         # because the cluster was copied to new disks. Copies may vote in a reunion, but the vote must be unanimous.
         self.reunion = False
+        # Returns the `context` of the conf change that ends a reunion, or None to be asked again at the next heartbeat.
+        self.reunion_context: Callable[[], bytes | None] = lambda: b""
 
         # Used in every role but leader.
         self.election_elapsed = 0  # ticks since the leader's last message or the start of the last campaign
@@ -187,13 +189,14 @@ class Raft:
     def accepts_proposals(self) -> bool:
         """Return whether a proposal is currently allowed.
 
-        A new cluster is *being formed* until its first conf change, and must take no proposals until then. `propose`
-        does not check whether the cluster is being formed, so call this method before each `propose`.
+        A new cluster is *being formed* until its first conf change, and must take no proposals until then. Neither
+        must a cluster in a reunion. `propose` checks neither, so call this method before each `propose`.
         """
         return (
             self.role is Role.LEADER
             and not self.lead_transferee
             and not self.conf.founders  # the members that are forming the cluster; empty once it is formed
+            and not self.reunion  # `reunion_context` must come before any new write
             and self.uncommitted_bytes < self.config.uncommitted_bytes_max
         )
 

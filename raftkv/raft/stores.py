@@ -22,7 +22,9 @@ A node that finds its store to be a copy gives the store a new id. So when a who
 few stores are on record to form a majority. The voters may then still elect a leader, on two conditions: the vote is
 unanimous, and each voter uses its recorded store or a copy of that store. Such an election is called a *reunion*. Since
 every voter takes part, the leader has every entry that still exists on any voter's disk. The leader records the new
-stores in an entry that all voters must acknowledge. Until then, `Raft.reunion` is True on the leader.
+stores in an entry that all voters must acknowledge. Until then, `Raft.reunion` is True on the leader,
+which takes no proposals. The copies may be older than the originals, so the entry also carries `Raft.reunion_context`,
+with which the state machine skips the numbers that the originals may have used.
 
 `docs/membership.md` has the full argument, including how a cluster is formed.
 """

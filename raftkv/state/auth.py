@@ -103,6 +103,12 @@ class AuthState:
             overlay.set_internal_entry(AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(self.revision, self._enabled_at))
         return refusal
 
+    def skip_revisions(self, overlay: Overlay, count: int) -> None:
+        """Advance the auth revision, which new users' ids come from, and invalidate every login."""
+        self.revision += count
+        self._enabled_at = self.revision if self.enabled else 0
+        overlay.set_internal_entry(AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(self.revision, self._enabled_at))
+
     def _enable(self, overlay: Overlay, request: pb.AuthEnableRequest) -> RefusalCode | None:
         if ROOT not in self.users:
             return RefusalCode.ROOT_USER_MISSING

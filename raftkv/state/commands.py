@@ -50,6 +50,8 @@ _CALL = struct.Struct(CALL_LAYOUT)
 _CALL_BYTES = _CALL.size
 IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `raftkv.state.auth`
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
+BUMP_MIN = 1_000_000_000
+"""How far a REVISION_JUMP goes, and a restore at least. It covers a month of lost changes at 385 per second."""
 
 
 class CommandKind(enum.IntEnum):
@@ -66,6 +68,10 @@ class CommandKind(enum.IntEnum):
     COMPACT = 4
     ALARM = 5
     """An `AlarmRequest`, which activates or deactivates an alarm."""
+    REVISION_JUMP = 6
+    """Skips the numbers that a cluster may have used after its data directories were copied. It has no payload, and
+    only appears in the `context` field of the conf change that records the copies.
+    """
     LEASE_GRANT = 8
     """A `LeaseGrantRequest` whose ID the proposing node has filled in."""
     LEASE_REVOKE = 9
@@ -124,6 +130,9 @@ class Group(NamedTuple):
 def context_with_command(kind: CommandKind, payload: bytes) -> bytes:
     """Encode a command as the `context` field of a conf change, to apply it together with that change."""
     return bytes((kind,)) + payload
+
+
+JUMP_CONTEXT = context_with_command(CommandKind.REVISION_JUMP, b"")
 
 
 def groups_in_context(context: bytes) -> tuple[Group, ...]:

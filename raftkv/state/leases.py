@@ -182,6 +182,12 @@ class Leases:
                     )
         return None
 
+    def restart_all(self, overlay: Overlay) -> None:
+        """Give every lease its full time to live, as if it had just been granted."""
+        for lease, record in sorted(self.records.items()):
+            if record.remaining_ms:
+                self._store_record(overlay, lease, LeaseRecord(record.ttl_ms, remaining_ms=0), LeaseChange.GRANTED)
+
     def _store_record(self, overlay: Overlay, lease: int, record: LeaseRecord, change: LeaseChange) -> None:
         self.records[lease] = record
         key = LEASE_PREFIX + LEASE_ID.pack(lease)

@@ -20,8 +20,8 @@ Invariants (see also docs/invariants.md):
 - The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
   index gives the same state.
 - The revision is at least 1, and never below the compact revision. Neither number ever decreases.
-- LEASE_EXPIRE adds one revision per expired lease that has keys. Any other command adds one revision if it changes
-  keys, and none otherwise.
+- LEASE_EXPIRE adds one revision per expired lease that has keys, and REVISION_JUMP adds `BUMP_MIN`. Any other command
+  adds one revision if it changes keys, and none otherwise.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ from raftkv._pb.state_pb2 import (
 )
 from raftkv.state import hashing, txn
 from raftkv.state.auth import AuthState
-from raftkv.state.commands import CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
+from raftkv.state.commands import BUMP_MIN, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
 from raftkv.state.keys import (
     ALARM_END,
@@ -79,6 +79,7 @@ from raftkv.state.keys import (
     ROLLBACK_FORMAT,
     SESSION_DATA_END,
     SESSION_DATA_PREFIX,
+    SESSION_OFFSET_KEY,
     SIZE_KEY,
     STATE_FORMAT,
     STATE_KEY,
@@ -107,6 +108,7 @@ _NODE_COMMANDS = frozenset(
     (
         CommandKind.COMPACT,
         CommandKind.ALARM,
+        CommandKind.REVISION_JUMP,
         CommandKind.LEASE_EXPIRE,
         CommandKind.LEASE_CHECKPOINT,
         CommandKind.MEMBER_ATTR,
@@ -148,6 +150,8 @@ class StateMachine:
         self.applied_term = 0
         self.revision = 1  # an empty store has revision 1, as in etcd
         self.compact_revision = -1  # never compacted, as in etcd
+        self.jump_revision = 0
+        """The revision after the last REVISION_JUMP that this object has applied, or 0."""
         self.rolling_hash = 0
         self.conf: bytes = store.get(CONF_KEY) or b""
         """The membership as of the applied index, as bytes given to `apply_many`; empty until an entry changes it."""
@@ -262,7 +266,7 @@ class StateMachine:
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
             overlay.close_revision()
-            if self.quotas.prefixes:
+            if self.quotas.prefixes and kind != CommandKind.REVISION_JUMP:  # it would visit each skipped revision
                 self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
                 # A refused command has added nothing to the hash, but replicas must agree on the refusal, too.
@@ -332,6 +336,8 @@ class StateMachine:
             return txn.apply_delete(overlay, DeleteRangeRequest.FromString(payload), self.compact_revision)
         if kind == CommandKind.COMPACT:
             return self._compact(overlay, CompactionRequest.FromString(payload))
+        if kind == CommandKind.REVISION_JUMP:
+            return self._to_result(overlay, RefusalCode.MALFORMED if payload else self._jump(overlay))
         if kind == CommandKind.MEMBER_ATTR:
             return self._set_member(overlay, payload)
         if kind == CommandKind.MEMBER_GONE:
@@ -418,6 +424,17 @@ class StateMachine:
         response.header.revision = overlay.revision
         return response
 
+    def _jump(self, overlay: Overlay) -> Done:
+        """Do to the running state what a restore does to a backup; `raftkv.state.restoring` has the reasons."""
+        overlay.revision += BUMP_MIN
+        self.jump_revision = overlay.revision
+        self._compact(overlay, CompactionRequest(revision=overlay.revision))
+        self._leases.restart_all(overlay)
+        self._sessions.skip_ids(overlay, BUMP_MIN)
+        self.auth.skip_revisions(overlay, BUMP_MIN)
+        self._format = ROLLBACK_FORMAT
+        return Done(overlay.revision)
+
     def _set_member(self, overlay: Overlay, payload: bytes) -> Done | Refusal:
         member_id = MemberAttributes.FromString(payload).id
         if not member_id:
@@ -490,7 +507,7 @@ class StateMachine:
         The node that received the request checked the alarms too, but an alarm may have been activated since then.
         The retry of an executed SESSION_CALL does not reach this check: it gets the stored result despite any alarm.
         """
-        if kind in (CommandKind.ALARM, CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
+        if kind in (CommandKind.ALARM, CommandKind.REVISION_JUMP, CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
             return None
         if self.corrupt:
             return RefusalCode.CORRUPT
@@ -646,6 +663,8 @@ class StateMachine:
         yield from (
             b"session " + key + value for key, value in self.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END)
         )
+        if session_offset := self.store.get(SESSION_OFFSET_KEY):
+            yield b"session offset " + session_offset
         yield from (b"auth " + key + value for key, value in self.store.iterate(AUTH_PREFIX, AUTH_END))
         yield from (b"quota " + key + value for key, value in self.store.iterate(QUOTA_PREFIX, QUOTA_END))
         yield from hashing.dump(self.reader(), self._encode_header(), members)

@@ -32,12 +32,14 @@ and compacted revisions, and a rolling hash of all changes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
-from raftkv.raft.types import Entry, EntryKind
+from raftkv.raft.types import ConfChange, Entry, EntryKind
 from raftkv.state import hashing
-from raftkv.state.commands import decode_batch_or_empty
+from raftkv.state.commands import BUMP_MIN as BUMP_MIN
+from raftkv.state.commands import JUMP_CONTEXT, Group, decode_batch_or_empty, groups_in_context
 from raftkv.state.compaction import sweep_start
 from raftkv.state.keys import (
     AUTH_REVISIONS,
@@ -59,8 +61,6 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.sessions import ENTRY_INDEX_MAX
 from raftkv.state.store import KeyValueStore, StateDamaged
 
-BUMP_MIN = 1_000_000_000
-"""The smallest bump. It covers a month of lost changes at 385 per second."""
 BUMP_MAX = 1_000_000_000_000
 """The largest bump. Bumps add up over restores, and eight bumps of this size fit before `BumpOverflow` is raised."""
 _NUMBER_MAX = 1 << 62  # the highest new revision or term; their protobuf fields hold 63 bits
@@ -85,15 +85,19 @@ def read_state_header(store: KeyValueStore) -> StateHeader:
 def replay(machine: StateMachine, entries: Iterable[Entry]) -> None:
     """Apply entries of a log in one write, as if all of them had been committed.
 
-    Changes of the membership are ignored, because the new cluster has its own members.
+    Changes of the membership are ignored, because the new cluster has its own members. A jump of the revision that
+    comes with such a change is applied, because the old cluster has counted on from there.
     """
-    normal = EntryKind.NORMAL
-    machine.apply_many(
-        [
-            (entry.index, entry.term, decode_batch_or_empty(entry.data) if entry.kind is normal else ())
-            for entry in entries
-        ]
-    )
+    machine.apply_many([(entry.index, entry.term, _groups_to_replay(entry)) for entry in entries])
+
+
+def _groups_to_replay(entry: Entry) -> Sequence[Group]:
+    if entry.kind is EntryKind.NORMAL:
+        return decode_batch_or_empty(entry.data)
+    with suppress(ValueError):
+        if ConfChange.decode(entry.data).context == JUMP_CONTEXT:
+            return groups_in_context(JUMP_CONTEXT)
+    return ()
 
 
 def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:

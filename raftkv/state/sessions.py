@@ -43,6 +43,7 @@ from raftkv.state.keys import (
     SESSION_ANSWERS_PREFIX,
     SESSION_END,
     SESSION_ID,
+    SESSION_OFFSET_KEY,
     SESSION_OWNER_END,
     SESSION_OWNER_PREFIX,
     SESSION_PREFIX,
@@ -104,7 +105,7 @@ _CACHED_SESSIONS_MAX = 10_000
 """`flush` clears the answer cache when it holds more than this many sessions."""
 _ID_COUNTER_BITS = 20
 """The low bits of a session id are a counter, because one log entry can open several sessions. The high bits are that
-entry's index.
+entry's index, plus the offset of `Sessions.skip_ids`.
 """
 ENTRY_INDEX_MAX = (1 << 64 - _ID_COUNTER_BITS) - 1
 """The highest index of an entry that fits into a session id."""
@@ -218,6 +219,7 @@ class Sessions:
         self._answers: dict[int, SessionAnswers] = {}  # a cache by session id, including unwritten changes
         self._events: list[SessionEvent] | None = None  # None until `take_events` is first called
         self._last_used_session = 0  # the session of the last event if that event was USED; otherwise 0
+        self._index_offset = int.from_bytes(store.get(SESSION_OFFSET_KEY) or b"", "big")
         self._entry_index = 0  # the log entry of the latest `open`
         self._opened_in_entry = 0  # how many sessions the entry with index `_entry_index` has opened
 
@@ -236,7 +238,7 @@ class Sessions:
         # The shift is nonzero if the counter no longer fits into the low bits of a session id.
         if len(self.ttls) >= SESSIONS_MAX or self._opened_in_entry >> _ID_COUNTER_BITS:
             return RefusalCode.TOO_MANY_SESSIONS
-        session = entry_index << _ID_COUNTER_BITS | self._opened_in_entry
+        session = (entry_index + self._index_offset) << _ID_COUNTER_BITS | self._opened_in_entry
         self._opened_in_entry += 1
         ttl_ms = granted_ttl_ms(request)
         self.ttls[session] = ttl_ms
@@ -248,6 +250,15 @@ class Sessions:
             self._events.append((SessionChange.OPENED, session))
             self._last_used_session = 0
         return SessionOpened(session=session, ttl_ms=ttl_ms)
+
+    def skip_ids(self, overlay: Overlay, entries: int) -> None:
+        """End all sessions, and never give out the ids that the next `entries` log entries would have made.
+
+        A log that was set back uses its indexes again, and clients still hold the ids from the first time.
+        """
+        self.expire(overlay, SessionExpire(sessions=sorted(self.ttls)), entry_term=0)
+        self._index_offset += entries
+        overlay.set_internal_entry(SESSION_OFFSET_KEY, self._index_offset.to_bytes(8, "big"))
 
     def claim_for_user(self, overlay: Overlay, session: int, user_id: int) -> bool:
         """Return whether the user may use a session. If the session has no owner, the user becomes its owner.

@@ -1,14 +1,20 @@
-"""Nodes that others reach at another address than before, or at another address than the one that they listen on."""
+"""Nodes that move: to another address, behind another address than the one that they listen on, or to other disks."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
 
 import pytest
 
+from raftkv.client import AsyncClient, Compacted
+from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Proxy
+from raftkv.state.restoring import BUMP_MIN
+from tests.integration.test_exactly_once import Talk
 from tests.integration.test_joining import Spare, listed, until_all_vote
-from tests.integration.test_members import until
+from tests.integration.test_members import ours, until
+from tests.integration.test_restore import check_alike
 
 pytestmark = pytest.mark.integration
 
@@ -47,3 +53,59 @@ async def test_a_node_joins_from_behind_a_port_mapping(tmp_path):
 
     async with Proxy.in_front_of([second.peer]) as (mapping,):
         await asyncio.to_thread(join_through, mapping)
+
+
+@pytest.mark.timeout(200)
+async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_path):
+    async with (
+        AsyncLocalCluster(3, directory=tmp_path / "cluster") as cluster,
+        AsyncClient(cluster.endpoints, timeout=30) as client,
+    ):
+        await client.put("k", "copied")
+        await cluster.kill("all")
+        for name in cluster.names:
+            shutil.copytree(cluster.layout.data(name), tmp_path / name)
+        await cluster.restart("all")
+        talk = Talk(cluster.endpoint(await cluster.wait_leader()))
+        session = await talk.open()
+        await talk.close()
+        async with client.lock("job", ttl=60) as lock:
+            token = lock.fence
+        async with client.watch("k") as watch:  # it stays open, and waits for a revision that the copies lack
+            lost = (await client.put("k", "lost")).revision
+            await anext(watch)
+            await cluster.kill("all")
+            for name in cluster.names:
+                shutil.rmtree(cluster.layout.data(name))
+                shutil.copytree(tmp_path / name, cluster.layout.data(name))
+            await cluster.restart("all", wait=False)
+            async with AsyncClient(cluster.endpoints, timeout=30) as new:  # its write waits for the leader
+                assert (await new.put("first", "")).revision > BUMP_MIN > lost
+            with pytest.raises(Compacted):
+                await asyncio.wait_for(anext(watch), 60)
+        assert (await client.get("k")).text == "copied"
+        async with client.lock("job", ttl=60) as lock:
+            assert lock.fence > BUMP_MIN > token
+        talk = Talk(cluster.endpoint(await cluster.wait_leader()))
+        assert await talk.open() > session + BUMP_MIN
+        await talk.close()
+        await check_alike(cluster)
+
+
+def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):
+    first, copy = Spare(tmp_path), tmp_path / "copy"
+    with first.running("n1") as client:
+        revision = client.put("k", "v").revision
+        assert ours(first.client, "member", "add", "n2", "--peer", Spare(tmp_path).peer)[0] == 0
+    (tmp_path / "n1").rename(copy)
+    shutil.copytree(copy, tmp_path / "n1")
+    with first.running("n1") as client:
+        assert client.put("k", "w").revision == revision + 1
+        until(lambda: "revision_not_raised" in (tmp_path / "n1.log").read_text(), "the node says so")
+        assert ours(first.client, "snapshot", "save", str(tmp_path / "backup"))[0] == 0
+    shutil.rmtree(tmp_path / "n1")
+    alone = ("--initial-cluster", f"n1={first.peer}")
+    options = ("--name", "n1", "--data-dir", str(tmp_path / "n1"), *alone)
+    assert ours(first.client, "snapshot", "restore", str(tmp_path / "backup"), *options)[0] == 0
+    with first.running("n1", *alone) as client:
+        assert client.put("k", "x").revision > BUMP_MIN

@@ -234,7 +234,8 @@ class WatchHub:
         if not self._watches:
             return
         machine = self._get_machine()
-        if machine is not self._machine:
+        # After a jump of the revision, even a synced watch may have missed changes: those that the cluster has lost.
+        if machine is not self._machine or machine.jump_revision > self.revision:
             self._switch_machine(machine)
             return
         first_revision, revision = self.revision + 1, machine.revision
@@ -296,7 +297,7 @@ class WatchHub:
             remove_from_group(self._blocked, watch.sink, watch)
 
     def _switch_machine(self, machine: StateMachine) -> None:
-        """Switch to the state from an installed snapshot. Synced watches become unsynced, so that they catch up."""
+        """Go on after a snapshot or a jump. Synced watches become unsynced, so that they catch up or are cancelled."""
         assert machine.revision >= self.revision, "the installed snapshot is older than the state it replaces"
         for watch in [watch for watch in self._watches if watch.state is State.SYNCED]:
             self._detach(watch)

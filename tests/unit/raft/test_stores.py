@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.raft.config import RaftConfig
-from raftkv.raft.errors import InvalidConfChange, InvalidTransferee
+from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Role, Store
 from tests.unit.raft.harness import FAST, Cluster, Node
@@ -358,6 +358,22 @@ class TestReunion:
         cluster.propose("x")
         cluster.tick()
         assert cluster[1].data == cluster[2].data == [b"first", b"x"]
+
+    def test_nothing_is_proposed_before_the_change_that_carries_the_context(self) -> None:
+        cluster = recorded()
+        for node in cluster:
+            node.put_back(node.copy_disk())
+            node.raft.reunion_context = lambda: None
+        raft = cluster.wait_leader().raft
+        cluster.tick(5)
+        assert not raft.accepts_proposals()
+        with pytest.raises(ConfChangePending):
+            raft.propose_conf_change(ConfChange(((ConfChangeKind.ADD_LEARNER, 9),)))
+        last = raft.log.last
+        raft.reunion_context = lambda: b"jump"
+        cluster.tick(5)
+        assert ConfChange.decode(raft.log.slice(last + 1, last + 2, bytes_max=1 << 20)[0].data).context == b"jump"
+        assert raft.accepts_proposals()
 
     def test_a_store_that_it_replaced_has_no_vote_when_it_is_back(self) -> None:
         cluster = recorded(5)

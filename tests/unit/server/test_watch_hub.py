@@ -31,7 +31,7 @@ from raftkv.server.watch.history import (
 )
 from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher, WatchHub
 from raftkv.server.watch.matcher import Matcher, equivalent_prefix
-from raftkv.state.commands import Command, CommandKind, Group
+from raftkv.state.commands import BUMP_MIN, JUMP_CONTEXT, Command, CommandKind, Group, groups_in_context
 from raftkv.state.keys import key_interval, prefix_end
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
@@ -597,3 +597,18 @@ def test_the_hub_reports_its_first_watch_and_the_end_of_the_last() -> None:
         sink.add(b"b", None, 0)
         assert node.watched == [True]
     assert node.watched == [True, False]
+
+
+def test_a_jump_of_the_revision_cancels_watches_that_are_up_to_date_or_ahead() -> None:
+    node = Node()
+    client = Client(node)
+    client.watch(b"a")
+    client.watch(b"a", start_revision=500)  # its client has seen revisions that the cluster has lost
+    node.machine.apply(1, 1, groups_in_context(JUMP_CONTEXT))
+    node.hub.deliver_changes()
+    client.watch(b"a")
+    node.put(b"a")
+    node.settle()
+    client.read()
+    assert client.compacted == {0: 1 + BUMP_MIN, 1: 1 + BUMP_MIN}
+    assert [len(events) for events in client.events.values()] == [0, 0, 1]
