@@ -122,9 +122,16 @@ def test_fields_of_our_own_start_at_100() -> None:
             "RangeRequest.max_staleness_us",
             "RangeResponse.age_us",
             "StatusResponse.exposure",
+            "AlarmMember.lost_writes",
+            "AlarmRequest.all_types",
         ),
         100,
-    ) | {"Member.joining": 101, "RangeRequest.min_revision": 101, "ResponseHeader.steps": 101}
+    ) | {
+        "Member.joining": 101,
+        "RangeRequest.min_revision": 101,
+        "ResponseHeader.steps": 101,
+        "AlarmRequest.lost_writes": 101,
+    }
 
 
 def methods(service: ServiceDescriptor) -> set[str]:

@@ -42,6 +42,8 @@ def value_of(field: FieldDescriptor, chance: random.Random) -> Any:
         return chance.choice([*field.enum_type.values_by_number, 77])
     if field.type == FieldDescriptor.TYPE_BYTES:
         return chance.choice(BYTES)
+    if field.type == FieldDescriptor.TYPE_STRING:
+        return chance.choice(("", "/", "a/ä"))
     if field.type == FieldDescriptor.TYPE_BOOL:
         return chance.random() < 0.5
     number = chance.choice(NUMBERS)
