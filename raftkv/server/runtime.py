@@ -106,6 +106,8 @@ highest write rate without noticeably delaying clients."""
 REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
 """Raft events that keep recurring while a node cannot reach a majority: this node starts a pre-vote, or another node
 suspects the leader. Their log lines are rate-limited."""
+REUNION_WAIT_TICKS = 1000
+"""How long a cluster that starts from copies waits for its learners to state their feature level."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 
@@ -406,7 +408,7 @@ class Runtime:
         if self.feature_level >= ROLLBACK_LEVEL or self.machine.has_had_rollback:
             return JUMP_CONTEXT
         # Every voter has stated its level, because all have voted. A learner may still be starting.
-        if not self.feature_level and self._raft.now - self._raft.leader_since < self._raft.config.founding_ticks:
+        if not self.feature_level and self._raft.now - self._raft.leader_since < REUNION_WAIT_TICKS:
             return None
         self._log.error(
             "revision_not_raised",

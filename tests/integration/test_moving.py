@@ -99,7 +99,7 @@ def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(
         assert ours(first.client, "member", "add", "n2", "--peer", Spare(tmp_path).peer)[0] == 0
     (tmp_path / "n1").rename(copy)
     shutil.copytree(copy, tmp_path / "n1")
-    with first.running("n1") as client:
+    with first.running("n1", "--tick-ms=2") as client:  # it waits for the learner for a number of ticks
         assert client.put("k", "w").revision == revision + 1
         until(lambda: "revision_not_raised" in (tmp_path / "n1.log").read_text(), "the node says so")
         assert ours(first.client, "snapshot", "save", str(tmp_path / "backup"))[0] == 0
