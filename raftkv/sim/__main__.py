@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from functools import partial
 
+from raftkv.sim.operator.run import run_operator_seed
 from raftkv.sim.run import Report, SeedFailed, run_seed
 
 
@@ -22,17 +23,19 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=100, help="number of seeds (default 100)")
     parser.add_argument("--ticks", type=float, default=200, help="ticks of fault injection per run (default 200)")
     parser.add_argument("--nodes", type=int, default=0, help="number of voters (default: chosen by the seed)")
-    parser.add_argument("--coordination", action="store_true", help="add clients with sessions, leases and locks")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--coordination", action="store_true", help="add clients with sessions, leases and locks")
+    mode.add_argument("--operator", action="store_true", help="play restores, rollbacks and membership changes")
     parser.add_argument("--trace", action="store_true", help="print the last events of a seed that fails")
     parser.add_argument("--keep-going", action="store_true", help="continue after a seed that fails")
     args = parser.parse_args()
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.count)
     failed_count = 0
     reports = []
-    run = partial(run_seed, ticks=args.ticks, nodes=args.nodes, coordination=args.coordination, trace=args.trace)
+    run = run_operator_seed if args.operator else partial(run_seed, coordination=args.coordination)
     for seed in seeds:
         try:
-            reports.append(run(seed))
+            reports.append(run(seed, ticks=args.ticks, nodes=args.nodes, trace=args.trace))
         except SeedFailed as error:
             failed_count += 1
             print(f"seed {seed} FAILED: {error}", file=sys.stderr)

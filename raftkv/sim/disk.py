@@ -27,6 +27,8 @@ class SimLog:
         self.hard_state = HardState(term=0, vote=0, commit=0)
         self.state_name = "state-1"
         """The name of the state that belongs to this log. Each received snapshot is stored under a new name."""
+        self.history = b""
+        self.term_starts: Sequence[tuple[Index, Term]] = ()
         self._meta = SnapshotMeta(index=0, term=0, conf=conf)  # the end of the compacted prefix
         self._entries: list[Entry] = []
 
@@ -34,6 +36,7 @@ class SimLog:
         """Return an independent copy."""
         clone = SimLog(self._meta.conf)
         clone.hard_state, clone.state_name, clone._meta = self.hard_state, self.state_name, self._meta
+        clone.history, clone.term_starts = self.history, self.term_starts
         clone._entries = list(self._entries)
         return clone
 
@@ -121,6 +124,9 @@ class SimLog:
             return
         assert meta.index <= self.last_index(), f"cannot compact to {meta.index}: the log ends at {self.last_index()}"
         assert meta.term == self.term(meta.index), f"cannot compact to {meta.index}: the entry has a different term"
+        for entry in self._entries[: meta.index - self._meta.index]:
+            if not self.term_starts or entry.term > self.term_starts[-1][1]:
+                self.term_starts = (*self.term_starts, (entry.index, entry.term))
         del self._entries[: meta.index - self._meta.index]
         self._meta = meta
         self._advance_commit(meta.index)

@@ -27,7 +27,8 @@ from raftkv.replica.admission import evidence, standing
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL
+from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
+from raftkv.state.machine import StateMachine
 
 NOT_A_MEMBER_SUFFIX: Final = "is no member"
 """Older versions recognize their removal by this end of a refusal's reason."""
@@ -71,8 +72,8 @@ class GateHost(Protocol):
     def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
         """Store what `term_starts` is to return from now on."""
 
-    def has_had_restrictions(self) -> bool:
-        """Return whether the cluster has had users, roles or quotas."""
+    @property
+    def machine(self) -> StateMachine: ...
 
     def renew_store(self, witness: NodeId) -> Store:
         """Durably give the store a new id, because it lacks what `witness` has seen there."""
@@ -326,13 +327,16 @@ class Gate:
 
     def _objection(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
         """Return why `sender` may not talk to this node, if anything speaks against it."""
-        raft = self._raft
+        raft, machine = self._raft, self._host.machine
         if mismatch := self.cluster_mismatch(greeting):
             return Refusal(mismatch)
-        if greeting.level < RESTRICTIONS_LEVEL and self._host.has_had_restrictions():
+        if greeting.level < RESTRICTIONS_LEVEL and machine.has_had_restrictions:
             return Refusal(
                 f"this cluster has users, roles or quotas, which this node's version would ignore: {_UPGRADE_ADVICE}"
             )
+        if greeting.level < ROLLBACK_LEVEL and machine.has_had_rollback:
+            problem = "this cluster has started from copies or lost writes, which this node's version would ignore"
+            return Refusal(f"{problem}: {_UPGRADE_ADVICE}")
         if not greeting.level and raft.store_records:
             problem = "this cluster records its members' stores, which this node's version does not support"
             return Refusal(f"{problem}: {_UPGRADE_ADVICE}")

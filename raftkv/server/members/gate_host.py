@@ -20,6 +20,7 @@ from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import RECONNECT_MAX_S, Peers
+from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside
 
 
@@ -96,8 +97,9 @@ class NodeGateHost:
         log = self._storage.log
         self._write_log(lambda: log.save_term_starts(starts))
 
-    def has_had_restrictions(self) -> bool:
-        return self._storage.machine.has_had_restrictions
+    @property
+    def machine(self) -> StateMachine:
+        return self._storage.machine
 
     def renew_store(self, witness: NodeId) -> Store:
         structlog.get_logger().error(

@@ -22,6 +22,7 @@ from raftkv._pb import raft_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.types import ConfState, EntryKind, StoreId
 from raftkv.replica import recovery
+from raftkv.replica.admission.history import History
 from raftkv.server.peers.codec import conf_from_wire
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
@@ -113,7 +114,7 @@ class _OpenedSurvivor:
         return recovery.SurvivorFacts(
             cluster=self.log.identity.cluster_id,
             node=self.log.identity.node_id,
-            history=0,
+            history=History.decode(self.log.history).id if self.log.history else 0,
             store=_original_store_id(self.survivor.path),
             last_term=self.position.last_term,
             last_index=self.position.last_index,

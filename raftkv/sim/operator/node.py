@@ -1,0 +1,241 @@
+"""A simulated node with all that an operator's actions concern: its gate, and the comparison and repair of replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftkv._pb.maintenance_pb2 import AlarmRequest
+from raftkv.raft.messages import InstallSnapshot
+from raftkv.raft.ready import RaftEvent
+from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, Term
+from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.greeting import Greeting
+from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
+from raftkv.replica.admission.standing import Standing
+from raftkv.replica.corruption_check import CorruptionCheck, Finding, StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.corruption_view import RaftView
+from raftkv.replica.effects import Persist
+from raftkv.sim.clock import UNITS_PER_TICK
+from raftkv.sim.disk import SimLog
+from raftkv.sim.lease_host import SimLeaseHost
+from raftkv.sim.node import DiskImage, NodeOptions, SimNode
+from raftkv.sim.operator.streams import REDIAL_TICKS
+from raftkv.state.commands import JUMP_CONTEXT, CommandKind
+from raftkv.state.machine import StateMachine
+from raftkv.state.store import MemoryStore
+
+if TYPE_CHECKING:
+    from raftkv.sim.operator.world import World
+
+NO_MEMBERS = ConfState(voters=())
+_COMPARISON_TICK_S = 0.1  # a tick as the comparison sees it, so that a short run has several rounds
+
+
+@dataclass(frozen=True, slots=True)
+class Directory:
+    """A data directory, with what only the simulator knows about it."""
+
+    image: DiskImage
+    cluster_id: int
+    lineage: int
+    """The true history of its entries; 0 if it has none beyond `base`."""
+    base: Index
+
+
+class OperatedNode(SimNode):
+    """Implements `GateHost`."""
+
+    def __init__(self, node_id: NodeId, conf: ConfState, options: NodeOptions, random: Random, world: World) -> None:
+        super().__init__(node_id, conf, options, world.scheduler, random, world, clock_rate=1.0)
+        self.world = world
+        self.initial_cluster_id = self.cluster_id = 1  # according to the settings, and to the directory
+        self.lineage = 0
+        self.base: Index = 0
+        self.rejoins = False  # --rejoin
+        self.asks_readmission = False  # after it has preserved its data
+        self.known_peers: tuple[NodeId, ...] = ()  # whom to dial while it knows no members
+        self.gate: Gate
+        self.comparison: CorruptionCheck
+
+    def directory(self) -> Directory:
+        """Return a copy of what would survive a power cut now."""
+        state = self._received_states.get(self.durable.state_name, self._state.store)
+        return Directory(
+            DiskImage(self.store, self.durable.copy(), state.copy()), self.cluster_id, self.lineage, self.base
+        )
+
+    def put_directory(self, directory: Directory, *, keeps_id: bool = False) -> None:
+        """Replace the data directory of a stopped node. With `keeps_id`, the node cannot tell that it is a copy."""
+        self.replace_disk(directory.image)
+        self._last_state_number += 1000  # the names of the copy's states must not be used again
+        if keeps_id:
+            self.store = directory.image.store
+        self.cluster_id, self.lineage, self.base = directory.cluster_id, directory.lineage, directory.base
+
+    def empty_directory(self, joins: tuple[NodeId, int] | None = None) -> None:
+        """Empty the data directory of a stopped node. It then joins a (member, cluster id), or follows its settings."""
+        self.known_peers, self.cluster_id = ((joins[0],), joins[1]) if joins else ((), self.initial_cluster_id)
+        image = DiskImage(Store(), SimLog(NO_MEMBERS if joins else self.initial_conf), MemoryStore())
+        self.put_directory(Directory(image, self.cluster_id, lineage=0, base=0))
+        self.store = Store(self.store.id)
+
+    def start(self) -> None:
+        super().start()
+        log = self.disk.visible
+        if log.last_index() <= self.base:
+            self.lineage = 0
+        self.raft.reunion_context = lambda: JUMP_CONTEXT
+        self.gate = Gate(
+            self.raft,
+            history_at_start(log.history, log, self.machine.rolling_hash),
+            self,
+            cluster_id=self.cluster_id,
+            address=str(self.id),
+            redial_ticks=REDIAL_TICKS + 1,
+            rejoins=self.rejoins,
+        )
+        self.comparison = CorruptionCheck(
+            _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)
+        )
+
+    @property
+    def leads(self) -> bool:
+        """Whether this node is the leader of a formed cluster."""
+        return self.up and self.raft.role is Role.LEADER and not self.raft.conf.founders
+
+    def _handle_tick(self) -> None:
+        super()._handle_tick()
+        if self._ticks % REDIAL_TICKS:
+            return
+        self.gate.update()
+        self.comparison.work()
+        callers = [caller.node for caller in self.gate.callers]
+        for peer in sorted({*(self.raft.conf.members() or self.known_peers), *callers} - {self.id}):
+            self.world.streams.dial(self, peer)
+        self.world.check_standing(self)
+
+    def handle(self, caller: Caller, message: object, lineage: int) -> None:
+        """Handle a message on an admitted stream. `lineage` is the sender's."""
+        if not (self.gate.trusts(caller) or self.gate.screen(caller, message)):
+            return
+        self.world.check_message(self, caller, message, lineage)
+        if isinstance(message, StateHashRequest):
+            self.comparison.on_request(caller.node, message)
+        elif isinstance(message, StateHashReply):
+            self.comparison.on_reply(caller.node, message)
+        elif isinstance(message, StateHashVerdict):
+            self.comparison.on_verdict(message)
+        else:
+            self.receive(caller.node, message, caller.greeting.store)  # type: ignore[arg-type]  # a `NodeMessage`
+
+    def connected(self, peer: NodeId) -> None:
+        super().connected(peer)
+        self.comparison.connected()
+
+    def begin_write(self, persist: Persist) -> bool:
+        if self.raft.role is Role.LEADER and not self.gate.history.id:
+            self.gate.begin_history()
+        return super().begin_write(persist)
+
+    def applied(self) -> None:
+        super().applied()
+        self.comparison.applied()
+
+    def installed(self, meta: SnapshotMeta) -> None:
+        replaced = self.machine
+        super().installed(meta)
+        self.world.check_replaced_state(self, replaced)
+
+    def report(self, event: RaftEvent) -> None:
+        super().report(event)
+        self.gate.on_event(event)
+        self.schedule_turn()
+
+    def take_snapshot(self, sender: NodeId, message: InstallSnapshot, state: MemoryStore) -> None:
+        """Hand a fully received snapshot to Raft."""
+        self.receive_snapshot(sender, max(message.term, self.raft.term), message.meta, state)
+
+    # `GateHost`.
+
+    def save_history(self, history: History) -> None:
+        self.disk.write(lambda log: setattr(log, "history", history.encode()), lambda: None)
+
+    def new_history(self) -> tuple[int, int]:
+        return LEGACY_ID + 1 + self._random.getrandbits(63), self._scheduler.now
+
+    def term_starts(self) -> Sequence[tuple[Index, Term]]:
+        return self.disk.visible.term_starts
+
+    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+        self.disk.write(lambda log: setattr(log, "term_starts", starts), lambda: None)
+
+    def renew_store(self, witness: NodeId) -> Store:
+        self.world.check_store_lost(self, witness)
+        self.store = self.store.renewed(self._random.getrandbits(63) | 1)
+        return self.store
+
+    def redial(self) -> None:
+        self.world.streams.end_all(lambda stream: stream.sender is self)
+
+    def greet_again(self) -> None:
+        self.world.streams.greet_again(self)
+
+    def close(self, caller: Caller) -> None:
+        self.world.streams.end_all(lambda stream: stream.caller is caller)
+
+    def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
+        self.world.check_start_over(self, cause, has_data=has_data, greeting=cluster[1] if cluster else None)
+        self.restart_empty((cluster[0], cluster[1].cluster_id or self.cluster_id) if cluster else None)
+        self.asks_readmission = True
+
+    def restart_empty(self, joins: tuple[NodeId, int] | None) -> None:
+        """Restart with an empty directory. A real node takes some time to stop, and meanwhile goes on."""
+        store, members = self.store, self.raft.conf.members()
+
+        def restart() -> None:
+            if self.store == store:  # else an operator has been quicker
+                was_up = self.up
+                self.world.stop(self)
+                self.empty_directory(joins)
+                self.known_peers = (*self.known_peers, *members)
+                if was_up:
+                    self.world.start(self)
+
+        self._scheduler.after(self._random.randint(1, 3 * UNITS_PER_TICK), restart)
+
+
+class _ComparisonHost(RaftView):
+    """Implements `CorruptionCheckHost`."""
+
+    def __init__(self, node: OperatedNode) -> None:
+        super().__init__(node.raft)
+        self._node = node
+
+    @property
+    def machine(self) -> StateMachine:
+        return self._node.machine
+
+    def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
+        self._node.world.streams.send(self._node, peer, message)
+
+    def propose_alarm(self, request: AlarmRequest) -> None:
+        SimLeaseHost(self._node).submit_as_leader(CommandKind.ALARM, request.SerializeToString(), lambda result: None)
+
+    def on_no_majority(self, finding: Finding) -> None:
+        self._node.world.add_to_trace(f"{self.node_id} finds no majority: {finding}")
+
+    def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
+        self._node.world.check_repair(self._node)
+        if self.can_rebuild():
+            self._node.restart_empty((self.node_id, self._node.cluster_id))
+
+
+def restored(state: MemoryStore, conf: ConfState, cluster_id: int) -> Directory:
+    """Return the directory that a restore makes of `state`, which must be converted for a new cluster."""
+    machine, log = StateMachine(state), SimLog(conf)
+    index, term = machine.applied_index, machine.applied_term
+    log.install(SnapshotMeta(index, term, conf), replace(log.hard_state, term=term, commit=index), log.state_name)
+    return Directory(DiskImage(Store(), log, state.copy()), cluster_id, lineage=0, base=index)

@@ -1,0 +1,181 @@
+"""Runs one seed with an operator: first random actions, then the remedies that the nodes advise."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from raftkv.raft.types import ConfChangeKind
+from raftkv.replica.admission.standing import Remedy
+from raftkv.sim.cluster import SimConfig, describe_node
+from raftkv.sim.history import InvariantViolation, Outcome
+from raftkv.sim.operator.actions import Operator, founding_conf
+from raftkv.sim.operator.node import OperatedNode
+from raftkv.sim.operator.world import World, keys_of
+from raftkv.sim.run import Report, SeedFailed
+
+ROUND_TICKS = 30
+"""How long the operator waits after each remedy."""
+PATIENCE_ROUNDS = 5
+"""After this many rounds without a write, the operator takes the cluster for lost."""
+ROUNDS_MAX = 40
+
+
+def run_operator_seed(seed: int, *, ticks: float = 200, nodes: int = 0, trace: bool = False) -> Report:
+    """Run one seed. The arguments and the exception are those of `raftkv.sim.run.run_seed`."""
+    random = Random(f"{seed}/operator")
+    initial = range(1, (nodes or random.choice((1, 2, 3, 3, 3, 3, 5))) + 1)
+    options = SimConfig.draw(seed).options
+    options.raft = replace(options.raft, pre_vote=True)  # as on every real node
+    world = World(seed, founding_conf(initial), options, trace=trace)
+    operator = Operator(world, random, initial)
+    try:
+        _act_at_random(world, operator, random, ticks)
+        _check_original(world, _follow_advice(world, operator))
+    except Exception as error:
+        command = f"python -m raftkv.sim --operator --seed {seed} --ticks {ticks:g}" + f" --nodes {nodes}" * bool(nodes)
+        status = "".join(f"\n    {_describe(node)}" for node in operator.machines if node.start_count)
+        events = "".join(f"\n{line}" for line in world.trace)
+        raise SeedFailed(
+            f"{type(error).__name__}: {error}\n  at tick {world.now_ticks:.2f} of seed {seed}; replay it with\n"
+            f"    {command} --trace{status}{events}"
+        ) from error
+    started = [node for node in operator.machines if node.start_count]
+    return Report(
+        seed=seed,
+        nodes=len(started),
+        ticks=world.now_ticks,
+        events=world.scheduler.events,
+        entries=max(node.machine.applied_index - node.base for node in started if node.up) % 10**9,
+        acknowledged=len(world.acknowledged),
+        unknown=0,
+        failed=0,
+        terms=0,
+        faults=dict(world.counts),
+    )
+
+
+def _describe(node: OperatedNode) -> str:
+    conf = node.raft.conf
+    return (
+        f"node {node.id}: lineage {node.lineage} of cluster {node.cluster_id}, {node.gate.standing.reason or 'good'}, "
+        f"{describe_node(node)} voters={conf.voters} learners={conf.learners} founders={conf.founders}"
+    )
+
+
+def _act_at_random(world: World, operator: Operator, random: Random, ticks: float) -> None:
+    """Each run has its own subset of the actions, so that some runs get far with few kinds of trouble."""
+    actions = [action for action in operator.actions if random.random() < 0.5] + [operator.start_some]
+    interval_ticks = random.choice((8, 20, 40))
+    world.streams.late_chance = random.choice((0.0, 0.0, 0.2))
+    rejoins = random.random() < 0.4
+    for node in world.nodes.values():
+        node.rejoins = rejoins
+    for node in operator.initial:
+        if random.random() < 0.95:
+            world.start(node)
+    calm_ticks = random.choice((0, 50, 50, 50))  # most runs begin with a formed cluster
+    while world.now_ticks < calm_ticks + ticks:
+        world.run(2)
+        operator.do_routine_work()
+        if world.now_ticks > calm_ticks and random.random() < 2 / interval_ticks:
+            action = random.choice(actions)
+            world.add_to_trace(f"operator {action.__name__}")
+            world.counts[action.__name__] += 1
+            action()
+
+
+def _follow_advice(world: World, operator: Operator) -> OperatedNode:
+    """Start all machines, and do what the nodes say until one cluster is healthy. Return its leader."""
+    world.add_to_trace("operator follows the advice")
+    operator.heal()
+    world.streams.late_chance = 0.0
+    for node in operator.machines:
+        world.start(node)
+    rounds_without_write = 0
+    for _ in range(ROUNDS_MAX):
+        writes = {node: operator.write(node) for node in operator.machines if node.up}
+        world.run(ROUND_TICKS)
+        leaders = [node for node, write in writes.items() if node.leads and write.outcome is Outcome.OK]
+        if not leaders:
+            rounds_without_write += 1
+            _help_without_writes(world, operator, is_lost=rounds_without_write % PATIENCE_ROUNDS == 0)
+            continue
+        leader = min(leaders, key=lambda node: node.lineage != world.original)
+        if leader.lineage != world.original and world.original_survives and world.original:
+            rounds_without_write += 1
+            if rounds_without_write > PATIENCE_ROUNDS:
+                raise InvariantViolation("H2", "the cluster survives in a majority, but takes no writes")
+            continue
+        members = [world.nodes[member] for member in leader.raft.conf.members()]
+        if _is_healthy(leader, members) and all(
+            node in writes and writes[node].outcome is Outcome.OK for node in members
+        ):
+            _check_no_rival_serves(operator, leader)
+            return leader
+        for node in members:
+            _apply_remedy(world, operator, leader, node)
+    raise InvariantViolation("H5", "the advice does not lead to a healthy cluster")
+
+
+def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
+    conf = leader.raft.conf
+    return (
+        not conf.joint
+        and not conf.joining
+        and not leader.machine.diverged_members
+        and all(node.up and node.lineage == leader.lineage and not node.gate.standing.reason for node in members)
+        and len({(node.machine.applied_index, node.machine.rolling_hash) for node in members}) == 1
+    )
+
+
+def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: OperatedNode) -> None:
+    if node not in operator.machines:
+        operator.change(leader, ConfChangeKind.REMOVE, node.id)
+    elif node.gate.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY):
+        operator.replace(leader, node.id)
+    elif node.cluster_id != leader.cluster_id or node.machine.is_diverged or not node.up:
+        # The node logs "cluster ID mismatch" or "replica_differs".
+        world.stop(node)
+        node.empty_directory((leader.id, leader.cluster_id))
+        node.known_peers = leader.raft.conf.members()
+        world.start(node)
+
+
+def _help_without_writes(world: World, operator: Operator, *, is_lost: bool) -> None:
+    if not is_lost:
+        return
+    if world.original and world.original_survives and not world.corrupted:
+        raise InvariantViolation("H2", "a majority of the voters has its stores, but the cluster takes no writes")
+    world.add_to_trace("operator recovers")
+    world.counts["recover in the end"] += 1
+    world.original_survives = False
+    for node in operator.machines:
+        world.stop(node)
+    furthest = max(operator.machines, key=lambda node: (node.lineage > 0, node.durable.last_index()))
+    sources = [
+        node for node in operator.machines if (node.lineage, node.cluster_id) == (furthest.lineage, furthest.cluster_id)
+    ]
+    if not operator.recover(sources, operator.initial, restart=operator.initial):
+        for node in operator.initial:  # no directory has anything
+            node.initial_conf = founding_conf([member.id for member in operator.initial])
+            node.initial_cluster_id = 1
+            node.empty_directory()
+    for node in operator.initial:
+        world.start(node)
+
+
+def _check_no_rival_serves(operator: Operator, leader: OperatedNode) -> None:
+    """Check that no cluster goes on whose members have met the healthy one."""
+    for node in operator.machines:
+        is_later_rival = node.leads and node.lineage > leader.lineage and node.cluster_id == leader.cluster_id
+        if is_later_rival and node.gate.standing.serves and leader.id in node.raft.conf.members():
+            raise InvariantViolation("H2", f"node {node.id} leads a cluster beside that of node {leader.id}")
+
+
+def _check_original(world: World, leader: OperatedNode) -> None:
+    written = {key for key, lineage in world.acknowledged.items() if lineage == leader.lineage}
+    missing = written - keys_of(leader.machine)
+    if missing and leader.lineage not in world.forked:
+        raise InvariantViolation("H2", f"the acknowledged writes {sorted(missing)} are lost")
+    world.counts["original survives"] += world.original_survives
