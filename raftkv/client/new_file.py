@@ -15,6 +15,8 @@ import stat
 import threading
 from pathlib import Path
 
+from raftkv.file_sync import sync_descriptor, sync_directory
+
 try:
     import fcntl
 except ImportError:  # on Windows
@@ -54,17 +56,13 @@ class NewFile:
     def finish(self) -> None:
         """Sync the file, move it to its final name, and sync the directory, so that the file survives a crash."""
         with self._lock:
-            os.fsync(self._descriptor)
+            sync_descriptor(self._descriptor)
             if self._replace:
                 self._part_path.replace(self._path)
             else:
                 _move_without_overwrite(self._part_path, self._path)
             self._close()
-        directory = os.open(self._path.parent, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_directory(self._path.parent)
 
     def discard(self) -> None:
         """Delete the unfinished file. Does nothing after `finish`."""

@@ -25,6 +25,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from raftkv.file_sync import sync_descriptor
 from raftkv.local.errors import LocalClusterError
 from raftkv.private_files import owner_only_opener
 from raftkv.user_text import read_env_variable, read_toml
@@ -151,7 +152,7 @@ class Layout:
         with open(temporary, "w", opener=owner_only_opener) as file:
             file.write(json.dumps(content, indent=2) + "\n")
             file.flush()
-            os.fsync(file.fileno())  # otherwise a power failure could leave an empty file
+            sync_descriptor(file.fileno())  # otherwise a power failure could leave an empty file
         temporary.replace(target)
 
 

@@ -34,7 +34,7 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
-from raftkv.storage.watermark import sync_directory
+from raftkv.file_sync import sync_descriptor, sync_directory
 
 _BLOCK_BYTES = 32768
 _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type
@@ -376,5 +376,5 @@ def _truncate_logs(files: list[Path], index: int, offset: int, reason: str) -> s
 def _truncate(path: Path, offset: int, reason: str) -> str:
     with path.open("r+b") as file:
         file.truncate(offset)
-        os.fsync(file.fileno())
+        sync_descriptor(file.fileno())
     return f"{path}: cut at offset {offset}: {reason}"

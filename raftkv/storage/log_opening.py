@@ -20,6 +20,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from raftkv.file_sync import sync_directory
 from raftkv.raft.types import ConfState, Entry, SnapshotMeta
 from raftkv.storage import keys
 from raftkv.storage._leveldb import leveldb
@@ -36,7 +37,7 @@ from raftkv.storage.errors import (
 from raftkv.storage.keys import BadRecord, Identity, Tail
 from raftkv.storage.leveldb_files import TornWrite, find_torn_write, repair_manifest
 from raftkv.storage.log_index import LogIndex
-from raftkv.storage.watermark import Watermark, sync_directory
+from raftkv.storage.watermark import Watermark
 
 FIRST_STATE_NAME = "state-1"  # the directory of a new node's state; each received snapshot gets a new directory
 _COPY_NAME = "state-00.tmp"

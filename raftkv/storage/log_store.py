@@ -24,6 +24,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
+from raftkv.file_sync import sync_directory
 from raftkv.raft.types import TERM_STARTS_MAX, Compacted, ConfState, Entry, HardState, SnapshotMeta
 from raftkv.storage import keys, log_opening
 from raftkv.storage._leveldb import leveldb
@@ -36,7 +37,7 @@ from raftkv.storage.errors import (
 )
 from raftkv.storage.keys import BadRecord, Identity, Tail
 from raftkv.storage.log_opening import LoadedLog, append_verified_entry
-from raftkv.storage.watermark import Watermark, sync_directory
+from raftkv.storage.watermark import Watermark
 
 LOG_OPTIONS = EngineOptions(
     write_buffer_bytes=4 << 20, cache_bytes=1 << 20, open_files_max=32, compression=None, block_bytes=64 << 10

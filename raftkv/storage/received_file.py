@@ -16,6 +16,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
+from raftkv.file_sync import sync_directory
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
@@ -23,7 +24,6 @@ from raftkv.storage.large_files import start_writeback
 from raftkv.storage.snapshot_format import ALIGNMENT_BYTES, SnapshotParser
 from raftkv.storage.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
-from raftkv.storage.watermark import sync_directory
 
 DISK_RESERVE_BYTES = 64 << 20
 """Disk space that is reserved for the Raft log. A snapshot is refused if it would leave less than this free."""

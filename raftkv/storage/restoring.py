@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
+from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
 from raftkv.storage.backup import Backup
 from raftkv.storage.errors import StoreOccupied
@@ -28,7 +29,6 @@ from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import FIRST_STATE_NAME
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.state_store import StateStore
-from raftkv.storage.watermark import sync_directory
 
 ConvertState = Callable[[StateStore], tuple[Index, Term]]
 """Converts the old cluster's state in place. The new log begins after the returned (index, term)."""
@@ -134,5 +134,5 @@ def _sync_all(directory: Path) -> None:
             _sync_all(path)
         else:
             with path.open("rb") as file:
-                os.fsync(file.fileno())
+                sync_descriptor(file.fileno())
     sync_directory(directory)

@@ -26,6 +26,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from raftkv.file_sync import sync_descriptor
 from raftkv.storage.data_dir import node_files
 from raftkv.storage.engine import is_locked
 from raftkv.storage.errors import StoreUnusable
@@ -97,7 +98,7 @@ def mark(data_dir: Path, facts: Mapping[str, Any]) -> None:
     with temp_path.open("w") as file:
         json.dump(dict(facts), file)
         file.flush()
-        os.fsync(file.fileno())
+        sync_descriptor(file.fileno())
     temp_path.replace(data_dir / _MARKER_FILE)
     sync_directory(data_dir)
 

@@ -36,6 +36,7 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
+from raftkv.file_sync import sync_descriptor
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
 from raftkv.storage.large_files import WritebackFile, close_gradually
@@ -335,7 +336,7 @@ class IncomingSnapshot(ReceivedFile):
 
     def _sync(self) -> None:
         try:
-            os.fsync(self._descriptor)
+            sync_descriptor(self._descriptor)
         except OSError as error:
             raise SyncFailed(f"{self._part_path}: sync failed: {error}; the node stops; check the disk") from error
         self._synced_offset = self.offset

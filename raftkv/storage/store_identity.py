@@ -30,8 +30,8 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
-from raftkv.storage.watermark import sync_directory
 
 FILE_NAME = "store"  # the identity file
 
@@ -101,7 +101,7 @@ def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
         origins = [f"{origin:x}" for origin in store.origins]
         json.dump({"store": f"{store.id:x}", "origins": origins, "born": birth_times_ns}, file)
         file.flush()
-        os.fsync(file.fileno())
+        sync_descriptor(file.fileno())
     temp_path.rename(path)  # renaming preserves the birth time
     sync_directory(data_dir)
     return store

@@ -24,6 +24,8 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
+from raftkv.file_sync import sync_descriptor
+from raftkv.file_sync import sync_directory as sync_directory
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 
 _SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows
@@ -52,7 +54,7 @@ class Watermark:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
             watermark = cls(path, descriptor, cluster_id, node_id, batch=0)
             watermark._write(batch=0)
-            os.fsync(descriptor)
+            sync_descriptor(descriptor)
             sync_directory(path.parent)
         except BaseException:
             os.close(descriptor)
@@ -134,12 +136,3 @@ def _read_slot(descriptor: int, offset: int) -> tuple[int, int, int] | None:
         return None
     magic, cluster, node, batch = _SLOT.unpack_from(raw)
     return (cluster, node, batch) if magic == _MAGIC else None
-
-
-def sync_directory(path: Path) -> None:
-    """Fsync a directory, making the creation, renaming and removal of its files durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
