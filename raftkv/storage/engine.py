@@ -56,8 +56,7 @@ class EngineOptions:
     cache_bytes: int = 2 << 20
     """Size of LevelDB's cache of uncompressed blocks. It excludes the operating system's page cache."""
     open_files_max: int = 64
-    """How many tables may be open. Open tables are mapped into memory: with LevelDB's default of 1000, resident memory
-    would grow with the data."""
+    """How many tables may be open. Each takes a descriptor, and memory for its index and its Bloom filter."""
     block_bytes: int = 4 << 10
     """Size of a table's blocks. LevelDB writes a block with one call, and reads and verifies it as a whole."""
     compression: str | None = "snappy"  # None disables compression
@@ -120,15 +119,13 @@ class Engine:
             raise _explain_open_failure(path, error) from error
         return cls(path, handle)
 
-    def iterate(
-        self, start: bytes | None, stop: bytes | None, *, fill_cache: bool = True
-    ) -> Iterator[tuple[bytes, bytes]]:
+    def iterate(self, start: bytes, stop: bytes | None, *, fill_cache: bool = True) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the records in [start, stop), verifying block checksums."""
-        return self.handle.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=fill_cache)
+        return verified_records(self.handle, start, stop, fill_cache=fill_cache)
 
     def iterate_back(self, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Iterate backwards over the records before `stop`, verifying block checksums."""
-        return self.handle.iterator(stop=stop, reverse=True, verify_checksums=True, fill_cache=False)
+        return verified_records(self.handle, b"", stop, reverse=True, fill_cache=False)
 
     def view(self) -> leveldb.Snapshot:
         """Return a LevelDB snapshot: the database as it is now. While it is open, replaced records stay on disk."""
@@ -239,6 +236,39 @@ class Engine:
         if self._failure is None:
             self.handle.close()
             _open_paths.discard(self.path.resolve())
+
+
+def verified_records(
+    source: leveldb.DB | leveldb.Snapshot, start: bytes, stop: bytes | None, *, reverse: bool = False, fill_cache: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate over the records in [start, stop) as they are at this call. A damaged block raises `leveldb.Error`.
+
+    plyvel's ordinary iterator will not do: if no readable record follows a damaged block, it ends without an error.
+    """
+    cursor = source.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
+    return _backwards(cursor, start, stop) if reverse else _forwards(cursor, start, stop)
+
+
+def _forwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    cursor.seek(start)
+    while cursor.valid():
+        key = cursor.key()
+        if stop is not None and key >= stop:
+            return
+        yield key, cursor.value()
+        cursor.next()
+
+
+def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    if stop is not None:
+        cursor.seek(stop)
+    if cursor.valid():
+        cursor.prev()
+    else:
+        cursor.seek_to_last()
+    while cursor.valid() and (key := cursor.key()) >= start:
+        yield key, cursor.value()
+        cursor.prev()
 
 
 def is_locked(path: Path) -> bool:

@@ -27,8 +27,9 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -41,6 +42,8 @@ _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, ty
 _TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
+_MASK_DELTA = 0xA282EAD8
+_LAST_LEVEL = 6  # LevelDB starts no merge from this level
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
 _SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, 3, 4, 9)
@@ -85,6 +88,14 @@ def log_files(path: Path) -> list[Path]:
     """Return LevelDB's log files in the directory, oldest first."""
     files = [file for file in path.iterdir() if re.fullmatch(r"\d+\.log", file.name)]
     return sorted(files, key=lambda file: int(file.stem))
+
+
+def link_or_copy(table: Path, target: Path) -> None:
+    """Hard-link an (immutable) LevelDB table, or copy it if the file system does not support links."""
+    try:
+        os.link(table, target)
+    except OSError:
+        shutil.copyfile(table, target)
 
 
 def read_log(path: Path) -> LogContent:
@@ -147,7 +158,7 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
 
 def _unmask(masked: int) -> int:
     """Recover the CRC32C from a fragment's masked checksum. Masking rotates the CRC and adds a constant."""
-    rotated = (masked - 0xA282EAD8) & 0xFFFFFFFF
+    rotated = (masked - _MASK_DELTA) & 0xFFFFFFFF
     return ((rotated >> 17) | (rotated << 15)) & 0xFFFFFFFF
 
 
@@ -202,6 +213,22 @@ def cut_manifest(manifest: Path, tables: set[int]) -> None:
     if not end:
         raise ValueError(f"{manifest} never had exactly the {len(tables)} expected tables")
     os.truncate(manifest, end)
+
+
+def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
+    """Return a manifest that lists one table for each key, by table number. The list must fit into one block."""
+    # No log is needed, the next file number is free, and the last sequence number is 0.
+    numbers = [_EDIT_LOG_NUMBER, 0, 3, max(keys) + 1, 4, 0]
+    edit = b"".join(map(_varint, numbers))
+    for number, key in keys.items():
+        bound = _varint(len(key) + 8) + key + bytes(8)  # a key is followed by its sequence number and type
+        edit += b"".join(map(_varint, (_EDIT_NEW_TABLE, _LAST_LEVEL, number, table_bytes))) + bound + bound
+    checksum = crc32c(bytes((_FULL,)) + edit)
+    return _HEADER.pack((((checksum >> 15) | (checksum << 17)) + _MASK_DELTA) & 0xFFFFFFFF, len(edit), _FULL) + edit
+
+
+def _varint(number: int) -> bytes:
+    return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + _varint(number >> 7)
 
 
 def _apply_edit(tables: set[int], edit: bytes) -> None:

@@ -13,7 +13,6 @@ In exception names and messages, "store" means the log's LevelDB database.
 
 from __future__ import annotations
 
-import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
@@ -35,7 +34,7 @@ from raftkv.storage.errors import (
     StoreUnusable,
 )
 from raftkv.storage.keys import BadRecord, Identity, Tail
-from raftkv.storage.leveldb_files import TornWrite, find_torn_write, repair_manifest
+from raftkv.storage.leveldb_files import TornWrite, find_torn_write, link_or_copy, repair_manifest
 from raftkv.storage.log_index import LogIndex
 from raftkv.storage.watermark import Watermark
 
@@ -171,21 +170,13 @@ def _copy_without(torn_write: TornWrite, path: Path) -> Iterator[Engine]:
             if file == torn_write.file:
                 (copy / file.name).write_bytes(file.read_bytes()[: torn_write.offset])
             elif file.suffix in (".ldb", ".sst"):
-                _link_or_copy(file, copy / file.name)
+                link_or_copy(file, copy / file.name)
             elif file.name not in ("LOCK", "LOG", "LOG.old"):
                 shutil.copyfile(file, copy / file.name)
         with closing(Engine.open(copy, EngineOptions(), create=False)) as engine:
             yield engine
     finally:
         shutil.rmtree(copy, ignore_errors=True)
-
-
-def _link_or_copy(table: Path, target: Path) -> None:
-    """Hard-link an (immutable) LevelDB table, or copy it if the file system does not support links."""
-    try:
-        os.link(table, target)
-    except OSError:
-        shutil.copyfile(table, target)
 
 
 def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Identity | None:
@@ -199,7 +190,7 @@ def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Ident
     path = engine.path
     value = engine.get(keys.KEY_IDENTITY, verify_checksums=True)
     if value is None:
-        if next(engine.iterate(start=None, stop=None), None) is not None:
+        if next(engine.iterate(b"", None), None) is not None:
             raise StoreForeign(path, "a LevelDB, but not a raftkv log", "point --data-dir at the node's own directory")
         if not create:
             fault = "the store was never fully initialized (it has no identity)"

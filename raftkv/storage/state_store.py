@@ -38,7 +38,7 @@ from google_crc32c import value as crc32c
 
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.storage._leveldb import leveldb
-from raftkv.storage.engine import AFTER_EVERY_KEY, Engine, EngineOptions, error_text, is_locked
+from raftkv.storage.engine import AFTER_EVERY_KEY, Engine, EngineOptions, error_text, is_locked, verified_records
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, CorruptRecord, StoreDamaged
 from raftkv.storage.key_filter import KeyFilter
 from raftkv.storage.keys import CRC_RESIDUE
@@ -49,9 +49,9 @@ STATE_OPTIONS = EngineOptions(
     # of memory per node.
     write_buffer_bytes=8 << 20,
     cache_bytes=4 << 20,
-    open_files_max=80,  # each open table maps 2 MiB, so this bounds resident memory, even with a million keys
+    open_files_max=80,  # tables of 2 MiB each
     compression=None,  # halves the cost of a put; the state is small enough for any disk
-    block_bytes=16 << 10,
+    block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
 READ_BATCH_SIZE = 200
@@ -100,15 +100,17 @@ class StateView:
         Raises:
             CorruptRecord: the stored data is corrupt.
         """
-        keys = self._snapshot.iterator(
-            start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
-        )
-        total = 0
+        total, last_key = 0, start
         try:
-            while count := len(list(itertools.islice(keys, COUNT_BATCH_SIZE))):
-                total += count
-                if count == COUNT_BATCH_SIZE:
+            keys = self._snapshot.iterator(
+                start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
+            )
+            while batch := list(itertools.islice(keys, COUNT_BATCH_SIZE)):
+                total, last_key = total + len(batch), batch[-1]
+                if len(batch) == COUNT_BATCH_SIZE:
                     time.sleep(PAUSE_S)
+            # This iterator is the faster one, but it hides an error in its last step. So repeat that step.
+            list(verified_records(self._snapshot, last_key, stop, fill_cache=False))
         except leveldb.Error as error:
             raise CorruptRecord(self._path, start, f"a record at or after it: {error_text(error)}") from error
         return total
@@ -259,7 +261,11 @@ class StateStore:
             self._open_view_count += 1
         while True:  # retry if LevelDB's background thread changes the tables in between
             tables = self._engine.tables()
-            iterator = self._handle.raw_iterator()
+            try:
+                iterator = self._handle.raw_iterator()
+            except leveldb.Error as error:  # a table cannot be opened
+                self._view_closed()
+                raise CorruptRecord(self.path, b"", error_text(error)) from error
             if tables == self._engine.tables():
                 return HeldTables(tables, iterator, self._view_closed)
             iterator.close()
@@ -357,7 +363,7 @@ def _sync_file(path: Path) -> None:
 
 def _get(source: leveldb.DB | leveldb.Snapshot, path: Path, key: bytes) -> bytes | None:
     try:
-        value = source.get(key)
+        value = source.get(key, verify_checksums=True)  # a record's own checksum cannot show that a newer one is hidden
     except leveldb.Error as error:
         raise CorruptRecord(path, key, error_text(error)) from error
     if value is None:
@@ -399,20 +405,11 @@ def _iterate(
 ) -> Iterator[tuple[bytes, bytes]]:
     # This must not be a generator function. LevelDB's iterator has to be created now, or it would see writes made
     # between this call and the first `next`.
-    if reverse:
-        # Work around plyvel: its reverse iterator finds nothing if `start` is the only key in the range. Omit `start`
-        # here, and let `_down_to` enforce the lower bound.
-        pairs = source.iterator(reverse=True, stop=stop, verify_checksums=True, fill_cache=fill_cache)
-        return _down_to(start, _verify_checksums(pairs, path, start))
-    pairs = source.iterator(start=start, stop=stop, verify_checksums=True, fill_cache=fill_cache)
+    try:
+        pairs = verified_records(source, start, stop, reverse=reverse, fill_cache=fill_cache)
+    except leveldb.Error as error:  # a table cannot be opened
+        raise CorruptRecord(path, start, error_text(error)) from error
     return _verify_checksums(pairs, path, start)
-
-
-def _down_to(start: bytes, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    for pair in pairs:
-        if pair[0] < start:
-            return
-        yield pair
 
 
 def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:

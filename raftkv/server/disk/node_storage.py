@@ -18,6 +18,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+import structlog
+
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
@@ -34,6 +36,7 @@ from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import log_has_members, watermark_path
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.state_store import StateStore
+from raftkv.storage.table_mapping import use_up_mappings
 from raftkv.storage.watermark import Watermark
 
 EXIT_FATAL = 70
@@ -98,7 +101,11 @@ class NodeStorage:
             self._startup_members = dict(join_info.members)
             expected_identity = Identity(cluster_id=join_info.cluster_id, node_id=join_info.node_id, name=config.name)
         make_private(self.directory)
+        mapping_failure = use_up_mappings(self.directory)
         self.log = self._open_log(expected_identity, has_just_joined=join_info is not None)
+        if mapping_failure:
+            detail = "until the next start, damage to the index of an open table can go unnoticed"
+            structlog.get_logger().warning("tables_mapped", reason=mapping_failure, detail=detail)
         self.identity = self.log.identity
         if join_info is None and self.log.last_index() == 0 and not self.log.snapshot().conf.voters:
             # This is a new cluster, so record its initial membership.
