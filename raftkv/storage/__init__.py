@@ -8,6 +8,8 @@ The *state* is the state machine's data. A node's data directory contains:
     log.watermark   Watermark        The writes to log/ are numbered, and this file has the number of the last synced
                                      one. A lower number in log/ reveals lost writes.
     store           store_identity   A random id of this data directory, which changes if the directory is copied.
+    store.spare     store_identity   The same again, in case `store` is damaged.
+    log.reached-<n> LogMarker        An empty file. A number ahead of log/ reveals that an older copy was put back.
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.

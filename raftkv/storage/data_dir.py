@@ -7,11 +7,13 @@ a partly received snapshot, so that the snapshot's transfer can resume.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 from pathlib import Path
 
 from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
+from raftkv.storage import log_marker
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -21,10 +23,10 @@ COPY_NAME = "state-0.tmp"
 older versions of raftkv, which do not make such copies, remove it at startup.
 """
 
-_NODE_FILE_PATTERN = re.compile(r"log|log\.watermark|store|snapshots|incoming|state-\d+(\.tmp)?")
-"""The name of a file or directory that a node writes. `log.watermark` records how much of the Raft log is durable,
-`store` holds the id of the data directory, and `incoming` holds the snapshot that is being received.
-"""
+_NODE_FILE_PATTERN = re.compile(
+    rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
+)
+"""The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 
 
 def umask_for(data_dir: Path) -> int:
@@ -48,7 +50,8 @@ def make_private(data_dir: Path) -> None:
     """
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in node_files(data_dir):
-        restrict_permissions(path, umask_for(data_dir))
+        with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker
+            restrict_permissions(path, umask_for(data_dir))
 
 
 def node_files(data_dir: Path) -> list[Path]:

@@ -36,6 +36,7 @@ from raftkv.storage.errors import (
 from raftkv.storage.keys import BadRecord, Identity, Tail
 from raftkv.storage.leveldb_files import TornWrite, find_torn_write, link_or_copy, repair_manifest
 from raftkv.storage.log_index import LogIndex
+from raftkv.storage.log_marker import remove_markers
 from raftkv.storage.watermark import Watermark
 
 FIRST_STATE_NAME = "state-1"  # the directory of a new node's state; each received snapshot gets a new directory
@@ -230,6 +231,7 @@ def open_watermark(path: Path, identity: Identity, *, new: bool) -> Watermark:
             raise StoreDamaged(
                 file, "the file is missing, so the log beside it cannot be verified as complete", DAMAGED_STORE_ADVICE
             ) from None
+        remove_markers(path.parent)  # those of an earlier log
         return Watermark.create(file, identity.cluster_id, identity.node_id)
     if new and watermark.batch > 0:
         watermark.close()

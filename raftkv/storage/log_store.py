@@ -36,6 +36,7 @@ from raftkv.storage.errors import (
     StoreDamaged,
 )
 from raftkv.storage.keys import BadRecord, Identity, Tail
+from raftkv.storage.log_marker import LogMarker
 from raftkv.storage.log_opening import LoadedLog, append_verified_entry
 from raftkv.storage.watermark import Watermark
 
@@ -69,9 +70,12 @@ class LogStore:
         """What `save_history` was last given; empty if it was never called."""
         self.term_starts = loaded.term_starts
         """The index and term of the first entry of each of the latest terms in the compacted prefix."""
+        self.batch_at_open = loaded.tail.batch
+        """The number of the last batch that `open` found."""
         self.path = engine.path
         self._engine = engine
         self._watermark = watermark
+        self._marker: LogMarker | None = None
         self._tail = loaded.tail  # the tail of the last batch
         self._meta = loaded.meta  # the index, term and conf state at the end of the compacted prefix
         self._state_name = loaded.state_name
@@ -190,6 +194,10 @@ class LogStore:
         return self._engine.poisoned
 
     # Writing: by one thread only.
+
+    def start_marking(self) -> None:
+        """Keep a marker beside the log from now on. This destroys what the old markers show, so act on that first."""
+        self._marker = LogMarker(self.path.parent, self._tail.batch)
 
     def bootstrap(self, conf: ConfState) -> None:
         """Record the conf state with which an empty log begins. Allowed only before the first entry."""
@@ -348,6 +356,8 @@ class LogStore:
         self._engine.close()
         if not self._engine.poisoned:
             self._watermark.close()
+            if self._marker is not None:
+                self._marker.move_to(self._tail.batch)
 
     def _put_entries(self, batch: leveldb.WriteBatch, tail: Tail, entries: Sequence[Entry]) -> Tail:
         next_index, last = entries[0].index, self._index.last
@@ -383,6 +393,8 @@ class LogStore:
         except (OSError, NodeFatal) as error:
             raise self._engine.poison(error, sync=True) from error  # the engine rejects all further writes
         self._tail = tail
+        if self._marker is not None:
+            self._marker.advance(tail.batch)
 
     def _purge(self, low: int, high: int) -> None:
         """Delete the compacted entries in [low, high] and their tail records from disk."""

@@ -3,20 +3,24 @@
 A copy lacks the votes and log entries that the original wrote later. Other nodes must not mistake the copy for the
 original, so the two must not share an id.
 
-Copies are detected by birth (creation) times. A copied file gets a new birth time, and no program can set that time.
-The *identity file* records two birth times: its own, and that of the *watermark*, a file that is created together with
-the Raft log. If either file's birth time differs from the recorded time, the directory or its log is a copy. The store
-then gets a new id, and its old id is added to its *origins*, the list of its earlier ids.
+A copied file gets a new birth (creation) time. The *identity file* records two birth times: its own, and that of the
+*watermark*, a file that is created together with the Raft log. If either differs from the recorded time, the directory
+or its log is a copy. The store then gets a new id, and its old id is added to its *origins*, the list of its earlier
+ids. The same happens if a marker shows that an older copy was put back in place (see `log_marker`).
 
-The identity file holds a JSON object:
+The identity file holds a JSON object. Older raftkv versions write and read only its first three fields:
 
     "store"     the current id, in hex
     "origins"   the earlier ids, in hex
     "born"      two birth times in nanoseconds: first the identity file's, then the watermark's
+    "inodes"    the inode numbers of the same files; zeros on Linux, where no program can set a birth time
+    "crc32c"    the checksum of the other fields
 
-Birth times do not reveal that a whole disk was rolled back to a volume or VM snapshot. The other nodes detect that
-case, because they remember which log entries this store has acknowledged. On a file system without birth times, this
-module cannot detect copies.
+The *spare* is a second file with the same content. If the identity file is damaged or gone, the spare says which store
+this was. The store then counts as a copy of that one, because nothing proves any more that it is the original.
+
+Nothing here reveals that a whole disk was rolled back to a volume or VM snapshot. Only the other nodes can detect that,
+if they remember which log entries this store has acknowledged.
 """
 
 from __future__ import annotations
@@ -30,10 +34,16 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from google_crc32c import value as crc32c
+
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
+from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
+from raftkv.storage.log_marker import marked_batches
 
 FILE_NAME = "store"  # the identity file
+SPARE_NAME = "store.spare"
+_OLD_FIELDS = {"store", "origins", "born"}
 
 _AT_FDCWD = -100  # makes statx(2) resolve a relative path from the working directory
 _STATX_BTIME = 0x800  # the birth time bit in the request and result masks of statx(2)
@@ -49,9 +59,19 @@ class ClaimedIdentity:
     store: Store  # a `Store` holds only the id and the origins
     copied: bool
     """Whether the store was found to be a copy and was given a new id."""
+    repaired: str | None = None
+    """A description of the damage that was found and repaired."""
 
 
-def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
+@dataclass(frozen=True, slots=True)
+class _Saved:
+    """The content of an identity file."""
+
+    store: Store
+    traits: list[int]  # as from `_traits`
+
+
+def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedIdentity:
     """Read the identity of the store in `data_dir`. Assign a new id if the store has none or is a copy.
 
     The identity is durable on return.
@@ -61,16 +81,28 @@ def claim(data_dir: Path, watermark: Path, *, new: bool) -> ClaimedIdentity:
             against other processes.
         watermark: a file that is created with the log and never replaced.
         new: whether the log has just been created. If so, an existing identity file is outdated and is replaced.
+        batch: the number of the last batch that the log had when it was opened.
+    Raises:
+        StoreDamaged: the store has had an identity, but neither file can tell it.
     """
-    path = data_dir / FILE_NAME
-    saved_identity = None if new else _read(path)
-    if saved_identity is None:
+    path, spare_path = data_dir / FILE_NAME, data_dir / SPARE_NAME
+    markers = marked_batches(data_dir).values()
+    # A restored store has no identity yet, and neither has one from the first raftkv version.
+    if new or not (path.exists() or spare_path.exists() or markers):
         return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
-    store, birth_times_ns = saved_identity
-    for recorded_ns, file in zip(birth_times_ns, (path, watermark), strict=True):
-        if recorded_ns and (actual_ns := birth_time_ns(file)) and actual_ns != recorded_ns:
-            return ClaimedIdentity(assign_new_id(data_dir, watermark, store), copied=True)
-    return ClaimedIdentity(store, copied=False)
+    saved, spare = _read(path), _read(spare_path)
+    if saved is None:
+        if spare is None:
+            raise StoreDamaged(path, "the file is damaged or missing, and has no usable spare", DAMAGED_STORE_ADVICE)
+        repaired = f"{path}: damaged or missing; rebuilt from {SPARE_NAME}, so the directory now counts as a copy"
+        return ClaimedIdentity(assign_new_id(data_dir, watermark, spare.store), copied=True, repaired=repaired)
+    traits = zip(saved.traits, _traits(path, watermark), strict=True)
+    if max(markers, default=0) > batch or any(then and now and then != now for then, now in traits):
+        return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.store), copied=True)
+    is_spare_damaged = spare is None and spare_path.exists()
+    if saved != spare:  # an older version has written the identity file, or a crash came between the two writes
+        _write(data_dir, watermark, saved.store)
+    return ClaimedIdentity(saved.store, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None)
 
 
 def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:
@@ -82,28 +114,45 @@ def _new_id() -> StoreId:
     return secrets.randbits(63) | 1  # never 0
 
 
-def _read(path: Path) -> tuple[Store, list[int]] | None:
-    """Return the saved identity and birth times, or None if the file is missing or damaged."""
+def _traits(path: Path, watermark: Path) -> list[int]:
+    """Return what a copy of the two files would not share: their birth times, then their inode numbers. 0 is unknown."""
+    files = (path, watermark)
+    # Tools on macOS preserve birth times. On Linux, some file systems renumber their inodes at every mount.
+    return [*map(birth_time_ns, files), *(0 if sys.platform == "linux" else file.stat().st_ino for file in files)]
+
+
+def _checksum(fields: dict[str, object]) -> int:
+    return int(crc32c(json.dumps(fields, sort_keys=True).encode()))
+
+
+def _read(path: Path) -> _Saved | None:
+    """Return the content of an identity file or a spare, or None if the file is missing or damaged."""
     try:
-        record = json.loads(path.read_bytes())
-        origins = tuple([int(origin, 16) for origin in record["origins"]])
-        return Store(int(record["store"], 16), origins), [int(ns) for ns in record["born"]]
+        fields = dict(json.loads(path.read_bytes()))
+        if fields.keys() != _OLD_FIELDS and fields.pop("crc32c") != _checksum(fields):
+            return None
+        store = Store(int(fields["store"], 16), tuple([int(origin, 16) for origin in fields["origins"]]))
+        born, watermark_born = map(int, fields["born"])
+        return _Saved(store, [born, watermark_born, *fields.get("inodes", (0, 0))])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
-        return None  # a missing file is normal if an older raftkv version created the store
+        return None
 
 
 def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
     path = data_dir / FILE_NAME
     temp_path = path.with_suffix(".tmp")
-    temp_path.unlink(missing_ok=True)
-    with temp_path.open("x") as file:
-        birth_times_ns = [birth_time_ns(temp_path), birth_time_ns(watermark)]
-        origins = [f"{origin:x}" for origin in store.origins]
-        json.dump({"store": f"{store.id:x}", "origins": origins, "born": birth_times_ns}, file)
-        file.flush()
-        sync_descriptor(file.fileno())
-    temp_path.rename(path)  # renaming preserves the birth time
-    sync_directory(data_dir)
+    fields: dict[str, object] = {"store": f"{store.id:x}", "origins": [f"{origin:x}" for origin in store.origins]}
+    for target in (path, data_dir / SPARE_NAME):
+        temp_path.unlink(missing_ok=True)
+        with temp_path.open("x") as file:
+            if target == path:
+                traits = _traits(temp_path, watermark)
+                fields |= {"born": traits[:2], "inodes": traits[2:]}
+            json.dump(fields | {"crc32c": _checksum(fields)}, file)
+            file.flush()
+            sync_descriptor(file.fileno())
+        temp_path.rename(target)  # renaming preserves the birth time and the inode
+        sync_directory(data_dir)
     return store
 
 

@@ -113,7 +113,10 @@ class NodeStorage:
         # The watermark is a file next to the log. It names the log's owner, and shows whether the log was truncated.
         watermark = watermark_path(self.directory / "log")
         is_new = self.log.boot_count == 1  # the log is open for the first time
-        claim = store_identity.claim(self.directory, watermark, new=is_new)  # reads or creates the directory's id
+        # This reads or creates the directory's id.
+        claim = store_identity.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
+        self.log.start_marking()
+        self._identity_repaired = claim.repaired
         self.store = claim.store
         """The unique id of this data directory (the node's *store*). The id lets the cluster detect a replaced disk."""
         self.is_copy = claim.copied
@@ -185,8 +188,8 @@ class NodeStorage:
 
     @property
     def repaired(self) -> list[str]:
-        """Descriptions of the repairs that were made on opening, after a crash or a power failure."""
-        return [text for text in (self.log.repaired, self.state.repaired) if text]
+        """Descriptions of the repairs that were made on opening, after a crash, a power failure or damage."""
+        return [text for text in (self.log.repaired, self._identity_repaired, self.state.repaired) if text]
 
     def check_membership(self, conf: ConfState) -> None:
         """Compare the state's membership with `conf`, the log's membership at the same index.

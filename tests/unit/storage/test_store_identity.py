@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
+import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv.raft.types import Store
 from raftkv.storage import store_identity
 from raftkv.storage.store_identity import assign_new_id, birth_time_ns, claim
 
@@ -22,7 +26,7 @@ def directory(tmp_path: Path) -> Path:
 
 
 def claimed(directory: Path, *, new: bool = False) -> store_identity.ClaimedIdentity:
-    return claim(directory, directory / "mark", new=new)
+    return claim(directory, directory / "mark", new=new, batch=0)
 
 
 def test_a_store_keeps_its_identity(directory: Path) -> None:
@@ -60,16 +64,58 @@ def test_a_copied_log_gives_the_store_a_new_id(directory: Path) -> None:
     assert claimed(directory).store.origins == (first.store.id,)
 
 
-@pytest.mark.parametrize("content", [None, b"", b"{", b"[]", b'{"store": "x"}', b'{"store": "1"}'])
-def test_an_unreadable_identity_is_replaced(directory: Path, content: bytes | None) -> None:
+@pytest.mark.parametrize("content", [None, b"", b"{", b"[]", b"1", b'{"store": "x"}', b'{"store": "1"}'])
+def test_an_unreadable_identity_is_rebuilt_from_its_spare(directory: Path, content: bytes | None) -> None:
     first = claimed(directory, new=True)
     path = directory / store_identity.FILE_NAME
     path.unlink()
     if content is not None:
         path.write_bytes(content)
     second = claimed(directory)
-    assert second.store.id != first.store.id
-    assert second.store.origins == ()
+    assert second.copied
+    assert second.repaired
+    assert second.store.origins == (first.store.id,)
+
+
+def test_no_flipped_bit_changes_the_identity_in_silence(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    first = claimed(directory, new=True).store
+    monkeypatch.setattr(store_identity, "assign_new_id", lambda _, __, store: store)  # so the files stay
+    path = directory / store_identity.FILE_NAME
+    content = path.read_bytes()
+    for offset, bit in itertools.product(range(len(content)), range(8)):
+        with path.open("r+b") as file:
+            file.write(content[:offset] + bytes((content[offset] ^ 1 << bit,)) + content[offset + 1 :])
+        found = claimed(directory)
+        assert found.store == first
+        assert found.repaired
+
+
+def test_a_damaged_spare_is_rebuilt(directory: Path) -> None:
+    first = claimed(directory, new=True)
+    (directory / store_identity.SPARE_NAME).write_bytes(b"{")
+    second = claimed(directory)
+    assert (second.store, second.copied, bool(second.repaired)) == (first.store, False, True)
+    assert claimed(directory) == first
+
+
+def test_the_file_of_an_older_version_gets_a_checksum_and_a_spare(directory: Path) -> None:
+    path = directory / store_identity.FILE_NAME
+    path.touch()
+    born = [birth_time_ns(path), birth_time_ns(directory / "mark")]
+    path.write_text(json.dumps({"store": "b", "origins": ["a"], "born": born}))
+    assert claimed(directory) == store_identity.ClaimedIdentity(Store(0xB, (0xA,)), copied=False)
+    written = json.loads(path.read_text())
+    assert (written["store"], written["origins"], written["born"]) == ("b", ["a"], [birth_time_ns(path), born[1]])
+    path.write_text(path.read_text().replace('"b"', '"c"'))
+    assert claimed(directory).store.origins == (0xB, 0xA)
+
+
+def test_on_macos_a_copy_with_the_same_birth_times_is_noticed(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 1)
+    first = claimed(directory, new=True)
+    assert claimed(directory) == first
+    assert claimed(shutil.copytree(directory, directory.with_name("copy"))).copied
 
 
 def test_a_new_log_does_not_inherit_the_identity_of_the_old_one(directory: Path) -> None:
@@ -86,6 +132,7 @@ def test_a_store_that_lost_something_is_another_one(directory: Path) -> None:
 
 def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(store_identity, "birth_time_ns", lambda _: 0)
+    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="linux"))
     first = claimed(directory, new=True)
     copy = directory.with_name("copy")
     shutil.copytree(directory, copy)

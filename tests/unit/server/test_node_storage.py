@@ -1,0 +1,80 @@
+"""A node notices that an older copy of its directory was put back in place, and takes nothing else for that."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkv.server.config import NodeConfig
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.storage import log_marker
+from raftkv.storage.log_marker import marked_batches
+from raftkv.storage.log_store import LogStore
+from raftkv.storage.set_aside import mark, set_aside
+from tests.unit.storage.stores import fill, image
+
+
+@contextmanager
+def opened(data: Path) -> Iterator[NodeStorage]:
+    storage = NodeStorage(NodeConfig(name="n1", data_dir=data))
+    try:
+        yield storage
+    finally:
+        storage.log.close()
+        storage.close()
+
+
+@pytest.mark.parametrize("end", ["stopped", "killed"])
+def test_an_older_copy_that_is_put_back_in_place_is_a_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    data = tmp_path / "data"
+    monkeypatch.setattr(log_marker, "INTERVAL_S", 3600 if end == "stopped" else 0)
+    with opened(data) as first:
+        fill(first.log, 3)
+        copy = image(data, tmp_path / "copy")
+        fill(first.log, 1)
+        if end == "killed":
+            first.log._marker = None
+    subprocess.run(["cp", "-a", f"{copy}/.", data], check=True)
+    with opened(data) as second:
+        assert second.is_copy
+        assert second.store.origins == (first.store.id,)
+    with opened(data) as third:
+        assert (third.is_copy, third.store) == (False, second.store)
+    assert len(marked_batches(data)) == 1
+
+
+def test_a_marker_that_lags_or_is_gone_means_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(log_marker, "INTERVAL_S", 3600)
+    with opened(tmp_path) as first:
+        fill(first.log, 1)
+        (marker,) = marked_batches(tmp_path)
+        fill(first.log, 5)
+        marker.unlink()  # it has not moved meanwhile
+    (newest,) = marked_batches(tmp_path)
+    newest.rename(marker)  # as after a power cut
+    subprocess.run(["chmod", "-R", "g+r", tmp_path], check=True)
+    with opened(tmp_path) as second:
+        assert (second.is_copy, second.store) == (False, first.store)
+
+
+def test_a_new_log_has_no_marker_of_the_old_one(tmp_path: Path) -> None:
+    with opened(tmp_path) as first:
+        fill(first.log, 9)
+    shutil.rmtree(tmp_path / "log")
+    (tmp_path / "log.watermark").unlink()
+    LogStore.open(tmp_path / "log", first.identity, create=True).close()  # and the node is killed here
+    assert not marked_batches(tmp_path)
+
+
+def test_everything_is_set_aside(tmp_path: Path) -> None:
+    with opened(tmp_path):
+        mark(tmp_path, {"term": 1, "index": 2})
+    set_aside(tmp_path)
+    assert [path.name for path in tmp_path.iterdir()] == ["evidence-1-2"]
