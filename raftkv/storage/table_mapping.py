@@ -13,6 +13,7 @@ See: LevelDB util/env_posix.cc, doc/table_format.md.
 
 from __future__ import annotations
 
+import atexit
 import shutil
 import struct
 from pathlib import Path
@@ -47,6 +48,7 @@ def use_up_mappings(data_dir: Path) -> str:
         for key in keys.values():
             database.get(key)  # opens the key's table
         _held.append(database)
+        atexit.register(database.close)  # plyvel cannot close it during the interpreter's last cleanup
     except (OSError, leveldb.Error) as error:
         return str(error)
     finally:
