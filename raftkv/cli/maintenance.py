@@ -139,7 +139,7 @@ def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> Non
 
     Raises:
         RaftkvError: the node did not respond, or closed the stream.
-        click.ClickException: the snapshot is incomplete or damaged.
+        click.ClickException: the snapshot is incomplete, damaged or empty.
     """
     from raftkv.cli.progress import progress
     from raftkv.client import Client, SnapshotDamaged
@@ -156,7 +156,5 @@ def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> Non
                 write(chunk.blob)
                 received_bytes += len(chunk.blob)
                 show_progress(received_bytes, received_bytes + chunk.remaining_bytes)
-        except SnapshotDamaged:
-            raise click.ClickException(
-                f"the snapshot from {endpoint} is damaged or incomplete; nothing was saved"
-            ) from None
+        except SnapshotDamaged as error:
+            raise click.ClickException(f"{endpoint}: {error.message}; nothing was saved") from None

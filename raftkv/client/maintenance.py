@@ -8,7 +8,6 @@ import hashlib
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from pathlib import Path
-from typing import Final
 
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
@@ -21,12 +20,12 @@ from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
 from raftkv.client.results import Alarm, HashKV, LostWrites, SavedSnapshot
-
-DIGEST_BYTES: Final = 32  # the size of the SHA-256 checksum at the end of a snapshot
+from raftkv.client.snapshot_check import DIGEST_BYTES as DIGEST_BYTES
+from raftkv.client.snapshot_check import SnapshotCheck
 
 
 class SnapshotDamaged(RaftkvError):
-    """A snapshot arrived incomplete or damaged. Nothing was saved; fetch it again."""
+    """A snapshot arrived incomplete, damaged or empty. Nothing was saved; fetch it again."""
 
 
 class Maintenance:
@@ -126,8 +125,9 @@ class Maintenance:
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
         Raises:
-            SnapshotDamaged: the stream ended early, or the checksum does not match. Discard what was yielded.
-            Unavailable: the connection broke.
+            SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
+                what was yielded.
+            Unavailable: the connection broke, or the node has no data yet.
 
         Same as etcd v3 `Snapshot`. These are the bytes that `etcdctl snapshot save` writes to its file.
         """
@@ -141,24 +141,14 @@ class Maintenance:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
         target = None if endpoint is None else self._select_endpoints(endpoint)[0]
         stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
-        digest = hashlib.sha256()
-        tail = b""  # the last 32 bytes stay unhashed, because they may be the checksum
-        size_bytes = 0
+        check = SnapshotCheck()
         async with contextlib.aclosing(stream.responses(SNAPSHOT, maintenance_pb2.SnapshotRequest())) as parts:
             async for part in parts:
-                if not part.blob:
-                    continue
-                yield part
-                size_bytes += len(part.blob)
-                unhashed = tail + part.blob
-                digest.update(unhashed[:-DIGEST_BYTES])
-                tail = unhashed[-DIGEST_BYTES:]
-        if size_bytes < DIGEST_BYTES or digest.digest() != tail:
-            raise SnapshotDamaged(
-                f"the snapshot is incomplete or damaged: {size_bytes} bytes, checksum does not match",
-                endpoint=stream.endpoint.address,
-                attempts=1,
-            )
+                if part.blob:
+                    yield part
+                    check.add(part.blob)
+        if fault := check.fault():
+            raise SnapshotDamaged(f"the snapshot {fault}", endpoint=stream.endpoint.address, attempts=1)
 
     async def save_snapshot(
         self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: TimeoutArg = None

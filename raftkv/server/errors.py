@@ -103,6 +103,10 @@ class TransferTimeout(Unavailable):
     """The new leader did not take over in time; leadership stays where it was."""
 
 
+class NoBackup(Unavailable):
+    """This node cannot give a usable backup now. The message says why."""
+
+
 class Overloaded(RequestError):
     """This node has reached one of its limits. The client should retry later.
 

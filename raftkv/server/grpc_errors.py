@@ -188,6 +188,7 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
     errors.TransferTimeout: _etcd_status(
         _UNAVAILABLE, "TRANSFER_TIMEOUT", "request timed out, leader transfer took too long"
     ),
+    errors.NoBackup: StatusTemplate(_UNAVAILABLE, "NO_BACKUP"),
     errors.TooManyRequests: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "TOO_MANY_REQUESTS", "too many requests"),
     errors.DeadlineExceeded: StatusTemplate(
         StatusCode.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", "context deadline exceeded"

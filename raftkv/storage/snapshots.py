@@ -26,6 +26,7 @@ All methods do blocking I/O, so call them from a worker thread. Only `SnapshotFi
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import io
 import os
 import struct
@@ -49,10 +50,12 @@ from raftkv.storage.received_file import (
     validated_snapshot_id,
 )
 from raftkv.storage.snapshot_blocks import list_blocks, make_recipe
-from raftkv.storage.snapshot_format import BLOCK_HEADER, Records, SnapshotParser, write_snapshot
+from raftkv.storage.snapshot_format import BLOCK_HEADER, DIGEST_BYTES, Records, SnapshotParser, write_snapshot
 
 SYNC_BYTES = 4 << 20
 """The receiver syncs its file after this many bytes. After a power loss, the unsynced bytes are sent again."""
+
+_VERIFY_BYTES = 256 << 10
 
 # The receiver's progress file holds the number of durable bytes, the snapshot's size, and a CRC32C of both numbers.
 _PROGRESS = struct.Struct(">QQI")
@@ -114,6 +117,32 @@ class SnapshotFile:
         if len(data) != min(length, self.size - offset):
             raise SnapshotFailed(f"{self.path}: ends at {offset + len(data)}, not at {self.size}")
         return Chunk(offset, data, crc32c(data))
+
+    def read_verified(self) -> Callable[[int], bytes]:
+        """Return a function that reads the next so many bytes of the snapshot, from its start.
+
+        The function raises `SnapshotFailed` instead of returning the last bytes if the file has changed.
+        """
+        digest, offset, trailer = hashlib.sha256(), 0, b""
+
+        def read(length: int) -> bytes:
+            nonlocal offset, trailer
+            data = self.read(offset, length).data
+            hashed_bytes = max(0, self.size - DIGEST_BYTES - offset)
+            digest.update(data[:hashed_bytes])
+            trailer += data[hashed_bytes:]
+            offset += len(data)
+            if offset == self.size and not digest.digest() == trailer == self.digest:
+                raise SnapshotFailed(f"{self.path}: the file has changed since it was written")
+            return data
+
+        return read
+
+    def verify(self) -> None:
+        """Read the whole file, and raise `SnapshotFailed` if it has changed or cannot be read."""
+        read = self.read_verified()
+        for _ in range(0, self.size, _VERIFY_BYTES):
+            read(_VERIFY_BYTES)
 
     def blocks(self) -> bytes:
         """Return the encoded list of the snapshot's blocks and their digests, for a delta transfer. The list is cached.

@@ -19,6 +19,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import CallStatus
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import NoBackup
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
 from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
@@ -40,12 +41,15 @@ class SpooledBackup:
     """A snapshot file that a client downloads as a backup."""
 
     def __init__(self, file: SnapshotFile) -> None:
-        self._file = file
+        self._read_next = file.read_verified()
         self.size_bytes = file.size
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes, starting at `offset`."""
-        return self._file.read(offset, length).data
+        """Return the next `length` bytes. A backup is read in order, so they start at `offset`."""
+        try:
+            return self._read_next(length)
+        except SnapshotFailed as error:
+            raise NoBackup("this node's snapshot file is damaged; save the backup again") from error
 
     def close(self) -> None:
         """Do nothing: the spool decides how long the file is kept."""
@@ -104,15 +108,23 @@ class SnapshotSender:
 
     async def backup(self) -> SpooledBackup:
         """Return a snapshot of the current state, for a client's backup."""
+        if not self._storage.machine.applied_index:
+            raise NoBackup("this node has no data yet; save the backup from another node")
         return SpooledBackup(await self._snapshot_file(self._storage.machine.applied_index))
 
     async def _snapshot_file(self, index: Index) -> SnapshotFile:
-        """Return a snapshot file at `index` or later. Reuse the spooled file if it is recent enough."""
+        """Return a snapshot file at `index` or later. Reuse the spooled file if it is recent enough and intact."""
         storage = self._storage
         async with self._spool_lock:
             file = self._spool.latest()
             if file is not None and file.meta.index >= max(index, storage.log.first_index() - 1):
-                return file
+                try:
+                    await to_thread_uncancellable(file.verify)
+                except SnapshotFailed as error:
+                    structlog.get_logger().warning("snapshot_damaged", reason=str(error))
+                    self._spool.discard()
+                else:
+                    return file
             try:
                 return await self._write_in_worker()
             except WorkerFailed as error:

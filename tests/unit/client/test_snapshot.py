@@ -10,6 +10,9 @@ import socket
 import pytest
 
 from raftkv.client import SnapshotDamaged, Unavailable
+from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.state.store import MemoryStore
+from tests.unit.storage.backups import sealed, write_backup
 
 BODY = b"x" * 5000
 WHOLE = BODY + hashlib.sha256(BODY).digest()
@@ -49,3 +52,18 @@ async def test_its_time_limit_holds_while_it_waits_for_a_connection(make_client,
         async with asyncio.timeout(30):
             with pytest.raises(Unavailable):
                 await client.maintenance.save_snapshot(tmp_path / "snap", timeout=0.2)
+
+
+@pytest.mark.parametrize(
+    ("index", "offset", "fault"), [(0, None, "is empty"), (9, 0, "disk"), (9, 6, "disk"), (9, 99, "disk")]
+)
+async def test_an_unusable_one_from_an_older_node_is_refused(cluster, make_client, tmp_path, index, offset, fault):
+    """Such a node sends whatever its file holds, with a matching checksum."""
+    file = write_backup(tmp_path / "sent", MemoryStore().view(), SnapshotMeta(index, 0, ConfState((1,))))
+    content = bytearray(file.read_bytes()[:-32])
+    if offset is not None:
+        content[offset] ^= 1
+    cluster.snapshot = [bytes(content[:10]), sealed(bytes(content))[10:]]
+    with pytest.raises(SnapshotDamaged, match=fault):
+        await make_client().maintenance.save_snapshot(tmp_path / "snap")
+    assert list(tmp_path.iterdir()) == [file]

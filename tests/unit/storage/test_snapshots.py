@@ -19,8 +19,9 @@ from raftkv.state.store import MemoryStore
 from raftkv.storage import received_file, snapshots
 from raftkv.storage.data_dir import remove_leftovers
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
+from raftkv.storage.snapshot_format import SnapshotParser
 from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile, SnapshotSpool
-from raftkv.storage.state_store import StateStore
+from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 from tests.unit.storage.stores import flip, image, new_log, open_log
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3), (2, 3, 4), (9,), (3,), auto_leave=True))
@@ -472,3 +473,36 @@ def test_a_receiver_killed_while_building_gets_the_lost_part_again(
         again = incoming(place, file)
         send(file, again)
         assert pairs_in(place / again.finish()) == content
+
+
+def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A power cut leaves of each of LevelDB's logs only what was synced."""
+    synced: dict[int, int] = {}
+
+    def record(descriptor: int) -> None:
+        found = os.fstat(descriptor)
+        synced[found.st_ino] = found.st_size
+
+    incoming = IncomingSnapshot.open(tmp_path / "receiver", file.snapshot_id, META, file.size)
+    chunk = file.read(0, file.size)
+    incoming.write(0, chunk.data, chunk.crc32c)
+    monkeypatch.setattr(os, "fsync", record)
+    monkeypatch.setattr(received_file, "BUILD_OPTIONS", STATE_OPTIONS)  # so that nothing reaches a table
+    directory = tmp_path / "receiver" / incoming.finish()
+    assert directory.parent.stat().st_ino in synced
+    for log in directory.glob("*.log"):
+        os.truncate(log, synced.get(log.stat().st_ino, 0))
+    with closing(StateStore.open(directory, create=False)) as made, file.path.open("rb") as sent:
+        assert list(made.iterate(b"", None)) == [record for block in SnapshotParser(sent) for record in block]
+
+
+@pytest.mark.parametrize("offset", [0, 100_000, -33, -1])
+def test_a_file_that_has_changed_is_never_read_to_its_end(file: SnapshotFile, offset: int) -> None:
+    file.verify()
+    read = file.read_verified()
+    flip(file.path, offset)
+    with pytest.raises(SnapshotFailed, match="has changed"):
+        file.verify()
+    read(file.size - 7)
+    with pytest.raises(SnapshotFailed, match="has changed"):
+        read(7)
