@@ -8,12 +8,14 @@ a partly received snapshot, so that the snapshot's transfer can resume.
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shutil
 from pathlib import Path
 
 from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
+from raftkv.storage.errors import StoreMissing
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -42,12 +44,24 @@ def umask_for(data_dir: Path) -> int:
     return GROUP_MAY_READ_UMASK if mode & 0o050 == 0o050 and not mode & 0o007 else OWNER_ONLY_UMASK
 
 
+def check_reachable(data_dir: Path) -> None:
+    """Raise `StoreMissing` if `data_dir` is a link that leads nowhere, or lies behind one.
+
+    Creating the link's target would put the data on the wrong disk if the right one is not mounted.
+    """
+    for path in (data_dir, *data_dir.parents):
+        if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 - these never raise
+            advice = "mount its disk; if that is mounted, create the directory"
+            raise StoreMissing(path, f"is a link to {os.path.realpath(path)}, which cannot be found", advice)
+
+
 def make_private(data_dir: Path) -> None:
     """Create the data directory if it is missing, accessible only to its owner.
 
     An existing directory keeps its permissions, because it may contain unrelated files. The node's own files in it lose
     the permissions that `umask_for` excludes, because older versions left these files accessible to other users.
     """
+    check_reachable(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
     for path in node_files(data_dir):
         with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker

@@ -24,6 +24,7 @@ from pathlib import Path
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
 from raftkv.storage.backup import Backup
+from raftkv.storage.data_dir import check_reachable
 from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import FIRST_STATE_NAME
@@ -75,8 +76,26 @@ def copy_owner(staging_dir: Path, original: Path) -> None:
     if os.geteuid() != 0:
         return
     owner = original.stat()
-    for path in (staging_dir, *staging_dir.rglob("*")):
-        os.chown(path, owner.st_uid, owner.st_gid)
+    _change_owner(staging_dir, owner.st_uid, owner.st_gid)
+
+
+def _change_owner(directory: Path, user: int, group: int) -> None:
+    for path in (*directory.rglob("*"), directory):  # the new owner gets access last, so cannot swap files meanwhile
+        os.chown(path, user, group)
+
+
+def _take_after(staging_dir: Path, prepared: Path) -> None:
+    """Give `staging_dir` the owner, group and mode of the empty directory that it will replace."""
+    wanted = prepared.stat()
+    if not wanted.st_uid and wanted.st_gid and wanted.st_mode & 0o020:  # the node will write as a member of the group
+        for path in staging_dir.rglob("*"):
+            path.chmod(0o770 if path.is_dir() else 0o660)
+    # A directory of root's does not say who will run the node, so it must not undo `copy_owner`.
+    if wanted.st_uid or wanted.st_gid:
+        with contextlib.suppress(PermissionError):  # only root can give files away
+            _change_owner(staging_dir, wanted.st_uid if wanted.st_uid and os.geteuid() == 0 else -1, wanted.st_gid)
+    if staging_dir.stat().st_gid == wanted.st_gid:  # or else the mode would let another group in
+        shutil.copystat(prepared, staging_dir)  # with its access control list and security label
 
 
 @contextlib.contextmanager
@@ -87,7 +106,9 @@ def new_data_dir(target: Path) -> Iterator[Path]:
 
     Raises:
         StoreOccupied: `target` is not empty, or cannot be replaced.
+        StoreMissing: `target` is a link that leads nowhere.
     """
+    check_reachable(target)
     target = target.resolve()
     _check_vacant(target)
     missing_parents = [parent for parent in target.parents if not parent.exists()]  # the deepest first
@@ -97,6 +118,8 @@ def new_data_dir(target: Path) -> Iterator[Path]:
         # Use a random name, not the pid. A killed earlier run with the same pid may have left its directory behind.
         staging_dir = Path(tempfile.mkdtemp(prefix=f"{target.name}.restoring-", dir=target.parent))
         yield staging_dir
+        if target.exists():
+            _take_after(staging_dir, target)
         _sync_all(staging_dir)
         staging_dir.rename(target)
         try:

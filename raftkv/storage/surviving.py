@@ -21,6 +21,7 @@ from pathlib import Path
 
 from raftkv.storage import keys
 from raftkv.storage._leveldb import leveldb
+from raftkv.storage.data_dir import check_reachable
 from raftkv.storage.engine import Engine, error_text
 from raftkv.storage.errors import (
     CorruptRecord,
@@ -125,6 +126,7 @@ def lock_survivor(path: Path) -> Iterator[Survivor]:
         StoreForeign: `path` contains no log, so it is not a data directory.
         StoreLocked: the node is running.
     """
+    check_reachable(path)
     log = path / "log"
     if not log.is_dir():
         problem = "is not a node's data directory: it contains no log"

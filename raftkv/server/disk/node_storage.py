@@ -30,7 +30,7 @@ from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.storage import store_identity
-from raftkv.storage.data_dir import make_private, remove_leftovers, remove_node
+from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import log_has_members, watermark_path
@@ -61,6 +61,7 @@ def must_join(config: NodeConfig) -> bool:
     Raises:
         StoreUnusable: the node's data directory cannot be opened.
     """
+    check_reachable(config.data_dir)  # before the node asks the cluster to add it
     path = config.data_dir / "log"
     # Every LevelDB database has a file named CURRENT. A node has joined once its log records a membership.
     return bool(config.join or config.initial_cluster_state == "existing") and not (

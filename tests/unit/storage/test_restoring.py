@@ -309,3 +309,19 @@ else:
     assert told[-1] == "done"
     assert "done" not in told[:-1]
     assert (tmp_path / "data").is_dir()
+
+
+@pytest.mark.parametrize(("user", "mode", "needed"), [(12345, 0o750, 0o600), (0, 0o2770, 0o060)])
+def test_a_prepared_directory_keeps_its_user(tmp_path: Path, file: Path, user: int, mode: int, needed: int) -> None:
+    data_dir = tmp_path / "data"
+    data_dir.mkdir()
+    if os.geteuid() == 0:
+        os.chown(data_dir, user, 23456)
+    else:
+        needed = 0o600
+    data_dir.chmod(mode)
+    before = data_dir.stat()
+    restore(file, data_dir)
+    assert data_dir.stat().st_mode == before.st_mode
+    for found in map(Path.stat, (data_dir, *data_dir.rglob("*"))):
+        assert (found.st_uid, found.st_gid, found.st_mode & needed) == (before.st_uid, before.st_gid, needed)
