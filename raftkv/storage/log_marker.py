@@ -17,7 +17,9 @@ from raftkv.file_sync import sync_directory
 
 NAME_PATTERN = re.compile(r"log\.reached-(\d+)")
 INTERVAL_S = 0.1
-"""The least time between two renames, which keeps their cost away from most writes."""
+"""The time between two renames under steady load, which keeps their cost away from most writes."""
+BURST = 50
+"""How many renames a quiet log saves up. Without them, the last of a few quick writes would stay unmarked."""
 
 
 def marked_batches(data_dir: Path) -> dict[Path, int]:
@@ -40,13 +42,13 @@ class LogMarker:
         """Replace all markers by one for the durable `batch`."""
         remove_markers(data_dir)
         self._path = data_dir / f"log.reached-{batch}"
-        self._due_at = 0.0
+        self._due_at = float("-inf")
         self.move_to(batch)
 
     def advance(self, batch: int) -> None:
-        """Note that `batch` is durable, unless the marker has just been moved."""
+        """Note that `batch` is durable, unless the marker has been moved too often lately."""
         if (now := time.monotonic()) >= self._due_at:
-            self._due_at = now + INTERVAL_S
+            self._due_at = max(self._due_at, now - BURST * INTERVAL_S) + INTERVAL_S
             self.move_to(batch)
 
     def move_to(self, batch: int) -> None:

@@ -34,7 +34,9 @@ def test_an_older_copy_that_is_put_back_in_place_is_a_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
     data = tmp_path / "data"
-    monkeypatch.setattr(log_marker, "INTERVAL_S", 3600 if end == "stopped" else 0)
+    monkeypatch.setattr(log_marker, "INTERVAL_S", 3600)
+    if end == "stopped":
+        monkeypatch.setattr(log_marker, "BURST", 0)  # so only the stop moves the marker
     with opened(data) as first:
         fill(first.log, 3)
         copy = image(data, tmp_path / "copy")
@@ -53,7 +55,7 @@ def test_an_older_copy_that_is_put_back_in_place_is_a_copy(
 def test_a_marker_that_lags_or_is_gone_means_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_marker, "INTERVAL_S", 3600)
     with opened(tmp_path) as first:
-        fill(first.log, 1)
+        fill(first.log, log_marker.BURST + 1)
         (marker,) = marked_batches(tmp_path)
         fill(first.log, 5)
         marker.unlink()  # it has not moved meanwhile
