@@ -55,6 +55,8 @@ class Caller:
 class _Rival(NamedTuple):
     greeting: Greeting
     heard_at: int
+    is_related: bool
+    """False for a cluster with another id that has never had a voter in common with this one. It is only refused."""
 
 
 class GateHost(Protocol):
@@ -131,7 +133,8 @@ class Gate:
         self._rivals: dict[NodeId, _Rival] = {}
         self._invited: dict[NodeId, StoreId] = {}
         self._removed_by: set[NodeId] = set()  # the peers that know this node to be no member
-        self._has_met_cluster = False  # whether a peer has formed the cluster without this store
+        # Whether the cluster was formed without this store. The original of a copy may have formed it.
+        self._is_latecomer = history.is_latecomer or bool(history.id and raft.store.origins and not self._has_data)
         self._is_unrecorded = False  # whether such a peer has another store on record for this node
         self._has_met_backup = False  # whether a peer is about to form the cluster from a backup
         self._is_starting_over = False
@@ -396,22 +399,21 @@ class Gate:
             raft.adopt_store(self._host.renew_store(sender))
             self._host.redial()
         if not raft.store_records and (greeting.is_formed or greeting.yours.store):
-            self._has_met_cluster |= not (greeting.yours.store and self._is_own(greeting.yours.store))
+            self._is_latecomer |= not (greeting.yours.store and self._is_own(greeting.yours.store))
             self._is_unrecorded = greeting.yours.store not in (0, raft.store.id)
         self._has_met_backup |= other is not None and bool(other.origin)
 
     def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
         other = greeting.history or LEGACY
-        if greeting.cluster_id == self._cluster_id:
-            if other.id == LEGACY_ID and self._has_on_record(sender, greeting.store):
-                return  # it takes this history's id when it hears from this node
-        elif not self._claims_this_node(greeting) and sender not in self._raft.store_records:
-            return  # a cluster that has nothing to do with this one
-        self._rivals[sender] = _Rival(greeting, self._raft.now)
+        is_same_cluster = greeting.cluster_id == self._cluster_id
+        if is_same_cluster and other.id == LEGACY_ID and self._has_on_record(sender, greeting.store):
+            return  # it takes this history's id when it hears from this node
+        is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.store_records
+        self._rivals[sender] = _Rival(greeting, self._raft.now, is_related)
         cluster = (sender, greeting) if greeting.is_formed else None
         if greeting.invited == self._raft.store.id or self._has_nothing_to_lose(sender, greeting):
             self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
-        elif greeting.has_leader and self._was_begun_beside(sender, greeting):
+        elif is_related and greeting.has_leader and self._was_begun_beside(sender, greeting):
             if self._has_data:
                 self._save(replace(self.history, is_superseded=True))
             if self._rejoins:
@@ -440,7 +442,7 @@ class Gate:
         return (own.began_s, own.id) > (other.began_s, other.id)
 
     def _bind(self, history: History) -> None:
-        self._save(replace(history, is_latecomer=self._has_met_cluster, is_superseded=False))
+        self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
         self._host.greet_again()
         self.update()
 
@@ -491,7 +493,7 @@ class Gate:
             self._leader_seen_at = raft.now
         expired_at = raft.now - RIVAL_REDIALS * self._redial_ticks
         self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > expired_at}
-        if self._has_met_cluster and self.history.id and raft.conf.founders:
+        if self._is_latecomer and self.history.id and raft.conf.founders:
             self._save(replace(self.history, is_latecomer=True))
         if self._greeted_as_formed != self._is_formed:
             self._greeted_as_formed = self._is_formed
@@ -524,8 +526,9 @@ class Gate:
         """Return the greetings of the rivals that may have something which this node's history lacks."""
         return [
             greeting
-            for greeting, _ in self._rivals.values()
-            if not (other := greeting.history or LEGACY).is_superseded
+            for greeting, _, is_related in self._rivals.values()
+            if is_related
+            and not (other := greeting.history or LEGACY).is_superseded
             and (greeting.has_data or greeting.history is None or other.origin not in (0, self.history.origin))
         ]
 
@@ -534,7 +537,7 @@ class Gate:
             return False
         # Once the change that forms the cluster is in this log, it may be committed and followed by clients' writes.
         is_beside_rival = bool(self._rivals_with_data()) and not self._has_data
-        return self._has_met_cluster or self.history.is_latecomer or is_beside_rival
+        return self._is_latecomer or is_beside_rival
 
     def _standing(self) -> Standing:
         raft, rivals = self._raft, self._rivals_with_data()
@@ -552,7 +555,7 @@ class Gate:
         if raft.store_records:
             is_unrecorded = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
         else:
-            is_unrecorded = self._is_unrecorded or (self._has_met_cluster and is_stuck and not self._is_formed)
+            is_unrecorded = self._is_unrecorded or (self._is_latecomer and is_stuck and not self._is_formed)
         if is_unrecorded:
             return standing.UNRECORDED_WITHOUT_LEADER if is_stuck else standing.UNRECORDED
         if is_stuck and (raft.log.last_term, raft.log.last) < raft.commit_floor:

@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from raftkv.raft.types import ConfChangeKind
-from raftkv.replica.admission.standing import Remedy
+from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
 from raftkv.sim.cluster import SimConfig, describe_node
 from raftkv.sim.history import InvariantViolation, Outcome
 from raftkv.sim.operator.actions import Operator, founding_conf
@@ -107,12 +107,15 @@ def _follow_advice(world: World, operator: Operator) -> OperatedNode:
             if rounds_without_write > PATIENCE_ROUNDS:
                 raise InvariantViolation("H2", "the cluster survives in a majority, but takes no writes")
             continue
+        _check_no_rival_serves(operator, leader)
         members = [world.nodes[member] for member in leader.raft.conf.members()]
         if _is_healthy(leader, members) and all(
             node in writes and writes[node].outcome is Outcome.OK for node in members
         ):
-            _check_no_rival_serves(operator, leader)
             return leader
+        for node in operator.machines:
+            if node.up and node not in members and node.lineage not in (0, leader.lineage):
+                world.stop(node)  # another cluster, which may list the same members
         for node in members:
             _apply_remedy(world, operator, leader, node)
     raise InvariantViolation("H5", "the advice does not lead to a healthy cluster")
@@ -132,10 +135,12 @@ def _is_healthy(leader: OperatedNode, members: list[OperatedNode]) -> bool:
 def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: OperatedNode) -> None:
     if node not in operator.machines:
         operator.change(leader, ConfChangeKind.REMOVE, node.id)
-    elif node.gate.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY):
+    elif node.gate.standing.remedy in (Remedy.REPLACE, Remedy.GIVE_WAY) or (
+        leader.gate.reason_votes_ignored(node.id) == OTHER_HISTORY
+    ):
         operator.replace(leader, node.id)
-    elif node.cluster_id != leader.cluster_id or node.machine.is_diverged or not node.up:
-        # The node logs "cluster ID mismatch" or "replica_differs".
+    elif node.machine.is_diverged or not node.up:
+        # A learner that differs is not repaired.
         world.stop(node)
         node.empty_directory((leader.id, leader.cluster_id))
         node.known_peers = leader.raft.conf.members()
