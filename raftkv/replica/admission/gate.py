@@ -165,6 +165,12 @@ class Gate:
         return bool(self._raft.leader) and self._is_formed and not self._is_stopped
 
     @property
+    def _follows_formed_cluster(self) -> bool:
+        """Whether a formed cluster's leader is in contact, even if this node has not caught up yet."""
+        leader = self._raft.leader
+        return bool(leader) and (self._is_formed or self._greetings.get(leader, _NO_GREETING).is_formed)
+
+    @property
     def _applied(self) -> Index:
         return max(self._raft.log.applied, self._raft.conf_history.latest_index)
 
@@ -424,11 +430,13 @@ class Gate:
         own, other, founders = self.history, greeting.history or LEGACY, self._raft.conf.founders
         if not own.id or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
             return False
-        if greeting.cluster_id != self._cluster_id:
+        if greeting.cluster_id != self._cluster_id or self._follows_formed_cluster:
             return False
         if greeting.has_data:
             return greeting.has_leader or not greeting.is_formed
-        return (rival in founders, other.id) > (self._raft.node_id in founders, own.id)
+        # Neither has data. Founders are needed for the forming, so the others give way to them.
+        is_equal = own.origin == other.origin and not self._is_latecomer
+        return is_equal and (rival in founders, other.id) > (self._raft.node_id in founders, own.id)
 
     def _was_begun_beside(self, rival: NodeId, greeting: Greeting) -> bool:
         """Return whether this node's history is the later of the two."""
@@ -489,7 +497,7 @@ class Gate:
     def update(self) -> None:
         """Work out this node's standing, and end the streams that are no longer admitted. Call this periodically."""
         raft = self._raft
-        if raft.leader and (self._is_formed or self._greetings.get(raft.leader, _NO_GREETING).is_formed):
+        if self._follows_formed_cluster:
             self._leader_seen_at = raft.now
         expired_at = raft.now - RIVAL_REDIALS * self._redial_ticks
         self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > expired_at}

@@ -50,6 +50,7 @@ class Operator:
             self.break_streams,
             self.empty_some,
             self.restore_some,
+            self.begin_beside,
             self.put_back_copies,
             self.roll_back,
             self.roll_back_behind_holder,
@@ -146,13 +147,26 @@ class Operator:
         if not self._backups:
             return
         backups = self._random.choices(self._backups, k=self._random.choice((1, 1, 2)))
+        self._swap_directories(self._some(self.initial), lambda node: self._restore(node, self._random.choice(backups)))
 
-        def restore(node: OperatedNode) -> None:
-            state = self._random.choice(backups).copy()
-            convert_for_new_cluster(state, BUMP_MIN)
-            self._put_restored(node, state)
+    def begin_beside(self) -> None:
+        """After a power failure the founders have lost their disks. They are started first, empty or restored."""
+        world, founders = self._world, self.initial[: quorum_size(len(self.initial))]
+        backup = self._random.choice([None, *self._backups[-1:]])
+        for node in self.machines:
+            world.stop(node)
+        for node in founders:
+            world.lose_store(node)
+            if backup is None:
+                node.empty_directory()
+            else:
+                self._restore(node, backup)
+            world.start(node)
 
-        self._swap_directories(self._some(self.initial), restore)
+    def _restore(self, node: OperatedNode, backup: MemoryStore) -> None:
+        state = backup.copy()
+        convert_for_new_cluster(state, BUMP_MIN)
+        self._put_restored(node, state)
 
     def _put_restored(self, node: OperatedNode, state: MemoryStore) -> None:
         node.put_directory(restored(state, node.initial_conf, node.initial_cluster_id))

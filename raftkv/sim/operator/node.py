@@ -226,6 +226,7 @@ class _ComparisonHost(RaftView):
 
     def on_no_majority(self, finding: Finding) -> None:
         self._node.world.add_to_trace(f"{self.node_id} finds no majority: {finding}")
+        self._node.world.replicas_disagree = len(finding.hashes) == len(self.members())
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
         self._node.world.check_repair(self._node)

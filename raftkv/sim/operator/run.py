@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import permutations
 from random import Random
 
 from raftkv.raft.types import ConfChangeKind
@@ -74,10 +75,12 @@ def _act_at_random(world: World, operator: Operator, random: Random, ticks: floa
     for node in operator.initial:
         if random.random() < 0.95:
             world.start(node)
-    calm_ticks = random.choice((0, 50, 50, 50))  # most runs begin with a formed cluster
+    calm_ticks = random.choice((0, 50, 50, 80))  # most runs begin with a formed cluster, and some with a grown one
     while world.now_ticks < calm_ticks + ticks:
         world.run(2)
         operator.do_routine_work()
+        if calm_ticks > 50 and world.now_ticks in (40, 60):
+            operator.grow()
         if world.now_ticks > calm_ticks and random.random() < 2 / interval_ticks:
             action = random.choice(actions)
             world.add_to_trace(f"operator {action.__name__}")
@@ -89,17 +92,20 @@ def _follow_advice(world: World, operator: Operator) -> OperatedNode:
     """Start all machines, and do what the nodes say until one cluster is healthy. Return its leader."""
     world.add_to_trace("operator follows the advice")
     operator.heal()
-    world.streams.late_chance = 0.0
+    world.streams.late_chance, world.replicas_disagree = 0.0, False
     for node in operator.machines:
         world.start(node)
+    world.run(ROUND_TICKS)
+    _check_one_cluster_goes_on(world, operator)
     rounds_without_write = 0
     for _ in range(ROUNDS_MAX):
         writes = {node: operator.write(node) for node in operator.machines if node.up}
         world.run(ROUND_TICKS)
         leaders = [node for node, write in writes.items() if node.leads and write.outcome is Outcome.OK]
-        if not leaders:
+        if not leaders or (world.replicas_disagree and world.corrupted):
             rounds_without_write += 1
-            _help_without_writes(world, operator, is_lost=rounds_without_write % PATIENCE_ROUNDS == 0)
+            if rounds_without_write % PATIENCE_ROUNDS == 0:
+                _recover(world, operator)
             continue
         leader = min(leaders, key=lambda node: node.lineage != world.original)
         if leader.lineage != world.original and world.original_survives and world.original:
@@ -107,7 +113,6 @@ def _follow_advice(world: World, operator: Operator) -> OperatedNode:
             if rounds_without_write > PATIENCE_ROUNDS:
                 raise InvariantViolation("H2", "the cluster survives in a majority, but takes no writes")
             continue
-        _check_no_rival_serves(operator, leader)
         members = [world.nodes[member] for member in leader.raft.conf.members()]
         if _is_healthy(leader, members) and all(
             node in writes and writes[node].outcome is Outcome.OK for node in members
@@ -147,14 +152,12 @@ def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: 
         world.start(node)
 
 
-def _help_without_writes(world: World, operator: Operator, *, is_lost: bool) -> None:
-    if not is_lost:
-        return
+def _recover(world: World, operator: Operator) -> None:
     if world.original and world.original_survives and not world.corrupted:
         raise InvariantViolation("H2", "a majority of the voters has its stores, but the cluster takes no writes")
     world.add_to_trace("operator recovers")
     world.counts["recover in the end"] += 1
-    world.original_survives = False
+    world.original_survives = world.replicas_disagree = False
     for node in operator.machines:
         world.stop(node)
     furthest = max(operator.machines, key=lambda node: (node.lineage > 0, node.durable.last_index()))
@@ -170,12 +173,20 @@ def _help_without_writes(world: World, operator: Operator, *, is_lost: bool) -> 
         world.start(node)
 
 
-def _check_no_rival_serves(operator: Operator, leader: OperatedNode) -> None:
-    """Check that no cluster goes on whose members have met the healthy one."""
-    for node in operator.machines:
-        is_later_rival = node.leads and node.lineage > leader.lineage and node.cluster_id == leader.cluster_id
-        if is_later_rival and node.gate.standing.serves and leader.id in node.raft.conf.members():
-            raise InvariantViolation("H2", f"node {node.id} leads a cluster beside that of node {leader.id}")
+def _check_one_cluster_goes_on(world: World, operator: Operator) -> None:
+    """Check that of two clusters with one id that dial each other, at most one takes writes."""
+    leaders = [node for node in operator.machines if node.leads]
+    if len({leader.lineage for leader in leaders}) < 2:
+        return
+    world.counts["two clusters"] += 1
+    world.run(ROUND_TICKS)
+    writes = {leader: operator.write(leader) for leader in leaders if leader.up}
+    world.run(ROUND_TICKS)
+    for one, other in permutations([leader for leader, write in writes.items() if write.outcome is Outcome.OK], 2):
+        dialed = [world.nodes[member] for member in one.raft.conf.members()]
+        meet = any(node.lineage == other.lineage and node.raft.leader for node in dialed if node.up)
+        if meet and one.lineage != other.lineage and one.cluster_id == other.cluster_id:
+            raise InvariantViolation("H2", f"nodes {one.id} and {other.id} lead two clusters side by side")
 
 
 def _check_original(world: World, leader: OperatedNode) -> None:

@@ -68,6 +68,8 @@ class World:
         self.reused_terms: set[int] = set()
         """The lineages in which a term has had two leaders."""
         self.corrupted = False
+        self.replicas_disagree = False
+        """Whether a leader has heard all members, and found no hash that a majority has."""
         self.witnessed: dict[tuple[NodeId, Term, StoreId], int] = {}
         """(leader, term, store) for each rollback that a running leader can know of, with the node's start count."""
         self._lineages = 0

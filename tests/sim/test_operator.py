@@ -1,0 +1,135 @@
+"""The simulated operator: seeds that must pass, and mutants that take one safeguard away and must be found.
+
+RAFTKV_SIM_SEEDS and RAFTKV_SIM_FROM work as in test_cluster_seeds.py.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+
+import pytest
+
+from raftkv.raft import core, replication
+from raftkv.raft.types import INDEX_MAX, Promise
+from raftkv.replica import recovery
+from raftkv.replica.admission import evidence
+from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.history import History
+from raftkv.sim.operator import node
+from raftkv.sim.operator.run import run_operator_seed
+from raftkv.sim.run import SeedFailed
+
+SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "120"))
+FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
+
+
+@pytest.mark.parametrize("part", range(2))
+def test_operator_seeds(part: int) -> None:
+    counts: Counter[str] = Counter()
+    for seed in range(FIRST + part, FIRST + SEEDS, 2):
+        counts.update(run_operator_seed(seed).faults)
+    reached = ("restore_some", "reunion", "store lost", "other_history", "cluster_lacks_writes", "original survives")
+    assert not [name for name in reached if not counts[name]]
+
+
+def test_a_seed_decides_everything() -> None:
+    assert run_operator_seed(3) == run_operator_seed(3)
+
+
+def histories_mix(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(History, "excludes", lambda self, other: False)
+
+
+def backups_are_not_told_apart(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(History, "excludes", lambda self, other: bool(self.id and other.id and self.id != other.id))
+
+
+def a_second_cluster_goes_on(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Gate, "_was_begun_beside", lambda self, rival, greeting: False)
+
+
+def the_surviving_cluster_gives_way(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Gate, "_was_begun_beside", lambda self, rival, greeting: True)
+
+
+def stale_membership_refuses_peers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Gate, "_is_removed", lambda self, peer, greeting: not self._raft.may_be_member(peer))
+
+
+def a_late_greeting_is_proof(patch: pytest.MonkeyPatch) -> None:
+    original = Gate._objection_to_store
+
+    def objection(self, sender, greeting):
+        if refusal := original(self, sender, greeting):
+            self._raft.promises[greeting.store.id] = Promise(greeting.store.id, 0, INDEX_MAX)
+        return refusal
+
+    patch.setattr(Gate, "_objection_to_store", objection)
+
+
+def greetings_never_reveal_lost_entries(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Promise, "is_broken_by", lambda self, store, term, last: False)
+
+
+def a_rolled_back_node_keeps_its_id(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(node.OperatedNode, "renew_store", lambda self, witness: self.store)
+
+
+def lost_writes_are_repaired_away(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(replication, "_contradicts_commit", lambda raft, message: False)
+    patch.setattr(evidence, "leader_lacks_entries_of", lambda raft, greeting, term_starts: False)
+    a_snapshot_hides_lost_writes(patch)
+
+
+def a_snapshot_hides_lost_writes(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(evidence, "contradicts", lambda entry, others: False)
+
+
+def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(core, "TERM_INCREMENT_FOR_COPY", 1)
+
+
+def copies_repeat_revisions(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(node, "JUMP_CONTEXT", b"")
+
+
+def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(recovery, "is_on_record", lambda survivor, conf: True)
+
+
+# The search begins at a seed that is known to find the mutant. It goes on if a change has made that another run.
+MUTANTS = {
+    histories_mix: 0,
+    backups_are_not_told_apart: 0,
+    a_second_cluster_goes_on: 0,
+    the_surviving_cluster_gives_way: 0,
+    stale_membership_refuses_peers: 0,
+    a_late_greeting_is_proof: 0,
+    greetings_never_reveal_lost_entries: 0,
+    a_rolled_back_node_keeps_its_id: 0,
+    lost_writes_are_repaired_away: 0,
+    a_snapshot_hides_lost_writes: 0,
+    the_term_of_a_copy_rises_by_one: 0,
+    copies_repeat_revisions: 0,
+    recover_counts_every_directory: 0,
+}
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
+def test_a_seed_finds_the_mutant(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        mutant(patch)
+        seed, failure = first_failure(range(MUTANTS[mutant], MUTANTS[mutant] + 3000))
+    assert failure.startswith(("InvariantViolation", "AssertionError")), failure
+    run_operator_seed(seed)  # the failure is the mutant's
+
+
+def first_failure(seeds: range) -> tuple[int, str]:
+    for seed in seeds:
+        try:
+            run_operator_seed(seed)
+        except SeedFailed as failure:
+            return seed, str(failure)
+    return 0, "the mutant survives"
