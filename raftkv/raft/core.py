@@ -266,7 +266,12 @@ class Raft:
         sender_is_leader = isinstance(message, (Append, Heartbeat))  # only the leader of a term sends these
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
             return False  # no log grows this long, so the message is invalid
+        was_waiting, waited_ticks = self.role is Role.FOLLOWER and not self.leader, self.election_elapsed
         self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender} is in term {message.term}")
+        if was_waiting and isinstance(message, Vote):
+            # Only granting the vote restarts the wait (Ongaro, figure 3.1). Otherwise a candidate that cannot win, and
+            # retries within the election timeout, would keep this node from ever campaigning.
+            self.election_elapsed = waited_ticks
         return True
 
     def accept_leader(self, sender: NodeId) -> bool:

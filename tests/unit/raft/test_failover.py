@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Heartbeat, PreVote, Vote
 from raftkv.raft.types import Entry, EntryKind, Role
-from tests.unit.raft.harness import Cluster
+from tests.unit.raft.harness import FAST, Cluster
 
 
 def failover(cluster: Cluster, notice: dict[int, int]) -> int:
@@ -133,3 +135,17 @@ def test_a_voter_that_refuses_a_vote_lets_that_election_end_before_its_own() -> 
             assert node.raft.vote == 0
             assert node.raft.candidacy.campaign_delay >= config.pre_vote_resend_ticks
     assert waiting > 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_candidate_that_cannot_win_does_not_keep_the_other_from_campaigning(seed: int) -> None:
+    """Without pre-votes, each of its quick retries raises the term. The simulator found this with seed 8420332."""
+    cluster = Cluster(2, config=replace(FAST, pre_vote=False), seed=seed)
+    cluster.elect(2)
+    cluster.isolate(1)
+    cluster.propose("only on 2", 2)
+    cluster[2].crash()
+    cluster[1].raft.leader_unreachable(2)
+    cluster[2].restart()
+    cluster.heal()
+    assert cluster.wait_leader(ticks=10 * FAST.election_ticks).id == 2
