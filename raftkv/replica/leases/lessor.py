@@ -37,14 +37,17 @@ If the lease is renewed after a checkpoint, the checkpoint understates the time 
 entry that clears the checkpoint, and only then acknowledges the renewal. A new leader can therefore trust any
 checkpoint that it finds.
 
-With two more rules, an abandoned lease expires within three times its TTL, however often leaders change:
+With three more rules, an abandoned lease expires within three times its TTL, however often leaders change or restart.
+After a restart only time with a leader counts, and one leader must last a little longer than the grace.
 
-  - If the previous term lasted less than half the TTL, the new leader checkpoints the lease immediately. Otherwise, in
-    a series of such short terms, no checkpoint would ever become due. If the lease is still in use, its next renewal
-    clears the checkpoint.
+  - If the previous term had its leader for less than half the TTL, as far as this process saw, the new leader
+    checkpoints the lease immediately. Otherwise, in a series of such short terms, no checkpoint would ever become due.
+    If the lease is still in use, its next renewal clears the checkpoint.
   - Leaders rewrite each checkpoint periodically, so that it never gets old. This matters after a restart, because the
     restarted node has forgotten when it applied the checkpoint. If that node becomes leader, it counts the time left
     from the start of its leadership. The lease thus gains the time that has passed since the checkpoint was written.
+  - If such a short term has left a checkpoint, the new leader *hurries*: it rewrites the checkpoint whenever its own
+    time as leader has grown by half. Whenever its process ends, two thirds of that time are in the log.
 
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
@@ -88,6 +91,8 @@ CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 - The shortest interval is 5 s or a quarter of the time to live, whichever is shorter.
 - The longest interval is 300 s or a sixteenth of the time to live, whichever is longer.
 """
+HURRIED_INTERVAL_MIN_S = 0.2
+"""The first and shortest interval between the checkpoints of a leader that hurries."""
 
 BURST_S = 0.2
 """Token buckets enforce the rate limits above. A bucket holds at most the tokens that accrue in this many seconds."""
@@ -150,19 +155,20 @@ class _LeaseTimer:
         "deadline",
         "expiring",
         "grace_s",
+        "hurried_since",
         "postponed_until",
         "queued",
         "ttl_s",
     )
 
-    def __init__(self, record: LeaseRecord, start: float, checkpoint_number: int, *, checkpoint_now: bool) -> None:
+    def __init__(self, record: LeaseRecord, start: float, checkpoint_number: int, hurry_from: float | None) -> None:
         """
         Args:
             record: the lease's replicated record. Its `remaining_ms` is the time left in its checkpoint; 0 if it has no
                 checkpoint.
             start: the time from which the lease's remaining time is counted.
             checkpoint_number: the sequence number for the checkpoint in `record`, if there is one.
-            checkpoint_now: checkpoint the lease at once if `record` has no checkpoint.
+            hurry_from: the start of this leadership, if the previous term was too short for this lease.
         """
         self.ttl_s = record.ttl_ms / 1000
         self.grace_s = max(GRACE_S, GRACE_TTL_FRACTION * self.ttl_s)
@@ -171,15 +177,17 @@ class _LeaseTimer:
         self.expiring = False  # the lease's expiry has been proposed
         self.queued = False  # the deadline has passed, but the expiry is not proposed yet
         self.postponed_until = start  # see `Lessor.postpone_expiry`
+        self.hurried_since = hurry_from if record.remaining_ms else None
         remaining_s = record.remaining_ms / 1000 or self.ttl_s
         self.deadline = start + remaining_s + self.grace_s  # when the lease expires
         if record.remaining_ms:
             self.checkpoint_at = self._next_checkpoint_at(start)  # when to propose the next checkpoint
         else:
-            self.checkpoint_at = start if checkpoint_now else start + CHECKPOINT_TTL_FRACTION * self.ttl_s
+            self.checkpoint_at = start if hurry_from is not None else start + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def renew(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self.ttl_s + self.grace_s)
+        self.hurried_since = None
         self.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def checkpoint_proposed(self, now: float, checkpoint_number: int) -> None:
@@ -200,6 +208,8 @@ class _LeaseTimer:
         shortest_s = min(CHECKPOINT_INTERVAL_MIN_S, CHECKPOINT_INTERVAL_MIN_TTL_FRACTION * self.ttl_s)
         longest_s = max(CHECKPOINT_INTERVAL_MAX_S, CHECKPOINT_INTERVAL_MAX_TTL_FRACTION * self.ttl_s)
         interval_s = max(shortest_s, min(remaining_s / 2, longest_s))
+        if self.hurried_since is not None:
+            interval_s = min(interval_s, max(HURRIED_INTERVAL_MIN_S, (now - self.hurried_since) / 2))
         return now + interval_s if interval_s < remaining_s else float("inf")  # inf: the lease expires first
 
 
@@ -238,7 +248,8 @@ class Lessor:
         self._checkpoint_applied_at: dict[int, float] = {}  # lease id -> when its current checkpoint was applied
         self._applied_term = 0  # the term of the last applied entry
         self._applied_term_at = clock()  # when the first entry of `_applied_term` was applied
-        self._previous_term_s = float("inf")  # how long the term before `_applied_term` lasted
+        self._previous_term_s = float("inf")  # how long the term before `_applied_term` had its leader
+        self._leader_lost_at: float | None = None  # since when the leader of `_applied_term` is not known
 
     # In every role.
 
@@ -254,14 +265,21 @@ class Lessor:
         """
         now = self._clock()
         if term != self._applied_term:
-            self._previous_term_s = now - self._applied_term_at
-            self._applied_term, self._applied_term_at = term, now
+            self._previous_term_s = (self._leader_lost_at or now) - self._applied_term_at
+            self._applied_term, self._applied_term_at, self._leader_lost_at = term, now, None
         for _, lease in events:
             record = leases.get(lease)
             if record is not None and record.remaining_ms:
                 self._checkpoint_applied_at[lease] = now
             else:
                 self._checkpoint_applied_at.pop(lease, None)
+
+    def note_leader(self, term: int) -> None:
+        """Remember when a term loses its leader. `term` is that of the known leader, or 0. Call this on every tick."""
+        if term and term == self._applied_term:
+            self._leader_lost_at = None
+        elif self._leader_lost_at is None:
+            self._leader_lost_at = self._clock()
 
     def state_replaced(self) -> None:
         """Forget the checkpoint times after a snapshot has replaced the state. A snapshot does not include them."""
@@ -507,17 +525,17 @@ class Lessor:
         if record.remaining_ms:
             start = self._checkpoint_applied_at.get(lease, start)
         # If the previous leader did not last long enough to checkpoint the lease, this leader does so immediately.
-        checkpoint_now = self._previous_term_s < CHECKPOINT_TTL_FRACTION * record.ttl_ms / 1000
-        return self._start_timer(lease, record, start, checkpoint_now=checkpoint_now)
+        was_short = self._previous_term_s < CHECKPOINT_TTL_FRACTION * record.ttl_ms / 1000
+        return self._start_timer(lease, record, start, hurry_from=self._promoted_at if was_short else None)
 
     def _start_granted_lease(self, lease: int, now: float) -> None:
         record = self._leases.get(lease)
         if record is not None:  # otherwise a later event has removed it
-            self._start_timer(lease, record, now, checkpoint_now=False)
+            self._start_timer(lease, record, now, hurry_from=None)
 
-    def _start_timer(self, lease: int, record: LeaseRecord, start: float, *, checkpoint_now: bool) -> _LeaseTimer:
+    def _start_timer(self, lease: int, record: LeaseRecord, start: float, hurry_from: float | None) -> _LeaseTimer:
         self._last_checkpoint_number += 1
-        timer = _LeaseTimer(record, start, self._last_checkpoint_number, checkpoint_now=checkpoint_now)
+        timer = _LeaseTimer(record, start, self._last_checkpoint_number, hurry_from)
         self._timers[lease] = timer
         self._wakeups.set(lease, timer.wake_at())
         return timer

@@ -169,6 +169,7 @@ class LeaseManager:
     def tick(self) -> None:
         """Advance the logical clock by one tick."""
         self._ticks += 1
+        self.lessor.note_leader(self._host.term if self._host.leader else 0)
         if self._ticks % FORGET_TICKS == 0:
             self._requests.forget_abandoned()
         self._start_round()

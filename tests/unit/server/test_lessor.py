@@ -284,6 +284,36 @@ def test_a_new_leader_checkpoints_at_once_what_the_one_before_had_no_time_for(be
     assert [lease for lease, _ in bench.pass_time(25).checkpoints if lease != 1] == [], "there had been time"
 
 
+@pytest.mark.parametrize("leaderless_ttls", [0, 1])
+@pytest.mark.parametrize(("ttl_s", "lead_s"), [(6, 1), (6, 2), (6, 2.9), (6, 4), (60, 2), (60, 14), (600, 100)])
+def test_restarts_neither_keep_a_lease_alive_nor_end_it_early(
+    bench: Bench, ttl_s: int, lead_s: float, leaderless_ttls: int
+) -> None:
+    bench.lead(1)
+    bench.grant(1, ttl_s)
+    led_s, term = 0.0, 1
+    while not bench.pass_time(0.1).expired_leases:
+        led_s += 0.1
+        assert led_s < 3 * ttl_s
+        if led_s >= term * lead_s:
+            bench.lessor = Lessor(lambda: bench.now)  # a new process knows only the log
+            bench.follow(term)
+            bench.lessor.note_leader(0)
+            bench.now += leaderless_ttls * ttl_s
+            term += 1
+            bench.lead(term)
+    assert led_s >= ttl_s
+
+
+def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
+    bench.leases[1] = LeaseRecord(60_000, 50_000)
+    bench.follow(1)
+    bench.lead(2)
+    assert len(bench.pass_time(2).checkpoints) > 3
+    bench.lessor.renew(1)
+    assert len(bench.pass_time(40).checkpoints) == 1
+
+
 def test_nothing_expires_before_keepalives_that_found_no_leader_are_heard(bench: Bench) -> None:
     bench.leases[1] = LeaseRecord(5_000, 1_000)
     bench.follow(1)
