@@ -183,8 +183,7 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
         _UNAVAILABLE, "OUTCOME_HIDDEN", "request timed out, possibly due to connection lost"
     ),
     errors.Stopping: _etcd_status(_UNAVAILABLE, "STOPPING", "server stopped"),
-    # The name STOPPING makes every version of the SDK try another node at once.
-    errors.OutOfService: StatusTemplate(_UNAVAILABLE, "STOPPING"),
+    errors.OutOfService: StatusTemplate(_UNAVAILABLE, "OUT_OF_SERVICE"),
     errors.TransferTimeout: _etcd_status(
         _UNAVAILABLE, "TRANSFER_TIMEOUT", "request timed out, leader transfer took too long"
     ),

@@ -67,6 +67,7 @@ from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.space import CHANGES_PER_SWEEP_STEP, SpaceManager
 from raftkv.server.errors import RequestTimeout, Stopping, TransferTimeout
 from raftkv.server.freshness import Freshness
+from raftkv.server.health.first_state import NO_STATE, FirstState
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
@@ -215,6 +216,8 @@ class Runtime:
         self._read_probe = ReadProbe(
             config, self.node_id, self._probe_read, PERIODIC_WORK_TICKS * config.tick_ms / 1000
         )
+        self._first_state = FirstState(replica, self.machine.applied_index, self._update_health)
+        self.out_of_service = self._first_state.reason()
         self._slow_log = SlowLog(self._log)
         self._repeated_event_logs = {
             kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
@@ -934,11 +937,13 @@ class Runtime:
         self.freshness.refresh()
 
     def _set_out_of_service(self, reason: str) -> None:
-        was_in_service, self.out_of_service = not self.out_of_service, reason
-        if reason and was_in_service:
+        reason = reason or self._first_state.reason()
+        has_changed, self.out_of_service = reason != self.out_of_service, reason
+        if reason and has_changed:
             self.on_out_of_service(reason)
-            # After this turn, which may still deliver the results of the entries that it has applied.
-            self._loop.call_soon(self.requests.fail_all, reason)
+            if reason != NO_STATE:  # otherwise the requests get their results as soon as the state has arrived
+                # After this turn, which may still deliver the results of the entries that it has applied.
+                self._loop.call_soon(self.requests.fail_all, reason)
 
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -55,3 +56,27 @@ def test_a_removed_node_ends_its_watches_and_fails_its_probes(tmp_path: Path) ->
         assert "not a member" in http(removed, "/v3/maintenance/status", {})[1]
         with raftkv.Client([removed, nodes.client["n1"]], timeout=30) as client:
             client.put("k", "v")
+
+
+def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -> None:
+    """It hears of the cluster, but the leader dials an address at which nothing listens."""
+    with Nodes(tmp_path, 1) as nodes, raftkv.Client(nodes.endpoints, timeout=30) as client:
+        nodes.start("n1")
+        client.put("k", "v")
+        joining = nodes.client["n2"]
+        nodes.start("n2", f"--join={nodes.client['n1']}", f"--advertise-peer={nodes.spare}")
+        until(lambda: http(joining, "/livez")[0] == 200)
+        for path, body in (("/v3/kv/range", STALE_READ), ("/health?serializable=true", None), ("/readyz", None)):
+            status, text = http(joining, path, body)
+            assert (status, "no state yet" in text) == (503, True), path
+        nodes.kill("n2")
+        client.cluster.remove("n2")
+        shutil.rmtree(tmp_path / "n2")
+        nodes.start("n2", f"--join={nodes.client['n1']}")
+        until(lambda: first_answer_has_the_key(joining), pause_s=0)
+
+
+def first_answer_has_the_key(address: str) -> bool:
+    status, text = http(address, "/v3/kv/range", STALE_READ)
+    assert status != 200 or "kvs" in text
+    return status == 200

@@ -160,6 +160,7 @@ _KIND_BY_ERROR_CODE: Final[dict[str, FaultKind]] = {
     # The node caught up from a snapshot, so it never saw the log entry that shows the request's outcome.
     "OUTCOME_HIDDEN": FaultKind.TIMEOUT,
     "STOPPING": FaultKind.STOPPING,
+    "OUT_OF_SERVICE": FaultKind.STOPPING,  # try another node
     "LEARNER_REFUSED": FaultKind.LEARNER,
     "TOO_MANY_CONNECTIONS": FaultKind.STOPPING,  # handled like a shutdown: try another node
 }

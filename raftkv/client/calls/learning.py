@@ -25,7 +25,8 @@ def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch:
         endpoint.is_learner = True
         pool.router.clear_route_cache()
         endpoint.cancel_streams()  # the streams' owners reopen them on another node
-    elif kind is FaultKind.STOPPING:
+    # A node that is out of service says so through its health, which may have reported its return already.
+    elif kind is FaultKind.STOPPING and fault.code != "OUT_OF_SERVICE":
         pool.on_shutting_down(endpoint)
     elif kind in (FaultKind.NO_LEADER, FaultKind.LEADER_CHANGED):
         pool.find_leader()  # starts a search in the background

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
+import grpc
 import pytest
 
 from raftkv.client import AsyncClient, BreakerState
-from raftkv.client.calls.faults import Fault, FaultKind
+from raftkv.client.calls.faults import Fault, FaultKind, fault_from_status
 from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
@@ -123,3 +124,10 @@ async def test_streams_leave_a_node_that_has_no_leader(
     await client.close()
     for node in (leader, follower):
         await node.stop()
+
+
+async def test_a_late_refusal_does_not_hide_that_a_node_is_in_service_again(learnt: Learnt) -> None:
+    fault = fault_from_status(grpc.StatusCode.UNAVAILABLE, "", [("raftkv-error", "OUT_OF_SERVICE")])
+    learnt.endpoint.health = Health.SERVING
+    update_routing_after_fault(learnt.pool, learnt.endpoint, learnt.endpoint.breaker.connection_epoch, fault)
+    assert (fault.kind.needs_other_endpoint, learnt.endpoint.health) == (True, Health.SERVING)

@@ -26,7 +26,7 @@ async def assert_refused(call: object, executed: str = "no") -> None:
         grpc.StatusCode.UNAVAILABLE,
         f"raftkv: this node is out of service: {REASON}",
     )
-    assert (trailers(error)["raftkv-error"], trailers(error)["raftkv-executed"]) == ("STOPPING", executed)
+    assert (trailers(error)["raftkv-error"], trailers(error)["raftkv-executed"]) == ("OUT_OF_SERVICE", executed)
 
 
 async def test_every_method_is_refused_until_the_node_is_in_service_again(served: Served) -> None:
