@@ -107,7 +107,8 @@ class NodeConfig:
     )
     initial_cluster_state: Literal["new", "existing"] = _option(
         "new",
-        "Use `new` to form a new cluster. Use `existing` to join a running cluster after `raftkv member add`.",
+        "With `new`, a node without data may form a new cluster. With `existing`, it never does, and waits for the "
+        "running cluster: use that after the cluster's first start, and after `raftkv member add`.",
         choices=("new", "existing"),
     )
     initial_cluster_token: str = _option(
@@ -115,12 +116,13 @@ class NodeConfig:
     )
     join: str = _option(
         "",
-        "Join a running cluster by contacting its members at these comma-separated client addresses (host:port). "
-        "Ignored once the node has joined.",
+        "Join a running cluster by contacting its members at these comma-separated client or peer addresses "
+        "(host:port). Ignored once the node has joined.",
     )
     rejoin: bool = _option(
         False,
-        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`.",
+        "After a disk replacement, rejoin the cluster automatically, without `raftkv member replace`. A node without "
+        "data that is not a member asks to be added.",
     )
     listen_metrics: str = _option(
         "",

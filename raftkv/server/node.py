@@ -18,6 +18,7 @@ import secrets
 import signal
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 
 import structlog
@@ -37,7 +38,7 @@ from raftkv.server.http.ports import HttpPorts
 from raftkv.server.logs import exceptions
 from raftkv.server.logs import writer as log_writer
 from raftkv.server.lost_writes import report_lost_writes
-from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, join
+from raftkv.server.members.join import ADD_PATH, MEMBERS_PATH, JoinRefused, MemberListService, is_outdated, join
 from raftkv.server.members.rejoin import rejoin
 from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
 from raftkv.server.peers.incoming import PeerService
@@ -50,7 +51,7 @@ from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
 from raftkv.state.store import StateDamaged
-from raftkv.storage.data_dir import umask_for
+from raftkv.storage.data_dir import remove_node, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.set_aside import set_aside
 
@@ -63,6 +64,11 @@ SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
 RESTART = -1
 """Returned by `_serve` when this node's state is corrupt. `run` then moves the state aside and restarts the node."""
+JOIN_ANEW = -2
+"""Returned by `_serve` when this node has no data, and the cluster no longer has its id. `run` then lets it join."""
+OUTDATED = "the cluster no longer has this member id"
+OUTDATED_CHECK_S = 0.5
+"""How often a founder with an empty log asks the other initial members whether it still is a member."""
 PUBLISH_RETRY_S = 1.0
 """The pause after the cluster has refused to store this node's addresses."""
 
@@ -89,7 +95,10 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     try:
         # The previous process may have marked its state as corrupt, but exited before moving it.
         join_info = _set_aside_corrupt_state(config)
-        while (exit_code := uvloop.run(_serve(config, tls, join_info))) == RESTART:
+        while (exit_code := uvloop.run(_serve(config, tls, join_info))) in (RESTART, JOIN_ANEW):
+            if exit_code == JOIN_ANEW:
+                remove_node(config.data_dir)
+                config = replace(config, initial_cluster_state="existing")
             join_info = _set_aside_corrupt_state(config)
         return exit_code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
@@ -146,7 +155,7 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
 
 
 async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -> int:
-    """Run the node until it stops. Return 0 or `RESTART`."""
+    """Run the node until it stops. Return 0, `RESTART` or `JOIN_ANEW`."""
     log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
     # External reasons to stop, such as signals. A node that stops without such a reason has corrupt state and restarts.
@@ -191,6 +200,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     peer_server.tls = tls.peer_port
     peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"
     peer_server.add(MEMBERS_PATH, MemberListService(runtime).members)
+    peer_server.add(ADD_PATH, MemberListService(runtime).add)
     peer_server.add(CHANGE_PATH, MemberChangeService(runtime, peer_service).change)
     await listeners.bind(peer_server, config.listen_peer, "listen_peer")
     client_server = listeners.client_server(config)
@@ -237,6 +247,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
         if exposure := config.exposure(auth_enabled=runtime.machine.auth.enabled):
             log.warning("node_exposed", reason=exposure, detail="see docs/security.md")
         publish_task = tasks.create_task(_publish_member_attributes(runtime, config), name="publish")
+        runtime.spawn(_stop_if_outdated(runtime, stop), "outdated")
         reason = await stop
         log.info("node_stopping", reason=reason)
         await runtime.drain()  # report NOT_SERVING and transfer leadership
@@ -252,7 +263,17 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     runtime.close()
     log.info("node_stopped")
     log_writer.flush()
-    return 0 if stop_requests else RESTART
+    if stop_requests:
+        return 0
+    return JOIN_ANEW if reason == OUTDATED and raft.log.last == 0 else RESTART
+
+
+async def _stop_if_outdated(runtime: Runtime, stop: asyncio.Future[str]) -> None:
+    """Stop this node if it is a founder with an empty log that must join under another id."""
+    while runtime.conf.founders and runtime.replica.raft.log.last == 0 and not stop.done():
+        await asyncio.sleep(OUTDATED_CHECK_S)
+        if await is_outdated(runtime, runtime.peers.dial) and not stop.done():
+            stop.set_result(OUTDATED)
 
 
 async def _join_unless_stopped(stop: asyncio.Future[str], config: NodeConfig, tls: NodeTls) -> JoinInfo | None:

@@ -1,16 +1,20 @@
 """Lets a node that has no data join a running cluster, in one of two ways.
 
-    --join HOST:PORT                   The node contacts a member's client port and asks to be added.
-    --initial-cluster-state existing   An operator has already added the node. It contacts the peer addresses in
-                                       --initial-cluster to find itself in the member list.
+    --join HOST:PORT                   The node contacts a member's client port, or its peer port, and asks to be added.
+    --initial-cluster-state existing   The node contacts the peer addresses in --initial-cluster to find itself in the
+                                       member list. With --rejoin, it asks to be added if it is not there.
 
 Either way the node learns the cluster id, its own id and the other members. It retries while host names do not resolve
 or the cluster is down. If joining can never succeed, the node exits with an explanation.
+
+A node that starts as a founder, but finds its cluster formed and its id gone, takes the second way; see `is_outdated`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ssl
 from collections.abc import Sequence
 from typing import Final
 
@@ -30,18 +34,23 @@ from raftkv.rpc.connection import Dial  # a function that takes (address, connec
 from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.config import NodeConfig, address_of
 from raftkv.server.disk.node_storage import JoinInfo
-from raftkv.server.errors import RequestError
+from raftkv.server.errors import NoLeader, RequestError
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.logs.repeated import RateLimitedLog
+from raftkv.server.members.changes import MemberChanges
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
 from raftkv.server.peers.links import DIAL_TIMEOUT_S
 from raftkv.server.tls import NodeTls
+from raftkv.state.results import Refusal, RefusalCode, Refused
 
 MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"
 """A node that does not know its cluster id yet calls this peer-port method to list the members."""
-# Methods on the client port.
-_MEMBER_LIST_PATH, _MEMBER_ADD_PATH = "/raftkv.v1.Cluster/MemberList", "/raftkv.v1.Cluster/MemberAdd"
+ADD_PATH: Final = "/raftkv.v1.Peer/AddMember"
+"""A node that is not a member calls this peer-port method to be added."""
+# The methods that list and add members on each port.
+_PEER_PATHS = (MEMBERS_PATH, ADD_PATH)
+_CLIENT_PATHS = ("/raftkv.v1.Cluster/MemberList", "/raftkv.v1.Cluster/MemberAdd")
 CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
@@ -52,7 +61,6 @@ RETRY_S = 0.5
 # Retrying a call that failed with one of these codes would not help.
 _PERMANENT_ERROR_CODES = (
     grpc.StatusCode.INVALID_ARGUMENT,
-    grpc.StatusCode.UNIMPLEMENTED,
     grpc.StatusCode.UNAUTHENTICATED,
     grpc.StatusCode.PERMISSION_DENIED,
 )
@@ -60,6 +68,10 @@ _PERMANENT_ERROR_CODES = (
 
 class JoinRefused(Exception):
     """The cluster has permanently rejected this node. The message gives the reason."""
+
+
+class _AddressUnusable(JoinRefused):
+    """This node can never join through one address. Another address may work."""
 
 
 async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
@@ -77,63 +89,123 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
     # Logs the failed attempts, rate-limited for each address and reason.
     failure_log = RateLimitedLog(log, "waiting_for_cluster", distinct_by=("address", "reason"))
     while True:
+        unusable: _AddressUnusable | None = None
         for address in _contact_addresses(config):
             try:
                 if config.join:
-                    return await _ask_to_be_added(config, tls.dial_client_port, address)
-                return await _join_as_existing_member(config, tls.dial_peer, address)
+                    return await _join_at_either_port(config, tls, address)
+                return await _join_at(config, tls.dial_peer, address, _PEER_PATHS)
+            except _AddressUnusable as error:
+                unusable = error
             except CallStatus as status:  # the call ended with a gRPC error
-                if status.code is grpc.StatusCode.UNIMPLEMENTED and config.join:
-                    raise JoinRefused(f"{address} is not a node's client address; is it the peer port?") from status
                 # `ERROR_TRAILER` names the error. These two names mean that the caller has not authenticated as root.
                 if dict(status.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED"):
                     raise JoinRefused(
                         f"the cluster at {address} has authentication enabled, so root must add this node: "
-                        f"run `raftkv member add {config.name} --peer {config.advertise_peer} --user root`, "
-                        "then start the node again"
+                        f"run `{_add_command(config)} --user root`, then start the node again"
                     ) from status
+                if status.code is grpc.StatusCode.UNIMPLEMENTED:
+                    raise JoinRefused(f"{address} is not a node's peer address: {status.reason}") from status
                 if status.code in _PERMANENT_ERROR_CODES:
                     raise JoinRefused(f"{address} refused to let this node join: {status.reason}") from status
                 failure_log.add(address=address, reason=status.reason)
             except OSError as error:  # includes timeouts and failed DNS lookups
                 failure_log.add(address=address, reason=describe_connection_error(error))
+        if unusable is not None:
+            raise unusable
         await asyncio.sleep(RETRY_S)
 
 
 def _contact_addresses(config: NodeConfig) -> Sequence[str]:
-    """Return the client addresses in --join, or else the other members' peer addresses in --initial-cluster."""
+    """Return the addresses in --join, or else the other members' peer addresses in --initial-cluster."""
     return config.join.split(",") if config.join else tuple(config.peers.values())
 
 
-async def _ask_to_be_added(config: NodeConfig, dial: Dial, address: str) -> JoinInfo:
-    request = MemberListRequest(linearizable=True)
-    member_list = MemberListResponse.FromString(
-        await call_node(dial, address, _MEMBER_LIST_PATH, request.SerializeToString())
-    )
-    own_entry = _own_entry(config, member_list.members)
-    if own_entry is None:
-        add_request = MemberAddRequest(peerURLs=[config.peer_url()], name=config.name)
-        add_response = MemberAddResponse.FromString(
-            await call_node(dial, address, _MEMBER_ADD_PATH, add_request.SerializeToString())
-        )
-        return _join_result(config, add_response.header.cluster_id, add_response.member.ID, add_response.members)
-    return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
+def _add_command(config: NodeConfig) -> str:
+    return f"raftkv member add {config.name} --peer {config.advertise_peer}"
 
 
-async def _join_as_existing_member(config: NodeConfig, dial: Dial, address: str) -> JoinInfo:
+async def _join_at_either_port(config: NodeConfig, tls: NodeTls, address: str) -> JoinInfo:
+    """Try `address` as a client port, and as a peer port if no node answers that way."""
+    client_error: CallStatus | OSError
+    try:
+        return await _join_at(config, tls.dial_client_port, address, _CLIENT_PATHS)
+    except (CallStatus, OSError) as error:
+        if _is_answer(error):
+            raise
+        client_error = error
+    try:
+        return await _join_at(config, tls.dial_peer, address, _PEER_PATHS)
+    except (CallStatus, OSError) as error:
+        is_peer_port = isinstance(client_error, CallStatus) and client_error.code is grpc.StatusCode.UNIMPLEMENTED
+        if problem := "" if _is_answer(error) else _tls_problem(client_error):
+            raise _AddressUnusable(
+                f"TLS with {address} failed: {problem}. At a client port, this node presents --cert-file and trusts "
+                "--trusted-ca-file. If clients and servers have different CAs, give --join a member's peer address "
+                "instead, where --peer-cert-file and --peer-trusted-ca-file apply"
+            ) from error
+        raise error if is_peer_port or _is_answer(error) or _tls_problem(error) else client_error from None
+
+
+def _is_answer(error: Exception) -> bool:
+    """Return whether a node has received the call at the right port, and has refused it."""
+    return isinstance(error, CallStatus) and ERROR_TRAILER in dict(error.trailers)
+
+
+def _tls_problem(error: Exception) -> str:
+    """Return what went wrong with TLS, or "" if the error has another cause."""
+    if isinstance(error, CallStatus):  # with TLS 1.3, the server rejects our certificate after we have connected
+        return error.reason if "TLS" in error.reason else ""
+    is_tls_error = isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError)
+    return describe_connection_error(error) if isinstance(error, OSError) and is_tls_error else ""
+
+
+async def _list_members(dial: Dial, address: str, path: str) -> MemberListResponse:
     # The read must be linearizable. A lagging member might not list this node yet, or might still list a former member
     # that had the same address.
     request = MemberListRequest(linearizable=True)
-    member_list = MemberListResponse.FromString(
-        await call_node(dial, address, MEMBERS_PATH, request.SerializeToString())
-    )
-    own_entry = _own_entry(config, member_list.members)
-    if own_entry is None:
+    return MemberListResponse.FromString(await call_node(dial, address, path, request.SerializeToString()))
+
+
+async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[str, str]) -> JoinInfo:
+    list_path, add_path = paths
+    member_list = await _list_members(dial, address, list_path)
+    if (own_entry := _own_entry(config, member_list.members)) is not None:
+        return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
+    if not config.join and not config.rejoin:
         raise JoinRefused(
-            f"the cluster has no member {config.name} at {config.advertise_peer}: run `raftkv member add {config.name} "
-            f"--peer {config.advertise_peer}` first, or start the node with --join"
+            f"the cluster has no member {config.name} at {config.advertise_peer}: run `{_add_command(config)}` first, "
+            "or start the node with --rejoin"
         )
-    return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
+    request = MemberAddRequest(peerURLs=[config.peer_url()], name=config.name)
+    try:
+        added = MemberAddResponse.FromString(await call_node(dial, address, add_path, request.SerializeToString()))
+    except CallStatus as status:
+        if status.code is not grpc.StatusCode.UNIMPLEMENTED:
+            raise
+        raise _AddressUnusable(
+            f"the node at {address} runs an older version, which adds no members at its peer port: "
+            f"run `{_add_command(config)}`, then start the node again"
+        ) from status
+    return _join_result(config, added.header.cluster_id, added.member.ID, added.members)
+
+
+async def is_outdated(node: NodeApi, dial: Dial) -> bool:
+    """Return whether this founder must drop its empty log and `join`, because the cluster no longer has its id.
+
+    A founder derives its id from --initial-cluster. If that member was removed, it can only return under a new id:
+    one that an operator has added for its address, or, with --rejoin, one that it asks for.
+    """
+    config = node.config
+    for address in config.peers.values():
+        with contextlib.suppress(CallStatus, OSError, DecodeError):
+            member_list = await _list_members(dial, address, MEMBERS_PATH)
+            members = member_list.members
+            if member_list.header.cluster_id == node.cluster_id:
+                return all(node.node_id != member.ID for member in members) and (
+                    config.rejoin or any(config.advertise_peer in map(address_of, each.peerURLs) for each in members)
+                )
+    return False
 
 
 def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
@@ -166,7 +238,7 @@ def _join_result(config: NodeConfig, cluster_id: int, node_id: int, members: Seq
 
 
 class MemberListService:
-    """Serves the member list on the peer port, even to callers that are not members."""
+    """Lists and adds members on the peer port, for callers that are not members."""
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
@@ -178,7 +250,8 @@ class MemberListService:
         # `node.conf` is the Raft membership. Its `founders` are the members that must agree to form a new cluster.
         # `founders` is empty once the cluster is formed.
         if not node.conf.members() or node.conf.founders:
-            raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed")
+            trailers = ((ERROR_TRAILER, "NO_LEADER"),)
+            raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed", trailers)
         try:
             if MemberListRequest.FromString(request_bytes or b"").linearizable:
                 await node.read_barrier(asyncio.get_running_loop().time() + READ_BARRIER_TIMEOUT_S)
@@ -193,6 +266,27 @@ class MemberListService:
         response.header.cluster_id = node.cluster_id
         call.send_response_headers()
         call.send(response.SerializeToString())
+
+    async def add(self, call: Call) -> None:
+        """Handle a call to `ADD_PATH`. The caller is trusted as a peer, but it is not root."""
+        request, node = await call.read() or b"", self._node
+        deadline = asyncio.get_running_loop().time() + node.config.request_timeout_s
+        try:
+            await node.read_barrier(deadline)  # authentication may have been enabled just now
+            if node.machine.auth.enabled:
+                raise Refused(
+                    Refusal(RefusalCode.PERMISSION_DENIED, node.machine.revision, node.machine.compact_revision)
+                )
+            if node.leader == node.node_id:
+                response = await MemberChanges(node).handlers_by_method["MemberAdd"](request, deadline)
+            else:
+                response = await node.ask_leader("MemberAdd", request, deadline)
+        except Exception as error:  # noqa: BLE001 - the caller gets a status, never a traceback
+            cause = NoLeader() if isinstance(error, OSError) else error
+            status = status_for_error(cause, method="AddMember", mutates=True)
+            raise CallStatus(status.code, status.text, status.trailers) from None
+        call.send_response_headers()
+        call.send(response)
 
 
 async def call_node(dial: Dial, address: str, path: str, request: bytes) -> bytes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
@@ -18,7 +19,7 @@ from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
 from raftkv.server.config import NodeConfig
 from raftkv.server.members import join as joining
-from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, join
+from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, is_outdated, join
 from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind, context_with_command
 
@@ -72,6 +73,28 @@ async def test_a_node_that_was_not_added_is_turned_away(tmp_path: Path) -> None:
     async with listing(FakeNode(tmp_path)) as address:
         with pytest.raises(JoinRefused, match="the cluster has no member n3"):
             await join(config := added(tmp_path, address), NodeTls(config))
+
+
+async def test_an_older_version_leaves_adding_to_the_operator(tmp_path: Path) -> None:
+    """Its peer port only lists the members."""
+    node = FakeNode(tmp_path)
+    async with listing(node) as address:
+        config = replace(added(tmp_path, address), rejoin=True)
+        with pytest.raises(JoinRefused, match=f"run `raftkv member add n3 --peer {OWN_ADDRESS}`, then start"):
+            await join(config, NodeTls(config))
+        await add(node)
+        assert (await join(config, NodeTls(config))).node_id == 99
+
+
+async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(tmp_path: Path) -> None:
+    member, founder = FakeNode(tmp_path), FakeNode(tmp_path)
+    async with listing(member) as address:
+        founder.config = replace(added(tmp_path, address), rejoin=True)
+        assert not await is_outdated(founder, dial), "it is a member"
+        founder.node_id += 1
+        assert await is_outdated(founder, dial)
+        founder.cluster_id += 1
+        assert not await is_outdated(founder, dial)
 
 
 async def test_a_member_without_a_leader_does_not_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
