@@ -1,4 +1,5 @@
 # Three nodes on one Docker host. Build the image first (cluster/Dockerfile), then:
+#   FIRST_START=new docker compose -f cluster/compose.yaml up --detach --wait    # only to form the cluster
 #   docker compose -f cluster/compose.yaml up --detach --wait
 name: raftkv
 
@@ -10,6 +11,8 @@ x-node: &node
     RAFTKV_LISTEN_CLIENT: 0.0.0.0:2379
     RAFTKV_LISTEN_PEER: 0.0.0.0:2380
     RAFTKV_INITIAL_CLUSTER: n1=n1:2380,n2=n2:2380,n3=n3:2380
+    # With `existing`, a node without data waits for the cluster and never forms a new one.
+    RAFTKV_INITIAL_CLUSTER_STATE: ${FIRST_START:-existing}
     RAFTKV_REJOIN: "true"
   restart: unless-stopped
   stop_grace_period: 30s

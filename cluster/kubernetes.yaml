@@ -1,4 +1,4 @@
-# Three nodes as a StatefulSet: kubectl apply -f cluster/kubernetes.yaml
+# Three nodes as a StatefulSet. cluster/README.md has the commands for the first start.
 # The image is made with cluster/Dockerfile; put its name in your registry below.
 
 # The pods' own names: raftkv-0.raftkv and so on. The nodes need each other before any of them is ready.
@@ -104,6 +104,9 @@ spec:
             # The pods of the first start, whatever `replicas` says later. Do not change it.
             - name: FIRST_MEMBERS
               value: raftkv-0=raftkv-0.raftkv:2380,raftkv-1=raftkv-1.raftkv:2380,raftkv-2=raftkv-2.raftkv:2380
+            # `new` while the cluster is formed. Without the ConfigMap, a pod without data never forms a new one.
+            - name: FIRST_START
+              valueFrom: {configMapKeyRef: {name: raftkv-first-start, key: state, optional: true}}
             - {name: RAFTKV_DATA_DIR, value: /var/lib/raftkv/data}
             - {name: RAFTKV_LISTEN_CLIENT, value: "0.0.0.0:2379"}
             - {name: RAFTKV_LISTEN_PEER, value: "0.0.0.0:2380"}
@@ -114,7 +117,9 @@ spec:
             - -c
             - |
               case ",$FIRST_MEMBERS," in
-                *",$RAFTKV_NAME="*) exec raftkv node --rejoin --initial-cluster "$FIRST_MEMBERS" ;;
+                *",$RAFTKV_NAME="*)
+                  exec raftkv node --rejoin --initial-cluster "$FIRST_MEMBERS" \
+                    --initial-cluster-state "${FIRST_START:-existing}" ;;
                 *) exec raftkv node --rejoin --join raftkv-client:2379 ;;
               esac
           ports:

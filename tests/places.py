@@ -42,27 +42,34 @@ def container() -> dict[str, Any]:
     return only  # type: ignore[no-any-return]
 
 
-def pod(ordinal: int) -> Start:
+def pod(ordinal: int, *, first_start: bool = False) -> Start:
     """What the kubelet runs in a pod of the StatefulSet."""
     facts = {"metadata.name": f"raftkv-{ordinal}", "metadata.namespace": NAMESPACE}
     environment: dict[str, str] = {}
     for variable in container()["env"]:
         source = variable.get("valueFrom")
+        if source and (reference := source.get("configMapKeyRef")):
+            assert reference["optional"]
+            if first_start:
+                pattern = f"create configmap {reference['name']} --from-literal={reference['key']}=(\\w+)"
+                environment[variable["name"]] = _from_readme(pattern)
+            continue
         value = facts[source["fieldRef"]["fieldPath"]] if source else _expand(variable["value"], environment)
         environment[variable["name"]] = value
     return Start(tuple(_expand(word, environment) for word in container()["command"]), environment)
 
 
-def service(name: str) -> Start:
+def service(name: str, *, first_start: bool = False) -> Start:
     """What Docker runs for a service of the compose file."""
-    text = COMPOSE.read_text()
-    assert "$" not in text, "compose would replace variables, which this does not"
+    state = _from_readme(r"FIRST_START=(\w+) docker compose") if first_start else r"\1"
+    text = re.sub(r"\$\{FIRST_START:-(\w+)\}", state, COMPOSE.read_text())
+    assert "$" not in text, "compose would replace other variables, which this does not"
     settings = yaml.safe_load(text)["services"][name]
     entrypoint = re.findall(r'^ENTRYPOINT \["(\w+)"\]$', DOCKERFILE.read_text(), re.MULTILINE)
     return Start((*entrypoint, *settings["command"]), settings["environment"])
 
 
-def unit(replaced: Mapping[str, str]) -> Start:
+def unit(replaced: Mapping[str, str], *, first_start: bool = False) -> Start:
     """What systemd runs on a machine.
 
     Args:
@@ -74,21 +81,31 @@ def unit(replaced: Mapping[str, str]) -> Start:
     for old, new in replaced.items():
         assert old in own
         own = own.replace(old, new)
+    if first_start:
+        last_file = [value for key, value in lines if key == "EnvironmentFile"][-1]
+        own += _from_readme(f"echo (\\S+) > {last_file.removeprefix('-')}")
     environment.update(line.split("=", 1) for line in own.splitlines() if line and not line.startswith("#"))
     [command] = [value for key, value in lines if key == "ExecStart"]
     return Start(tuple(shlex.split(command)), environment)
 
 
-def machine(number: int) -> Start:
+def machine(number: int, *, first_start: bool = False) -> Start:
     """What systemd runs on the first, second, … machine, with the names that the file of settings gives them."""
-    return unit({"NAME=n1": f"NAME=n{number}", "CLIENT=n1.": f"CLIENT=n{number}.", "PEER=n1.": f"PEER=n{number}."})
+    names = {"NAME=n1": f"NAME=n{number}", "CLIENT=n1.": f"CLIENT=n{number}.", "PEER=n1.": f"PEER=n{number}."}
+    return unit(names, first_start=first_start)
 
 
 def added_machine(number: int) -> Start:
     """The same on a machine that is added later: it has the line RAFTKV_JOIN instead of RAFTKV_INITIAL_CLUSTER."""
-    settings = {"RAFTKV_INITIAL_CLUSTER": "#RAFTKV_INITIAL_CLUSTER", "#RAFTKV_JOIN": "RAFTKV_JOIN"}
+    settings = {"RAFTKV_INITIAL_CLUSTER=": "#RAFTKV_INITIAL_CLUSTER=", "#RAFTKV_JOIN": "RAFTKV_JOIN"}
     names = {"NAME=n1": f"NAME=n{number}", "CLIENT=n1.": f"CLIENT=n{number}.", "PEER=n1.": f"PEER=n{number}."}
     return unit(settings | names)
+
+
+def _from_readme(pattern: str) -> str:
+    """What the operator types for the first start: the group of `pattern` in the README."""
+    [found] = re.findall(pattern, (FOLDER / "README.md").read_text())
+    return str(found)
 
 
 def _expand(text: str, environment: Mapping[str, str]) -> str:

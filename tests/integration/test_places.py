@@ -98,9 +98,10 @@ def members(network: Network, node: Node) -> list[dict[str, Any]]:
     return json.loads(raftkv(network, node, "member", "list", "-o", "json"))["members"]  # type: ignore[no-any-return]
 
 
-def replace_disk(network: Network, node: Node) -> None:
-    node.kill()
-    shutil.rmtree(node.data)
+def replace_disk(network: Network, old: Node, ordinal: int) -> None:
+    old.kill()
+    shutil.rmtree(old.data)
+    node = Node(network, places.pod(ordinal), ordinal, old.data.parent)
     node.start()
     assert node.serves(READINESS, READY_S), node.log.read_text()
     assert raftkv(network, node, "get", "greeting") == "greeting\nhello\n"
@@ -110,7 +111,7 @@ def replace_disk(network: Network, node: Node) -> None:
 def test_pods_start_in_any_order_before_their_names_resolve(
     order: tuple[int, ...], network: Network, tmp_path: Path
 ) -> None:
-    pods = nodes_of([places.pod(ordinal) for ordinal in range(3)], network, tmp_path)
+    pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
     first = pods[order[0]]
     first.start()
     assert first.serves("", READY_S), first.log.read_text()
@@ -126,8 +127,8 @@ def test_pods_start_in_any_order_before_their_names_resolve(
 @pytest.mark.parametrize("place", ["compose", "systemd"])
 def test_the_nodes_of_other_places_find_each_other(place: str, network: Network, tmp_path: Path) -> None:
     starts = {
-        "compose": [places.service(name) for name in ("n1", "n2", "n3")],
-        "systemd": [places.machine(number) for number in (1, 2, 3)],
+        "compose": [places.service(name, first_start=True) for name in ("n1", "n2", "n3")],
+        "systemd": [places.machine(number, first_start=True) for number in (1, 2, 3)],
     }
     nodes = nodes_of(starts[place], network, tmp_path)
     start_before_names(nodes)
@@ -136,15 +137,15 @@ def test_the_nodes_of_other_places_find_each_other(place: str, network: Network,
 
 
 def test_a_pod_whose_disk_was_replaced_rejoins(network: Network, tmp_path: Path) -> None:
-    pods = nodes_of([places.pod(ordinal) for ordinal in range(3)], network, tmp_path)
+    pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
     start_before_names(pods)
     raftkv(network, pods[0], "put", "greeting", "hello")
-    replace_disk(network, pods[1])
+    replace_disk(network, pods[1], 1)
     assert len(members(network, pods[0])) == 3
 
 
 def test_a_set_of_three_pods_grows_to_five(network: Network, tmp_path: Path) -> None:
-    pods = nodes_of([places.pod(ordinal) for ordinal in range(5)], network, tmp_path)
+    pods = nodes_of([places.pod(ordinal, first_start=ordinal < 3) for ordinal in range(5)], network, tmp_path)
     start_before_names(pods[:3])
     raftkv(network, pods[0], "put", "greeting", "hello")
     network.publish("raftkv-client", pods[0].endpoint.rpartition(":")[0])  # the Service: a pod that is ready
@@ -154,5 +155,5 @@ def test_a_set_of_three_pods_grows_to_five(network: Network, tmp_path: Path) -> 
         assert pod.serves(READINESS, READY_S), pod.log.read_text()
         assert raftkv(network, pod, "get", "greeting") == "greeting\nhello\n"
     assert sorted(each["name"] for each in members(network, pods[0])) == [f"raftkv-{ordinal}" for ordinal in range(5)]
-    replace_disk(network, pods[4])
+    replace_disk(network, pods[4], 4)
     assert len(members(network, pods[0])) == 5

@@ -96,6 +96,12 @@ def test_the_first_members_know_each_other(starts: list[Start], settings_of: Any
         assert not config.join
 
 
+@pytest.mark.parametrize(("place", "node"), [(places.pod, 0), (places.service, "n1"), (places.machine, 1)])
+def test_only_the_first_start_may_form_a_cluster(place: Any, node: object, settings_of: Any) -> None:
+    assert settings_of(place(node, first_start=True)).initial_cluster_state == "new"
+    assert settings_of(place(node)).initial_cluster_state == "existing"
+
+
 @pytest.mark.parametrize(
     "start", [places.pod(3), places.pod(11), places.added_machine(4)], ids=["raftkv-3", "raftkv-11", "systemd"]
 )
