@@ -32,7 +32,7 @@ from raftkv.rpc.server import Server
 from raftkv.server import listeners, open_files, process_tuning, services
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import EXIT_FATAL, JoinInfo, NodeStorage, exit_fatal, fill_in_node_name, must_join
-from raftkv.server.errors import RequestError
+from raftkv.server.errors import OutOfService, RequestError, Stopping
 from raftkv.server.health.service import HealthService
 from raftkv.server.http.ports import HttpPorts
 from raftkv.server.logs import exceptions
@@ -299,9 +299,12 @@ async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> No
         try:
             if isinstance(await runtime.propose(CommandKind.MEMBER_ATTR, payload, deadline=None), Refusal):
                 await asyncio.sleep(PUBLISH_RETRY_S)  # an active alarm is blocking all writes
+        except OutOfService:
+            pass  # the next proposal waits until the node is in service again
+        except Stopping:
+            return
         except RequestError:
-            if runtime.stopping:
-                return  # otherwise the proposal has already waited, so retry immediately
+            pass  # the proposal has already waited for its timeout, so retry immediately
 
 
 def _stop_on_signals(config: NodeConfig, stop_requests: list[str]) -> asyncio.Future[str]:

@@ -341,8 +341,8 @@ def does_not_look_at_checkpoints(patch: pytest.MonkeyPatch) -> None:
     """M-68: they are written, and nobody reads them."""
     original = Lessor._start_timer
 
-    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, *, checkpoint_now: bool) -> Any:
-        return original(self, lease, LeaseRecord(record.ttl_ms, 0), self._clock(), checkpoint_now=checkpoint_now)
+    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
+        return original(self, lease, LeaseRecord(record.ttl_ms, 0), self._clock(), hurry_from=hurry_from)
 
     patch.setattr(Lessor, "_start_timer", begin)
 
@@ -351,8 +351,8 @@ def waits_with_checkpoints_whoever_led_before(patch: pytest.MonkeyPatch) -> None
     """Then there are none while no leader stays for long."""
     original = Lessor._start_timer
 
-    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, *, checkpoint_now: bool) -> Any:
-        return original(self, lease, record, since, checkpoint_now=False)
+    def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
+        return original(self, lease, record, since, hurry_from=None)
 
     patch.setattr(Lessor, "_start_timer", begin)
 
