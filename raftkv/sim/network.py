@@ -123,6 +123,11 @@ class Network:
         """Nodes whose firewall refuses new streams. Their open streams continue."""
         self._streams = {(a, b): _LinkStream((a, b)) for a in nodes for b in nodes if a != b}
 
+    def backlog_ticks(self) -> float:
+        """Return how long it takes until everything that is under way in a stream has arrived."""
+        last_arrival = max((stream.last_arrival for stream in self._streams.values() if stream.open), default=0)
+        return max(0, last_arrival - self._scheduler.now) / UNITS_PER_TICK
+
     # Sending.
 
     def send(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store = UNKNOWN_STORE) -> None:

@@ -155,7 +155,7 @@ def _recovery_ticks(cluster: SimCluster) -> float:
 
     The cluster must first work off its backlog of operations and log entries. In some runs, the flow-control windows
     are so small that the backlog shrinks by only one item per tick. In runs with slow snapshot transfers, a member may
-    also still be waiting for a snapshot.
+    also still be waiting for a snapshot, and a limited link still delivers its old entries slowly.
     """
     nodes = cluster.nodes.values()
     unanswered_count = sum(len(node.unanswered_operations) for node in nodes)
@@ -163,7 +163,7 @@ def _recovery_ticks(cluster: SimCluster) -> float:
     backlog = unanswered_count + uncommitted_count
     # `SNAPSHOT_TICKS` is the default limit on the duration of a snapshot transfer. This run may have a higher limit.
     extra_snapshot_ticks = cluster.config.faults.conditions.snapshot_ticks - SNAPSHOT_TICKS
-    return RECOVERY_TICKS + backlog + 2 * extra_snapshot_ticks
+    return RECOVERY_TICKS + backlog + 2 * extra_snapshot_ticks + cluster.network.backlog_ticks()
 
 
 def check_progress(cluster: SimCluster) -> None:

@@ -71,6 +71,11 @@ def test_long_seeds(nodes: int, part: int) -> None:
         run_seed(seed, ticks=1500, nodes=nodes)
 
 
+def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None:
+    """Entries of a deposed leader arrive for 400 ticks after the last fault, so its followers elect no other."""
+    run_seed(9000063, ticks=200)
+
+
 def test_a_seed_decides_everything() -> None:
     for seed in (3, 4, 5):
         assert run_seed(seed, ticks=60) == run_seed(seed, ticks=60)
