@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, fields
 from random import Random
 from typing import TYPE_CHECKING
 
+from raftkv.raft.conf_changes import history_from
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
@@ -452,7 +453,7 @@ class Faults:
                 self._has_committed_latest_conf(voter) for voter in conf.voters
             )
         recorded_stores = {record.node: record.store for record in conf.stores}
-        if not all(self._has_store_records(voter) for voter in conf.voters):
+        if not all(self._has_store_records(voter) and self._knows_latest_voters(voter) for voter in conf.voters):
             return False
         if not self._other_founder_knows_of_forming(node_id):
             return False
@@ -468,6 +469,12 @@ class Faults:
         """
         node = self._cluster.nodes[voter]
         return node.disk.durable.last_index() >= self._cluster.invariants.first_conf_with_stores_index
+
+    def _knows_latest_voters(self, voter: NodeId) -> bool:
+        """Return whether a voter would restart outside a joint change, which needs a majority of the old voters too."""
+        log = self._cluster.nodes[voter].disk.durable
+        commit = max(log.hard_state.commit, log.first_index() - 1)
+        return not history_from(log, log.snapshot().conf, commit).latest_conf.joint
 
     def _has_committed_latest_conf(self, voter: NodeId) -> bool:
         """Return whether the commit index on a voter's disk covers the latest conf change.

@@ -86,9 +86,8 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
         StoreDamaged: the store has had an identity, but neither file can tell it.
     """
     path, spare_path = data_dir / FILE_NAME, data_dir / SPARE_NAME
-    markers = marked_batches(data_dir).values()
     # A restored store has no identity yet, and neither has one from the first raftkv version.
-    if new or not (path.exists() or spare_path.exists() or markers):
+    if new or not (path.exists() or spare_path.exists() or marked_batches(data_dir)):
         return ClaimedIdentity(_write(data_dir, watermark, Store(_new_id())), copied=False)
     saved, spare = _read(path), _read(spare_path)
     if saved is None:
@@ -96,13 +95,24 @@ def claim(data_dir: Path, watermark: Path, *, new: bool, batch: int) -> ClaimedI
             raise StoreDamaged(path, "the file is damaged or missing, and has no usable spare", DAMAGED_STORE_ADVICE)
         repaired = f"{path}: damaged or missing; rebuilt from {SPARE_NAME}, so the directory now counts as a copy"
         return ClaimedIdentity(assign_new_id(data_dir, watermark, spare.store), copied=True, repaired=repaired)
-    traits = zip(saved.traits, _traits(path, watermark), strict=True)
-    if max(markers, default=0) > batch or any(then and now and then != now for then, now in traits):
+    if _is_copy(data_dir, watermark, saved, batch):
         return ClaimedIdentity(assign_new_id(data_dir, watermark, saved.store), copied=True)
     is_spare_damaged = spare is None and spare_path.exists()
     if saved != spare:  # an older version has written the identity file, or a crash came between the two writes
         _write(data_dir, watermark, saved.store)
     return ClaimedIdentity(saved.store, copied=False, repaired=f"{spare_path}: rebuilt" if is_spare_damaged else None)
+
+
+def original_id(data_dir: Path, watermark: Path, batch: int) -> StoreId:
+    """Return the id that `claim` would keep, or 0 if it would assign a new one. Change nothing."""
+    saved = _read(data_dir / FILE_NAME)
+    return 0 if saved is None or _is_copy(data_dir, watermark, saved, batch) else saved.store.id
+
+
+def _is_copy(data_dir: Path, watermark: Path, saved: _Saved, batch: int) -> bool:
+    traits = zip(saved.traits, _traits(data_dir / FILE_NAME, watermark), strict=True)
+    is_set_back = max(marked_batches(data_dir).values(), default=0) > batch
+    return is_set_back or any(then and now and then != now for then, now in traits)
 
 
 def assign_new_id(data_dir: Path, watermark: Path, store: Store) -> Store:

@@ -34,6 +34,6 @@ class FirstState:
             return ""
         raft = self._raft
         # The empty state of a founder is right as long as nothing shows that the cluster exists already.
-        if raft.leader != raft.node_id and (raft.leader or raft.is_disk_replaced or not raft.conf.founders):
+        if raft.leader != raft.node_id and (raft.leader or raft.is_barred or not raft.conf.founders):
             self._is_known_to_lack = True
         return NO_STATE if self._is_known_to_lack else ""

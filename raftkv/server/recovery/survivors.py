@@ -11,7 +11,6 @@ nodes. Applying a write that was never acknowledged is harmless.
 
 from __future__ import annotations
 
-import json
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -20,7 +19,7 @@ from pathlib import Path
 
 from raftkv._pb import raft_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.raft.types import ConfState, EntryKind, StoreId
+from raftkv.raft.types import ConfState, EntryKind
 from raftkv.replica import recovery
 from raftkv.replica.admission.history import History
 from raftkv.server.peers.codec import conf_from_wire
@@ -111,11 +110,12 @@ class _OpenedSurvivor:
     def facts(self) -> recovery.SurvivorFacts:
         if self.log is None:
             return recovery.SurvivorFacts(is_damaged=True)
+        path = self.survivor.path
         return recovery.SurvivorFacts(
             cluster=self.log.identity.cluster_id,
             node=self.log.identity.node_id,
             history=History.decode(self.log.history).id if self.log.history else 0,
-            store=_original_store_id(self.survivor.path),
+            store=store_identity.original_id(path, watermark_path(path / "log"), self.log.batch_at_open),
             last_term=self.position.last_term,
             last_index=self.position.last_index,
             is_damaged=bool(self.damage),
@@ -177,17 +177,6 @@ def _open_survivor(survivor: Survivor, scratch_dir: Path, stack: ExitStack) -> _
             stack.callback(candidate.log.close)
             break
     return candidate
-
-
-def _original_store_id(data_dir: Path) -> StoreId:
-    """Return the id of the store in `data_dir`, or 0 if it has none or is a copy. Unlike a node, change nothing."""
-    files = (data_dir / store_identity.FILE_NAME, watermark_path(data_dir / "log"))
-    try:
-        saved = json.loads(files[0].read_bytes())
-        births = zip(saved["born"], map(store_identity.birth_time_ns, files), strict=True)
-        return 0 if any(then and now and then != now for then, now in births) else int(saved["store"], 16)
-    except (OSError, ValueError, KeyError, TypeError):
-        return 0
 
 
 def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:

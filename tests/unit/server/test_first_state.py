@@ -10,7 +10,7 @@ from tests.unit.raft.harness import Cluster
 
 
 @pytest.mark.parametrize(
-    ("field", "value", "reason"), [("leader", 1, ""), ("leader", 2, NO_STATE), ("is_disk_replaced", True, NO_STATE)]
+    ("field", "value", "reason"), [("leader", 1, ""), ("leader", 2, NO_STATE), ("is_barred", True, NO_STATE)]
 )
 async def test_an_empty_founder_serves_until_something_shows_that_others_have_the_state(
     field: str, value: int, reason: str
