@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.released import FIRST, Release, unpack
+from tests.integration.released import FIRST, LAST, Release, unpack
 from tests.integration.terminal import Terminal
 
 
@@ -30,3 +30,9 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
         subprocess.run(
             [sys.executable, "-m", "raftkv", "cluster", "down"], env=made.environment, capture_output=True, check=False
         )
+
+
+@pytest.fixture(scope="session")
+def last_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """The code of the latest published version."""
+    return unpack(LAST, tmp_path_factory.mktemp("last-release"))

@@ -13,6 +13,8 @@ PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")
 class Nodes:
     """Addresses for the first members, for one that joins, and a spare port. Nothing runs until `start`."""
 
+    command = (sys.executable, "-m", "raftkv", "node")
+
     def __init__(self, directory, count):
         self.directory = directory
         self.names = [f"n{number}" for number in range(1, count + 1)]
@@ -32,7 +34,7 @@ class Nodes:
         self._ports.release()
 
     def start(self, name, *flags):
-        command = [sys.executable, "-m", "raftkv", "node", f"--name={name}", f"--data-dir={self.directory / name}"]
+        command = [*self.command, f"--name={name}", f"--data-dir={self.directory / name}"]
         command += [f"--listen-client={self.client[name]}", f"--listen-peer={self.peer[name]}"]
         if name in self.names:
             command.append("--initial-cluster=" + ",".join(f"{each}={self.peer[each]}" for each in self.names))

@@ -15,6 +15,8 @@ import pytest
 
 FIRST = "bc06375c56473e5be1a97f7177afebc21e111ce9"
 """The oldest version whose clusters can be upgraded to this one."""
+LAST = "0857f9aa348ede1f3328754b6c9a5d6122099318"
+"""The latest published version."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

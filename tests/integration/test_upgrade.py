@@ -33,9 +33,14 @@ async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
     return [*(name for name in cluster.names if name != leader), leader]
 
 
-async def test_callers_notice_nothing_while_all_nodes_are_upgraded(first_release: Release) -> None:
+@pytest.fixture(params=["first_release", "last_release"])
+def release(request: pytest.FixtureRequest) -> Release:
+    return request.getfixturevalue(request.param)
+
+
+async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Release) -> None:
     async with (
-        AsyncLocalCluster(5, command=first_release.command) as cluster,
+        AsyncLocalCluster(5, command=release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client) as callers,
     ):
@@ -43,10 +48,10 @@ async def test_callers_notice_nothing_while_all_nodes_are_upgraded(first_release
         await switch(cluster, callers, await leader_last(cluster), NODE_COMMAND)
 
 
-async def test_callers_notice_nothing_on_the_way_back(first_release: Release) -> None:
+async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
     """While one node is old nothing new is switched on, so every other can go back; also when a new one led."""
     async with (
-        AsyncLocalCluster(5, command=first_release.command) as cluster,
+        AsyncLocalCluster(5, command=release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
         Callers(client) as callers,
     ):
@@ -57,7 +62,7 @@ async def test_callers_notice_nothing_on_the_way_back(first_release: Release) ->
         assert await cluster.wait_leader() != old
         await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
         back = [name for name in await leader_last(cluster) if name != old]
-        await switch(cluster, callers, back, first_release.command)
+        await switch(cluster, callers, back, release.command)
 
 
 def hashes_at(cluster: LocalCluster, revision: int) -> set[int]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "invariants.md"
-RULE = re.compile(r"\b(?:[CDKLRSVWXZ])[0-9]{1,2}\b")
+RULE = re.compile(r"\b(?:[CDHKLRSVWXZ])[0-9]{1,2}\b")
 NAMED = re.compile(r"`([a-z_/]+\.py)::(\w+)`( °)?")
 
 

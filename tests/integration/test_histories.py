@@ -1,0 +1,344 @@
+"""Restores, second bootstraps and rollbacks beside surviving data. Each test follows the advice in the node's log."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import shutil
+import subprocess
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from tests.compat.clusters import until
+from tests.integration.nodes import Nodes
+from tests.integration.released import Release
+from tests.integration.test_members import ours
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+
+class Site(Nodes):
+    """Three machines and a fourth that may join, with what an operator does to them."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, 3)
+        self.initial_cluster = ",".join(f"{name}={self.peer[name]}" for name in self.names)
+
+    def up(self, *names: str, flags: tuple[str, ...] = ()) -> None:
+        for name in names:
+            (self.directory / f"{name}.log").unlink(missing_ok=True)
+            self.start(name, *flags)
+        for name in names:
+            self.wait_logged(name, '"node_started"')
+
+    def down(self, *names: str) -> None:
+        for name in names or list(self.processes):
+            self.kill(name)
+
+    def run(self, at: str, *words: str) -> str:
+        code, out, errors = ours(self.client[at], *words)
+        assert code == 0, errors
+        return out
+
+    def put(self, at: str, key: str, value: str) -> int:
+        with raftkv.Client(self.client[at], timeout=30) as client:
+            return client.put(key, value).revision
+
+    def get(self, at: str, key: str) -> bytes | None:
+        with raftkv.Client(self.client[at], timeout=30) as client:
+            item = client.get(key)
+        return item and item.value
+
+    def call(self, at: str, path: str, body: bytes = b"{}") -> dict:
+        try:
+            with urllib.request.urlopen(f"http://{self.client[at]}/v3/{path}", body, timeout=30) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                return json.load(error)
+        except OSError as error:
+            return {"message": str(error)}
+
+    def save(self, at: str, name: str) -> Path:
+        self.get(at, "caught up")
+        self.run(at, "snapshot", "save", str(self.directory / name))
+        return self.directory / name
+
+    def restore(self, name: str, backup: Path) -> None:
+        shutil.rmtree(self.directory / name)
+        settings = (f"--name={name}", f"--initial-cluster={self.initial_cluster}")
+        self.run(name, "snapshot", "restore", str(backup), f"--data-dir={self.directory / name}", *settings)
+
+    def events(self, name: str, event: str) -> list[dict]:
+        lines = [json.loads(line) for line in self.log(name).splitlines() if line.endswith("}")]
+        return [line for line in lines if line["event"] == event]
+
+    def advice(self, name: str, event: str, words: str) -> str:
+        """Wait until the node's latest advice has these words, and return it."""
+        until(lambda: any(words in line["way_out"] for line in self.events(name, event)[-1:]))
+        return self.events(name, event)[-1]["way_out"]
+
+    def follow_replace_advice(self, name: str, at: str) -> None:
+        command = re.search(r"`raftkv (member replace \w+)`", self.advice(name, "other_history", "member replace"))[1]
+        until(lambda: self.standing(at, name) == "another history")
+        self.run(at, *shlex.split(command))
+
+    def follow_recover_advice(self, *survivors: str) -> None:
+        self.down()
+        old = [shutil.move(self.directory / name, self.directory / f"old-{name}") for name in survivors]
+        for name in self.names:
+            shutil.rmtree(self.directory / name, ignore_errors=True)
+            settings = (f"--name={name}", f"--initial-cluster={self.initial_cluster}")
+            self.run(name, "recover", *map(str, old), f"--data-dir={self.directory / name}", *settings)
+        self.up(*self.names)
+
+    def members(self, at: str) -> list[dict]:
+        return self.call(at, "cluster/member/list").get("members", [])
+
+    def standing(self, at: str, name: str) -> str:
+        return next((each.get("standing", "") for each in self.members(at) if each.get("name") == name), "")
+
+    def wait_healthy(self, *names: str) -> None:
+        def is_healthy(at: str) -> bool:
+            started = [each for each in self.members(at) if "clientURLs" in each]
+            good = [each["name"] for each in started if not {"isLearner", "standing"} & each.keys()]
+            errors = self.call(at, "maintenance/status").get("errors", [])
+            return sorted(good) == sorted(names) and all("LOST_WRITES" in error for error in errors)
+
+        until(lambda: all(is_healthy(name) for name in names), 60)
+
+    def assert_serves_nothing(self, name: str) -> None:
+        until(lambda: "another history" in str(self.call(name, "maintenance/status").get("errors")))
+        answer = self.call(name, "kv/range", b'{"key": "aw==", "serializable": true}')
+        assert "out of service: another history" in answer["message"]
+
+    def term(self, at: str) -> int:
+        return int(self.call(at, "maintenance/status")["raftTerm"])
+
+    def lost_writes(self, at: str) -> str:
+        """Wait for the alarm, and return the export of the writes that it names."""
+        until(lambda: self.call(at, "maintenance/alarm").get("alarms"), 60)
+        return self.run(at, *shlex.split(self.run(at, "alarm", "list").split("`")[1])[1:])
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    with Site(tmp_path) as site:
+        site.up(*site.names)
+        site.wait_healthy(*site.names)
+        site.put("n1", "k", "old")
+        yield site
+
+
+def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n1", "k", "new")
+    site.down()
+    site.restore("n1", backup)
+    site.up("n1")
+    site.up("n2")
+    site.advice("n1", "other_history", "start the members that are down")
+    site.up("n3")
+    assert site.get("n2", "k") == b"new"
+    site.assert_serves_nothing("n1")
+    site.follow_replace_advice("n1", at="n2")
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+    assert site.term("n2") < 1000
+    assert any((site.directory / "n1").glob("preserved-*"))
+    assert not site.call("n2", "maintenance/alarm").get("alarms"), "the restored directory never took a write"
+
+
+def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n1", "k", "new")
+    site.down("n3")
+    site.restore("n3", backup)
+    site.up("n3", flags=("--rejoin",))
+    site.wait_logged("n3", "replica_set_aside")
+    site.wait_healthy(*site.names)
+    assert (site.get("n3", "k"), site.term("n1") < 1000) == (b"new", True)
+
+
+def test_nodes_restored_from_different_backups_form_no_cluster(site: Site) -> None:
+    older = site.save("n1", "older")
+    site.put("n1", "k", "new")
+    newer = site.save("n1", "newer")
+    site.down()
+    site.restore("n1", older)
+    site.restore("n2", newer)
+    site.up("n1", "n2")
+    for name in ("n1", "n2"):
+        site.advice(name, "other_history", "`raftkv snapshot restore` of one backup")
+        site.assert_serves_nothing(name)
+    site.down()
+    for name in site.names:
+        site.restore(name, newer)
+    site.up(*site.names)
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+
+
+def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n3", "k", "new")
+    site.down("n1", "n2")
+    for name in ("n1", "n2"):
+        site.restore(name, backup)
+    site.up("n1", "n2")
+    for name in site.names:
+        site.advice(name, "other_history", "the same data, with `raftkv recover`")
+    site.follow_recover_advice("n3")
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+
+
+def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n3", "k", "after the backup")
+    site.down()
+    for name in ("n1", "n2"):
+        site.restore(name, backup)
+    site.up("n1", "n2")
+    site.put("n1", "restored", "yes")
+    site.up("n3", flags=("--rejoin",))  # which must not make it give up the earlier history
+    site.assert_serves_nothing("n3")
+    assert site.get("n1", "k") == b"old"
+    assert not any((site.directory / "n3").glob("preserved-*"))
+    site.follow_replace_advice("n3", at="n1")
+    site.wait_healthy(*site.names)
+    assert "after the backup" in site.lost_writes("n1")
+
+
+def test_a_surviving_majority_wins_against_a_second_bootstrap(site: Site) -> None:
+    """n3 and n4 survive as two of the voters n2, n3 and n4. The founders n1 and n2 have lost their disks."""
+    site.up("n4", flags=("--join", site.client["n1"]))
+    site.wait_healthy(*site.names, "n4")
+    site.run("n2", "member", "remove", "n1")
+    site.put("n3", "k", "acknowledged")
+    site.get("n4", "k")
+    site.down()
+    for name in ("n1", "n2"):
+        shutil.rmtree(site.directory / name)
+    site.up("n1", "n2")
+    site.put("n1", "second", "bootstrap")
+    site.up("n3", "n4")
+    assert site.get("n3", "k") == b"acknowledged"
+    for name in ("n1", "n2"):
+        site.assert_serves_nothing(name)
+    site.down()
+    site.up("n1", "n2")
+    site.assert_serves_nothing("n1")  # also without the winner in sight
+    site.up("n3", "n4")
+    site.follow_replace_advice("n2", at="n3")
+    site.wait_healthy("n2", "n3", "n4")
+    assert site.get("n2", "k") == b"acknowledged"
+    assert "bootstrap" in site.lost_writes("n3")
+
+
+def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: Site) -> None:
+    site.down("n3")
+    site.up("n4", flags=("--join", site.client["n2"]))
+    until(lambda: any(each.get("name") == "n4" and "isLearner" not in each for each in site.members("n2")))
+    site.run("n2", "member", "remove", "n1")
+    site.put("n4", "k", "new")
+    site.down("n1", "n2")
+    site.up("n3")
+    assert site.get("n3", "k") == b"new"
+    assert not site.events("n4", "not_a_member")
+
+
+def test_two_rescued_directories_get_advice_that_needs_no_leader(site: Site) -> None:
+    site.get("n2", "k")
+    site.down()
+    for name in ("n1", "n2"):
+        shutil.copytree(shutil.move(site.directory / name, site.directory / f"dying-{name}"), site.directory / name)
+    site.up("n1", "n2")
+    site.advice("n1", "store_not_on_record", "run `raftkv recover` on the data directories that are left")
+    site.follow_recover_advice("n1", "n2")
+    site.wait_healthy(*site.names)
+    assert site.get("n3", "k") == b"old"
+
+
+def snapshot_volume(site: Site, name: str) -> None:
+    site.get(name, "k")
+    site.down(name)
+    shutil.copytree(site.directory / name, site.directory / "volume")
+    site.up(name)
+
+
+def roll_back_volume(site: Site, name: str) -> None:
+    """As a volume snapshot does, this keeps birth times and leaves no newer file."""
+    data, volume = site.directory / name, site.directory / "volume"
+    for path in data.iterdir():
+        if path.name not in ("store", "log.watermark"):
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
+    subprocess.run(["cp", "-a", f"{volume}/.", data], check=True)
+
+
+def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
+    snapshot_volume(site, "n2")
+    site.wait_healthy(*site.names)
+    for leader in ("n2", "n1"):  # whoever leads, n1 sees n2 in a later term
+        until(lambda: site.call("n1", "maintenance/status").get("leader"))
+        site.run("n1", "move-leader", leader, f"--endpoints={','.join(site.endpoints)}")
+        site.put("n2", "k", "new")
+    site.down("n2")
+    roll_back_volume(site, "n2")
+    site.up("n2")
+    advice = site.advice("n2", "store_not_on_record", "member replace")
+    assert site.events("n2", "store_lost")
+    assert not site.events("n2", "store_copied")
+    site.run("n1", *shlex.split(advice.split("`")[1])[1:])
+    site.wait_healthy(*site.names)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, is_compacted: bool) -> None:
+    snapshot_volume(site, "n2")
+    site.run("n1", "move-leader", "n1", f"--endpoints={','.join(site.endpoints)}")
+    site.get("n3", "k")  # n3 knows the present term, so that the next leader has a later one
+    site.down("n3")
+    revision = site.put("n1", "k", "acknowledged")
+    site.down()
+    roll_back_volume(site, "n2")
+    site.up("n2", "n3", flags=("--snapshot-entries=100", "--snapshot-catchup-entries=10"))
+    with raftkv.Client(site.client["n3"], timeout=30) as client:
+        for number in range(150 if is_compacted else 1):
+            client.put(f"other{number}", "")
+    if is_compacted:  # a restart empties the leader's cache of entries
+        until(lambda: site.events("n2", "compacted") and site.events("n3", "compacted"))
+        site.down()
+        site.up("n2", "n3")
+        site.put("n3", "other", "")
+    site.up("n1")
+    assert "acknowledged" in site.lost_writes("n3")
+    assert f"{revision}" in site.run("n3", "alarm", "list")
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"old"
+    assert "LOST_WRITES" in site.run("n3", "alarm", "disarm")
+
+
+def test_a_restored_node_leaves_nodes_of_the_last_release_alone(tmp_path: Path, last_release: Release) -> None:
+    with Site(tmp_path) as site:
+        site.command = last_release.command
+        site.up(*site.names)
+        site.wait_healthy(*site.names)
+        site.put("n1", "k", "old")
+        backup = site.save("n1", "backup")
+        site.put("n2", "k", "new")
+        site.get("n3", "k")
+        site.down()
+        site.restore("n1", backup)
+        site.command = Nodes.command
+        site.up("n1")
+        site.command = last_release.command
+        site.up("n2", "n3")
+        assert (site.get("n2", "k"), site.term("n2") < 1000) == (b"new", True)
+        site.assert_serves_nothing("n1")
