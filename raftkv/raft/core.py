@@ -152,6 +152,7 @@ class Raft:
         # Used only by a leader.
         self.progress: dict[NodeId, Progress] = {}  # replication state of each peer; empty in other roles
         self.term_start_index: Index = 0  # the index of the first entry of this term
+        self.term_start_data = b""  # the data of that entry, which must have no effect
         self.heartbeat_token = 0  # the sequence number of the latest heartbeat round; the replies echo it
         self.leader_since = 0  # the tick at which this node became leader
         self.commit_at_last_heartbeat: Index = 0  # used to judge whether a learner has caught up
@@ -668,9 +669,9 @@ class Raft:
         self.term_start_index = log.last + 1
         self.thrifty.reset()
         self.event("became_leader")
-        # Append an empty entry. Inherited entries commit only together with an entry of this term (Ongaro 3.6.2). Until
+        # Append a no-op. Inherited entries commit only together with an entry of this term (Ongaro 3.6.2). Until
         # such an entry is committed, the leader does not know the true commit index (Ongaro 6.4).
-        self.append_as_leader([Entry(self.term_start_index, self.term, EntryKind.NORMAL, b"")])
+        self.append_as_leader([Entry(self.term_start_index, self.term, EntryKind.NORMAL, self.term_start_data)])
 
     def _reset_election_timer(self) -> None:
         self.election_elapsed = 0

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import enum
 import struct
+import zlib
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
@@ -49,6 +50,19 @@ class Entry:
     data: bytes
 
 
+class EntryMark(NamedTuple):
+    """Identifies an entry without relying on log matching, which a rolled-back disk can break."""
+
+    log_index: Index = 0
+    term: Term = 0
+    checksum: int = 0
+    """Of the entry's data; 0 if unknown."""
+
+    @classmethod
+    def of(cls, entry: Entry) -> EntryMark:
+        return cls(entry.index, entry.term, zlib.crc32(entry.data) | 1)
+
+
 @dataclass(frozen=True, slots=True)
 class HardState:
     """Term, vote and commit index, as written to disk.
@@ -64,7 +78,7 @@ class HardState:
 
 
 TERM_STARTS_MAX = 256
-"""A node remembers where this many of the latest terms begin, even after it has compacted their entries. A leader can
+"""A node remembers the first entries of this many of the latest terms, even after it has compacted them. It can
 then tell whether another node's committed entry was ever part of its log."""
 
 ORIGINS_MAX = 16

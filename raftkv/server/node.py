@@ -31,7 +31,15 @@ from raftkv.replica.replica import Replica
 from raftkv.rpc.server import Server
 from raftkv.server import listeners, open_files, process_tuning, services
 from raftkv.server.config import NodeConfig
-from raftkv.server.disk.node_storage import EXIT_FATAL, JoinInfo, NodeStorage, exit_fatal, fill_in_node_name, must_join
+from raftkv.server.disk.node_storage import (
+    EXIT_FATAL,
+    JoinInfo,
+    NodeStorage,
+    exit_fatal,
+    fill_in_node_name,
+    interrupted_join,
+    must_join,
+)
 from raftkv.server.errors import OutOfService, RequestError, Stopping
 from raftkv.server.health.service import HealthService
 from raftkv.server.http.ports import HttpPorts
@@ -118,24 +126,21 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
 def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:
     """If the state is marked as corrupt, move it aside for later investigation.
 
-    Return what the node needs to rejoin its cluster, or None if nothing was moved.
+    Return what the node needs to rejoin its cluster, or None if it has nothing to do with that.
     """
     set_aside_result = set_aside(config.data_dir)
     if set_aside_result is None:
-        return None
-    path, cluster_info = set_aside_result
+        return interrupted_join(config.data_dir)
+    path, facts = set_aside_result
     structlog.get_logger().error(
         "replica_set_aside",
         node=config.name,
         path=str(path),
         detail="it may hold writes that the cluster lacks; raftkv never deletes it"
-        if "cause" in cluster_info
+        if "cause" in facts
         else "kept so that you can investigate why it differed; delete it if you do not need it",
     )
-    if "members" not in cluster_info:
-        return None  # the cluster is not formed yet, so the node takes part in that as at its first start
-    members = {int(node, 16): (name, address) for node, (name, address) in cluster_info["members"].items()}
-    return JoinInfo(int(cluster_info["cluster"], 16), int(cluster_info["node"], 16), members, "cause" in cluster_info)
+    return JoinInfo.from_facts(facts)
 
 
 def _first_leaf_exception(error: BaseException) -> BaseException:

@@ -208,7 +208,15 @@ class Runtime:
         self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
         self._last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
         self.gate_host = NodeGateHost(
-            config, storage, self._raft, self.peers, self.incoming, self.write_log, lambda: self._on_corrupt_state(True)
+            config,
+            storage,
+            self._raft,
+            self.peers,
+            self.incoming,
+            incarnation,
+            self.write_log,
+            raise_alarm=corruption_host.propose_alarm,
+            restart=lambda: self._on_corrupt_state(is_marked_for_replacement=True),
         )
         self.gate = self.gate_host.gate  # admits peers, and knows whether this node's data may be used
         self.freshness = Freshness(self._read_without_timeout)  # tracks how stale this node's state can be

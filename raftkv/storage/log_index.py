@@ -63,10 +63,10 @@ class LogIndex:
             raise Compacted(f"index {index} is compacted; the log starts at {self.first}")
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
-    def term_starts(self, high: int) -> list[tuple[int, int]]:
-        """Return the index and term with which each run begins, up to the index `high`."""
+    def term_starts(self, high: int) -> list[int]:
+        """Return the indexes up to `high` of the entries that begin a term."""
         with self._lock:
-            return [run for run in zip(self._run_starts, self._run_terms, strict=True) if run[0] <= high]
+            return [index for index in self._run_starts if self.first <= index <= high]
 
     def recent(self, low: int, high: int) -> tuple[int, list[Entry]]:
         """Return the cached part of [low, high) as (first index, entries). Return (high, []) if nothing is cached.

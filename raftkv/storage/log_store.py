@@ -25,7 +25,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftkv.file_sync import sync_directory
-from raftkv.raft.types import TERM_STARTS_MAX, Compacted, ConfState, Entry, HardState, SnapshotMeta
+from raftkv.raft.types import TERM_STARTS_MAX, Compacted, ConfState, Entry, EntryMark, HardState, SnapshotMeta
 from raftkv.storage import keys, log_opening
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import Engine, EngineOptions, error_text
@@ -69,7 +69,7 @@ class LogStore:
         self.history = loaded.history
         """What `save_history` was last given; empty if it was never called."""
         self.term_starts = loaded.term_starts
-        """The index and term of the first entry of each of the latest terms in the compacted prefix."""
+        """The first entry of each of the latest terms in the compacted prefix."""
         self.batch_at_open = loaded.tail.batch
         """The number of the last batch that `open` found."""
         self.path = engine.path
@@ -215,7 +215,7 @@ class LogStore:
         self._write_batch(batch, self._tail)
         self.history = history
 
-    def save_term_starts(self, starts: Sequence[tuple[int, int]]) -> None:
+    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
         """Replace `term_starts` with those of a snapshot."""
         self.term_starts = list(starts)
         batch = self._engine.batch(sync=True)
@@ -276,9 +276,8 @@ class LogStore:
         assert meta.term == self._index.term(meta.index), f"cannot compact to {meta.index}: the terms differ"
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
-        _, known_term = self.term_starts[-1] if self.term_starts else (0, 0)
-        if meta.term > known_term:
-            new_starts = [(index, term) for index, term in self._index.term_starts(meta.index) if term > known_term]
+        if indexes := self._index.term_starts(meta.index)[-TERM_STARTS_MAX:]:
+            new_starts = [EntryMark.of(self.entries(index, index + 1, 0)[0]) for index in indexes]
             self.term_starts = [*self.term_starts, *new_starts][-TERM_STARTS_MAX:]
             batch.put(keys.KEY_TERM_STARTS, keys.encode_term_starts(self.term_starts))
         self._write_batch(batch, replace(self._tail, commit=max(self._tail.commit, meta.index)))

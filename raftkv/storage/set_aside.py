@@ -112,6 +112,15 @@ def read_facts(directory: Path) -> Mapping[str, Any] | None:
     return facts
 
 
+def newest_facts(data_dir: Path) -> Mapping[str, Any]:
+    """Return the facts of the data that was last set aside, or nothing."""
+    markers = [*data_dir.glob(f"evidence-*/{_MARKER_FILE}"), *data_dir.glob(f"preserved-*/{_MARKER_FILE}")]
+    try:
+        return read_facts(max(markers, key=lambda path: path.stat().st_mtime).parent) or {}
+    except (ValueError, OSError):  # none, or damaged; old evidence must not keep a node from starting
+        return {}
+
+
 def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     """Move the files of a marked node to a directory of their own. Return that directory and the facts of `mark`.
 

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.storage.set_aside import mark
 from tests.compat.clusters import until
 from tests.integration.nodes import Nodes
 from tests.integration.released import Release
@@ -299,30 +300,78 @@ def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
     site.wait_healthy(*site.names)
 
 
-@pytest.mark.parametrize("is_compacted", [False, True])
-def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, is_compacted: bool) -> None:
+def lose_a_write(site: Site, elections: int) -> int:
+    """Only n1 keeps a write that n2 had too, because n2 is rolled back past some elections. Return its revision."""
+    site.run("n1", "move-leader", "n3", f"--endpoints={','.join(site.endpoints)}")
     snapshot_volume(site, "n2")
-    site.run("n1", "move-leader", "n1", f"--endpoints={','.join(site.endpoints)}")
-    site.get("n3", "k")  # n3 knows the present term, so that the next leader has a later one
     site.down("n3")
+    site.put("n1", "elected", "")
+    for leader in ("n1", "n2") * (elections // 2):
+        site.run("n1", "move-leader", leader, f"--endpoints={site.client['n1']},{site.client['n2']}")
     revision = site.put("n1", "k", "acknowledged")
     site.down()
     roll_back_volume(site, "n2")
     site.up("n2", "n3", flags=("--snapshot-entries=100", "--snapshot-catchup-entries=10"))
+    site.put("n3", "later", "acknowledged too")
+    return revision
+
+
+@pytest.mark.parametrize(("elections", "writes"), [(1, 0), (1, 150), (6, 0)])
+def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, elections: int, writes: int) -> None:
+    """After one election the term of the lost write is used again; after more, n1 returns with the highest term."""
+    revision = lose_a_write(site, elections)
     with raftkv.Client(site.client["n3"], timeout=30) as client:
-        for number in range(150 if is_compacted else 1):
+        for number in range(writes):
             client.put(f"other{number}", "")
-    if is_compacted:  # a restart empties the leader's cache of entries
+    if writes:  # a restart empties the leader's cache of entries
         until(lambda: site.events("n2", "compacted") and site.events("n3", "compacted"))
         site.down()
         site.up("n2", "n3")
         site.put("n3", "other", "")
     site.up("n1")
     assert "acknowledged" in site.lost_writes("n3")
-    assert f"{revision}" in site.run("n3", "alarm", "list")
+    assert f" to {revision};" in site.run("n3", "alarm", "list")
     site.wait_healthy(*site.names)
-    assert site.get("n1", "k") == b"old"
+    assert (site.get("n1", "k"), site.get("n1", "later")) == (b"old", b"acknowledged too")
     assert "LOST_WRITES" in site.run("n3", "alarm", "disarm")
+
+
+def test_so_does_a_removed_node_that_has_the_lost_write(site: Site) -> None:
+    lose_a_write(site, elections=1)
+    site.run("n3", "member", "remove", "n1")
+    site.up("n1")
+    until(lambda: site.call("n3", "maintenance/alarm").get("alarms"))
+    site.advice("n1", "not_a_member", "except for any preserved-*")
+    (preserved,) = (site.directory / "n1").glob("preserved-*")
+    assert "acknowledged" in site.run("n3", "lost-writes", str(preserved), "--from-revision=1")
+
+
+def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Site) -> None:
+    cluster_id = int(site.call("n1", "maintenance/status")["header"]["cluster_id"])
+    ids = {each["name"]: f"{int(each['ID']):x}" for each in site.members("n1")}
+    members = {ids[name]: (name, site.peer[name]) for name in ids}
+    site.down()
+    for name in ("n1", "n2"):
+        facts = {"term": 1, "index": 1, "cluster": f"{cluster_id:x}", "node": ids[name], "members": members}
+        mark(site.directory / name, facts)
+    site.up("n1", "n2")
+    site.down()
+    site.up("n1", "n2")
+    for name in ("n1", "n2"):
+        until(lambda name=name: "no state yet" in str(site.call(name, "maintenance/status").get("errors")))
+        assert not site.events(name, "pre_campaign")
+
+
+def test_a_node_joins_under_a_leader_of_the_last_release(site: Site, last_release: Release) -> None:
+    site.down("n2")
+    site.command = last_release.command
+    site.up("n2")
+    site.get("n2", "k")
+    site.run("n1", "move-leader", "n2", f"--endpoints={','.join(site.endpoints)}")
+    site.command = Nodes.command
+    site.up("n4", flags=("--join", site.client["n2"]))
+    site.wait_healthy(*site.names, "n4")
+    assert not any((site.directory / "n4").glob("preserved-*"))
 
 
 def test_a_restored_node_leaves_nodes_of_the_last_release_alone(tmp_path: Path, last_release: Release) -> None:

@@ -13,7 +13,7 @@ import pytest
 from raftkv.raft import core, replication
 from raftkv.raft.types import INDEX_MAX, Promise
 from raftkv.replica import recovery
-from raftkv.replica.admission import evidence
+from raftkv.replica.admission import evidence, gate
 from raftkv.replica.admission.gate import Gate
 from raftkv.replica.admission.history import History
 from raftkv.sim.operator import node
@@ -78,12 +78,15 @@ def a_rolled_back_node_keeps_its_id(patch: pytest.MonkeyPatch) -> None:
 
 def lost_writes_are_repaired_away(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(replication, "_contradicts_commit", lambda raft, message: False)
-    patch.setattr(evidence, "leader_lacks_entries_of", lambda raft, greeting, term_starts: False)
     a_snapshot_hides_lost_writes(patch)
 
 
 def a_snapshot_hides_lost_writes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(evidence, "contradicts", lambda entry, others: False)
+    patch.setattr(evidence.Evidence, "has_forked_from", lambda self, greeting: False)
+
+
+def leaders_of_one_term_look_alike(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(gate, "encode_batch", lambda groups: b"")
 
 
 def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
@@ -110,6 +113,7 @@ MUTANTS = {
     a_rolled_back_node_keeps_its_id: 0,
     lost_writes_are_repaired_away: 0,
     a_snapshot_hides_lost_writes: 0,
+    leaders_of_one_term_look_alike: 0,
     the_term_of_a_copy_rises_by_one: 0,
     copies_repeat_revisions: 0,
     recover_counts_every_directory: 0,

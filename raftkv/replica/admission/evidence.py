@@ -1,66 +1,86 @@
-"""Finds out whether a leader lacks entries that a peer has committed.
+"""Finds out whether the logs of two nodes of one history have forked: each has committed what the other cannot have.
 
-Raft rules this out. It happens when a disk that had such an entry was rolled back, and voted before any node that knew
-better was reachable.
+Raft rules this out. It happens when a disk is rolled back, and votes before any node that knows better is reachable.
+That disk can even elect a second leader in one term. So each leader makes the first entry of its term unique, and nodes
+remember those entries beyond compaction.
 """
 
 from __future__ import annotations
 
-import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
-from raftkv.raft.types import TERM_STARTS_MAX, Index, Term
-from raftkv.replica.admission.greeting import EntryMark, Greeting
+from raftkv.raft.types import TERM_STARTS_MAX, EntryMark, Index
+from raftkv.replica.admission.greeting import Greeting
 
 
 def mark_of(log: Log, index: Index) -> EntryMark:
     """Return the mark of the entry at `index`. Its term is 0 if the log does not know it."""
     entries = log.slice(index, index + 1, 0) if log.first <= index <= log.last else None
-    return EntryMark(index, log.term(index) or 0, zlib.crc32(entries[0].data) | 1 if entries else 0)
+    return EntryMark.of(entries[0]) if entries else EntryMark(index, log.term(index) or 0)
 
 
-def leader_lacks_entries_of(raft: Raft, greeting: Greeting, term_starts: Iterable[tuple[Index, Term]]) -> bool:
-    """Return whether the log of the leader `raft` contradicts that of the peer which sent `greeting`.
+class Evidence:
+    """What one node knows of its committed entries."""
 
-    Args:
-        term_starts: the index and term of some committed entries that the leader has compacted.
-    """
-    log, committed, newest = raft.log, greeting.committed, greeting.newest
-    if greeting.term > raft.term:
-        return False  # a later leader may have committed what this one lacks
-    # A rolled-back voter can elect a second leader in one term. Then entries differ although their terms are equal.
-    for theirs in (committed, newest):
-        own = mark_of(log, theirs.log_index)
-        if own.term == theirs.term and own.checksum and theirs.checksum and own.checksum != theirs.checksum:
-            return True
-    if newest.term == raft.term and newest.log_index > log.last:
-        return True
-    if not committed.term:
+    def __init__(self, raft: Raft, compacted_term_starts: Callable[[], Sequence[EntryMark]]) -> None:
+        self._raft = raft
+        self._compacted_term_starts = compacted_term_starts
+        self._term_starts: list[EntryMark] = []
+
+    def term_starts(self) -> Sequence[EntryMark]:
+        """Return the first entry of each of the latest committed terms, as far as it is known."""
+        log, starts = self._raft.log, self._term_starts
+        known_term = starts[-1].term if starts else 0
+        starts += [start for start in self._compacted_term_starts() if start.term > known_term]
+        term = max(starts[-1].term if starts else 0, log.term(log.first - 1) or 0)
+        while term < (log.term(log.commit) or 0):
+            last_of_term, _ = log.find_conflict_by_term(log.commit, term)
+            start = mark_of(log, last_of_term + 1)
+            if start.term <= term:
+                break  # it is being compacted, and comes with `_compacted_term_starts` next time
+            starts.append(start)
+            term = start.term
+        del starts[:-TERM_STARTS_MAX]
+        return starts
+
+    def replace_term_starts(self, starts: Sequence[EntryMark]) -> None:
+        """Take the term starts of a snapshot."""
+        self._term_starts = list(starts)
+
+    def has_forked_from(self, greeting: Greeting) -> bool:
+        """Return whether this node and the sender of `greeting` have committed entries that exclude each other."""
+        raft, log = self._raft, self._raft.log
+        own, other = mark_of(log, log.commit), greeting.committed
+        own_starts, other_starts = self.term_starts(), greeting.term_starts
+        own_by_term = {start.term: start for start in own_starts}
+        return (
+            any(own_by_term.get(start.term, start) != start for start in other_starts)
+            or any(_contradict(other, mark) for mark in (own, *own_starts))
+            or any(_contradict(own, mark) for mark in other_starts)
+            or (other.log_index <= log.commit and _contradict(other, mark_of(log, other.log_index)))
+            or (raft.leader == raft.node_id and self._leader_lacks_entries_of(greeting))
+        )
+
+    def _leader_lacks_entries_of(self, greeting: Greeting) -> bool:
+        """A leader has all entries of its own term, and all that were committed before."""
+        raft, log, newest = self._raft, self._raft.log, greeting.newest
+        if greeting.term > raft.term:
+            return False
+        own = mark_of(log, newest.log_index)
+        return (
+            greeting.committed.log_index > log.last
+            or _contradict(greeting.committed, mark_of(log, greeting.committed.log_index))
+            or (newest.term == raft.term and newest.log_index > log.last)
+            or (newest.term == own.term and _contradict(newest, own))
+        )
+
+
+def _contradict(one: EntryMark, other: EntryMark) -> bool:
+    """Return whether two entries cannot be in one log, along which terms never decrease."""
+    if not (one.term and other.term):
         return False
-    if committed.log_index > log.last:
-        return True
-    if (own_term := log.term(committed.log_index)) is not None:
-        return own_term != committed.term
-    return contradicts(committed, (*term_starts, (log.first - 1, log.term(log.first - 1) or 0)))
-
-
-def contradicts(entry: EntryMark, others: Iterable[tuple[Index, Term]]) -> bool:
-    """Return whether `entry` cannot be in one log with entries of these indexes and terms, which never decrease."""
-    return any(
-        (entry.log_index >= index and entry.term < term) or (entry.log_index <= index and entry.term > term)
-        for index, term in others
-    )
-
-
-def committed_term_starts(log: Log, compacted: Sequence[tuple[Index, Term]]) -> tuple[tuple[Index, Term], ...]:
-    """Return `compacted`, followed by the index and term of the first entry of each later committed term."""
-    starts, index = list(compacted), log.first - 1
-    while index <= log.commit:
-        term = log.term(index) or 0
-        if term and not (starts and starts[-1][1] >= term):
-            starts.append((index, term))
-        last_of_term, _ = log.find_conflict_by_term(log.commit, term)
-        index = max(index, last_of_term) + 1
-    return tuple(starts[-TERM_STARTS_MAX:])
+    if one.log_index == other.log_index:
+        return one.term != other.term or bool(one.checksum and other.checksum and one.checksum != other.checksum)
+    return one.term != other.term and (one.term < other.term) != (one.log_index < other.log_index)

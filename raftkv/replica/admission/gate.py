@@ -22,12 +22,14 @@ from typing import Final, NamedTuple, Protocol
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, Heartbeat, PreVote, Vote
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import Index, NodeId, Role, Store, StoreId, Term
-from raftkv.replica.admission import evidence, standing
+from raftkv.raft.types import EntryMark, Index, NodeId, Role, Store, StoreId
+from raftkv.replica.admission import standing
+from raftkv.replica.admission.evidence import Evidence, mark_of
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
+from raftkv.state.commands import Group, encode_batch
 from raftkv.state.machine import StateMachine
 
 NOT_A_MEMBER_SUFFIX: Final = "is no member"
@@ -68,10 +70,10 @@ class GateHost(Protocol):
     def new_history(self) -> tuple[int, int]:
         """Return a random id above `LEGACY_ID`, and the Unix time."""
 
-    def term_starts(self) -> Sequence[tuple[Index, Term]]:
-        """Return the index and term with which the latest terms in the compacted part of the log begin."""
+    def term_starts(self) -> Sequence[EntryMark]:
+        """Return the first entries of the latest terms in the compacted part of the log."""
 
-    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
         """Store what `term_starts` is to return from now on."""
 
     @property
@@ -88,6 +90,9 @@ class GateHost(Protocol):
 
     def close(self, caller: Caller) -> None:
         """End a peer's stream, so that the peer dials again."""
+
+    def report_lost_writes(self, former_member: NodeId) -> None:
+        """Raise the alarm for a node with writes that the cluster lacks, which cannot do so as it is no member."""
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         """Preserve the data and restart without it.
@@ -109,6 +114,7 @@ class Gate:
         host: GateHost,
         *,
         cluster_id: int,
+        incarnation: int,
         address: str,
         redial_ticks: int,
         rejoins: bool,
@@ -116,6 +122,7 @@ class Gate:
         """
         Args:
             history: see `history_at_start`.
+            incarnation: a random number that no other process of this node has.
             address: where this node listens for peers.
             redial_ticks: a running peer dials at least this often until it is admitted.
             rejoins: whether the operator allows this node to join a running cluster that was there before its history.
@@ -126,6 +133,11 @@ class Gate:
         self._address = address
         self._redial_ticks = redial_ticks
         self._rejoins = rejoins
+        self._evidence = Evidence(raft, host.term_starts)
+        # A group without commands, which makes the entry unique.
+        raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
+        self._snapshot_term_starts: Sequence[EntryMark] = ()  # those of the snapshot that is being received
+        self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
         self.history = history
         self.standing = standing.GOOD
         self.callers: dict[Caller, None] = {}  # an ordered set
@@ -176,7 +188,7 @@ class Gate:
 
     def greeting(self, peer: NodeId, *, with_snapshot: bool = False) -> Greeting:
         """Return this node's greeting for `peer`."""
-        raft, log = self._raft, self._raft.log
+        raft, log, term_starts = self._raft, self._raft.log, self._evidence.term_starts()
         return Greeting(
             cluster_id=self._cluster_id,
             address=self._address,
@@ -188,13 +200,13 @@ class Gate:
             yours=raft.promise_of(peer),
             history=self.history,
             applied=self._applied,
-            committed=evidence.mark_of(log, log.commit),
-            newest=evidence.mark_of(log, log.last),
+            committed=mark_of(log, log.commit),
+            newest=mark_of(log, log.last),
             has_data=self._has_data,
             is_formed=self._is_formed,
-            has_leader=self._has_leader,
+            leader=raft.leader if self._has_leader else 0,
             invited=self._invited.get(peer, 0),
-            term_starts=evidence.committed_term_starts(log, self._host.term_starts()) if with_snapshot else (),
+            term_starts=tuple(term_starts if with_snapshot else term_starts[-1:]),
         )
 
     # Streams.
@@ -221,23 +233,11 @@ class Gate:
         self._hear(sender, greeting)
         refusal = self._objection(sender, greeting) or self._objection_to_store(sender, greeting)
         if refusal is None and is_snapshot:
-            refusal = self._prepare_for_snapshot(sender, greeting)
+            self._snapshot_term_starts = greeting.term_starts
+            if not self.history.id:
+                self._bind_to_leader(greeting)
         self.update()
         return refusal and refusal._replace(greeting=self.greeting(sender))
-
-    def _prepare_for_snapshot(self, sender: NodeId, greeting: Greeting) -> Refusal | None:
-        """Make sure that a snapshot from `sender` cannot replace writes that it lacks."""
-        raft = self._raft
-        committed = evidence.mark_of(raft.log, raft.log.commit)
-        if committed.term and evidence.contradicts(committed, greeting.term_starts):
-            if greeting.term >= raft.term:
-                self._start_over(standing.AHEAD_OF_CLUSTER, (sender, greeting))
-            return Refusal("the snapshot lacks entries that this node has committed")
-        if not self.history.id:
-            self._bind(greeting.history or LEGACY)
-        if greeting.term_starts:
-            self._host.save_term_starts(greeting.term_starts)
-        return None
 
     def closed(self, caller: Caller) -> None:
         """Handle the end of an admitted stream."""
@@ -255,8 +255,8 @@ class Gate:
         """Handle the refusal of this node's stream."""
         if refusal.greeting is not None:
             self._hear(peer, refusal.greeting)
-        if refusal.verdict is Verdict.LOST_WRITES:
-            self._start_over(standing.AHEAD_OF_CLUSTER, (peer, refusal.greeting or _NO_GREETING))
+            if refusal.verdict is Verdict.FORKED:
+                self._hear_of_fork(peer, refusal.greeting)
         # An older version also refuses members that it has not heard of yet, so it is believed only if no data is at
         # stake.
         if refusal.verdict is Verdict.REMOVED or (
@@ -278,7 +278,7 @@ class Gate:
         other = greeting.history
         if isinstance(message, (Append, Heartbeat)):
             if not own.id and message.term >= raft.term:
-                self._bind(other or LEGACY)
+                self._bind_to_leader(greeting)
         elif isinstance(message, (PreVote, Vote)):
             if self._is_waiting_for_greetings():
                 return False
@@ -353,14 +353,10 @@ class Gate:
             return Refusal("another history: the nodes' data stems from different bootstraps, restores or recoveries")
         if self._is_stopped:
             return Refusal(f"this node is out of service: {self.standing.reason}")
+        if greeting.store.id in self._forked_at:
+            return Refusal("the nodes have committed different entries, after a disk was rolled back", Verdict.FORKED)
         if self._is_removed(sender, greeting):
             return Refusal(f"node {sender:x} {NOT_A_MEMBER_SUFFIX}", Verdict.REMOVED)
-        if (
-            raft.role is Role.LEADER
-            and greeting.has_data
-            and evidence.leader_lacks_entries_of(raft, greeting, self._host.term_starts())
-        ):
-            return Refusal(f"node {sender:x} has committed entries that the leader lacks", Verdict.LOST_WRITES)
         return None
 
     def _is_removed(self, peer: NodeId, greeting: Greeting) -> bool:
@@ -389,7 +385,7 @@ class Gate:
             if self.history.id == 0 and is_recorded and not self.history.excludes(other):
                 self._bind(other)
             elif self.history.id == LEGACY_ID != other.id and (
-                is_recorded or self._has_on_record(sender, greeting.store)
+                is_recorded or self._has_on_record(sender, greeting.store) or self._follows_older_peer(greeting)
             ):
                 self._bind(other)  # an older version has filled this log, and stored no id
         if self._is_foreign(sender, greeting):
@@ -408,18 +404,33 @@ class Gate:
             self._is_latecomer |= not (greeting.yours.store and self._is_own(greeting.yours.store))
             self._is_unrecorded = greeting.yours.store not in (0, raft.store.id)
         self._has_met_backup |= other is not None and bool(other.origin)
+        if greeting.store.id in self._forked_at or self._has_forked_from(greeting):
+            self._hear_of_fork(sender, greeting)
+
+    def _has_forked_from(self, greeting: Greeting) -> bool:
+        return greeting.has_data and self._has_data and self._evidence.has_forked_from(greeting)
+
+    def _hear_of_fork(self, peer: NodeId, greeting: Greeting) -> None:
+        """Refuse the peer from now on, whatever its term. The side that has a leader goes on."""
+        raft, is_new = self._raft, greeting.store.id not in self._forked_at
+        self._forked_at[greeting.store.id] = raft.now
+        if greeting.leader == peer and raft.leader in (0, peer):
+            self._start_over(standing.AHEAD_OF_CLUSTER, (peer, greeting))
+        elif is_new and raft.role is Role.LEADER and not raft.may_be_member(peer):
+            self._host.report_lost_writes(peer)
 
     def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
         other = greeting.history or LEGACY
         is_same_cluster = greeting.cluster_id == self._cluster_id
-        if is_same_cluster and other.id == LEGACY_ID and self._has_on_record(sender, greeting.store):
+        is_kin = self._has_on_record(sender, greeting.store) or self._follows_older_peer(greeting)
+        if is_same_cluster and other.id == LEGACY_ID and is_kin:
             return  # it takes this history's id when it hears from this node
         is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.store_records
         self._rivals[sender] = _Rival(greeting, self._raft.now, is_related)
         cluster = (sender, greeting) if greeting.is_formed else None
         if greeting.invited == self._raft.store.id or self._has_nothing_to_lose(sender, greeting):
             self._start_over(standing.BESIDE_RUNNING_CLUSTER, cluster)
-        elif is_related and greeting.has_leader and self._was_begun_beside(sender, greeting):
+        elif is_related and greeting.leader and self._was_begun_beside(sender, greeting):
             if self._has_data:
                 self._save(replace(self.history, is_superseded=True))
             if self._rejoins:
@@ -428,12 +439,12 @@ class Gate:
     def _has_nothing_to_lose(self, rival: NodeId, greeting: Greeting) -> bool:
         """Return whether this node was bound by an attempt to form the cluster, and another attempt has prevailed."""
         own, other, founders = self.history, greeting.history or LEGACY, self._raft.conf.founders
-        if not own.id or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
+        if own.id in (0, LEGACY_ID) or own.origin not in (0, other.origin) or self._has_data or other.is_superseded:
             return False
         if greeting.cluster_id != self._cluster_id or self._follows_formed_cluster:
             return False
         if greeting.has_data:
-            return greeting.has_leader or not greeting.is_formed
+            return bool(greeting.leader) or not greeting.is_formed
         # Neither has data. Founders are needed for the forming, so the others give way to them.
         is_equal = own.origin == other.origin and not self._is_latecomer
         return is_equal and (rival in founders, other.id) > (self._raft.node_id in founders, own.id)
@@ -448,6 +459,15 @@ class Gate:
             return not claims_rival
         own, other = self.history, greeting.history or LEGACY
         return (own.began_s, own.id) > (other.began_s, other.id)
+
+    def _bind_to_leader(self, greeting: Greeting) -> None:
+        """A leader of an older version names no history, but its followers may."""
+        followers = [other.history for other in self._greetings.values() if other.is_formed and other.history]
+        self._bind(greeting.history or next(iter(followers), LEGACY))
+
+    def _follows_older_peer(self, greeting: Greeting) -> bool:
+        """Return whether the sender's leader runs an older version, and is a peer of this node too."""
+        return any(caller.node == greeting.leader and caller.greeting.history is None for caller in self.callers)
 
     def _bind(self, history: History) -> None:
         self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
@@ -484,9 +504,12 @@ class Gate:
                 self._close(caller)  # its next greeting has the details
         elif event.kind == "became_leader":
             for caller in list(self.callers):
-                refusal = self._objection(caller.node, caller.greeting)
-                if refusal is not None and refusal.verdict is Verdict.LOST_WRITES:
+                if self._has_forked_from(caller.greeting):
                     self._close(caller)  # before a snapshot can replace its data
+        elif event.kind == "snapshot_accepted" and self._snapshot_term_starts:
+            starts = [start for start in self._snapshot_term_starts if start.log_index <= self._raft.log.commit]
+            self._evidence.replace_term_starts(starts)
+            self._host.save_term_starts(starts)
 
     def invite(self, member: NodeId) -> None:
         """If `member` runs in another history, tell it to join this one."""
@@ -499,8 +522,7 @@ class Gate:
         raft = self._raft
         if self._follows_formed_cluster:
             self._leader_seen_at = raft.now
-        expired_at = raft.now - RIVAL_REDIALS * self._redial_ticks
-        self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > expired_at}
+        self._rivals = {peer: rival for peer, rival in self._rivals.items() if rival.heard_at > self._silent_before}
         if self._is_latecomer and self.history.id and raft.conf.founders:
             self._save(replace(self.history, is_latecomer=True))
         if self._greeted_as_formed != self._is_formed:
@@ -512,10 +534,16 @@ class Gate:
         is_plain = self.history.id and not self._is_stopped and not self._is_waiting_for_greetings()
         self._trusted_id = self.history.id if is_plain else -1
         for caller in list(self.callers):
-            if self._is_stopped or self._is_foreign(caller.node, caller.greeting) or self._is_long_removed(caller):
+            greeting = caller.greeting
+            is_refused = greeting.store.id in self._forked_at or self._is_foreign(caller.node, greeting)
+            if self._is_stopped or is_refused or self._is_long_removed(caller):
                 self._close(caller)
         if not self._is_starting_over:
             self.standing = self._standing()
+
+    @property
+    def _silent_before(self) -> int:
+        return self._raft.now - RIVAL_REDIALS * self._redial_ticks
 
     def _is_long_removed(self, caller: Caller) -> bool:
         """Return whether the peer was removed, and has had time to hand over its leadership."""
@@ -554,10 +582,12 @@ class Gate:
         if self.history.is_superseded:
             return standing.BESIDE_RUNNING_CLUSTER
         if rivals and (self._leader_seen_at is None or is_stuck):
-            if any(rival.has_leader for rival in rivals):
+            if any(rival.leader for rival in rivals):
                 return standing.BESIDE_RUNNING_CLUSTER
             if is_stuck or not self._has_data:
                 return standing.BESIDE_OTHER_DATA
+        if is_stuck and any(heard_at > self._silent_before for heard_at in self._forked_at.values()):
+            return standing.FORKED
         if not raft.may_be_member(raft.node_id) or (self._removed_by and not raft.leader):
             return standing.REMOVED
         if raft.store_records:
@@ -580,7 +610,7 @@ class Gate:
 
     def has_started(self, member: NodeId) -> bool:
         """Return whether the member has been started, as far as this node knows."""
-        return member in self._greetings or member == self._raft.node_id
+        return member in self._greetings or member in self._rivals or member == self._raft.node_id
 
     def reason_votes_ignored(self, member: NodeId) -> str:
         """Return the reason why a member's votes and acknowledgements are ignored, or "" if they count."""

@@ -12,18 +12,8 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftkv.raft.types import UNKNOWN_STORE, Index, Promise, Store, StoreId, Term
+from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Index, NodeId, Promise, Store, StoreId, Term
 from raftkv.replica.admission.history import History
-
-
-class EntryMark(NamedTuple):
-    """Identifies one log entry."""
-
-    log_index: Index = 0
-    term: Term = 0
-    checksum: int = 0
-    """Of the entry's data; 0 if the entry is compacted."""
-
 
 _NO_PROMISE = Promise()
 _NO_ENTRY = EntryMark()
@@ -58,12 +48,12 @@ class Greeting:
     """Whether the sender's log may hold writes that clients made in its history."""
     is_formed: bool = False
     """Whether the sender has applied the change that formed its cluster."""
-    has_leader: bool = False
-    """Whether the sender's cluster is formed and has a leader, which shows that a majority of its voters survives."""
+    leader: NodeId = 0
+    """The leader of the sender's cluster, if that is formed. It shows that a majority of the voters survives."""
     invited: StoreId = 0
     """A store of another history whose node an operator has told to join the sender's cluster."""
-    term_starts: tuple[tuple[Index, Term], ...] = ()
-    """With a snapshot: the index and term of the first entry of each of the latest terms that it covers."""
+    term_starts: tuple[EntryMark, ...] = ()
+    """The first entry of the latest committed term; with a snapshot, those of all terms that the sender remembers."""
 
 
 class Verdict(enum.Enum):
@@ -72,8 +62,8 @@ class Verdict(enum.Enum):
     NONE = ""
     REMOVED = "removed"
     """The refused node is not a member."""
-    LOST_WRITES = "lost-writes"
-    """The refused node has committed entries that the leader lacks."""
+    FORKED = "forked"
+    """The two nodes have committed entries that exclude each other."""
 
 
 class Refusal(NamedTuple):

@@ -25,7 +25,10 @@ class Remedy(enum.Enum):
         "its present data in preserved-*. If it is no member there, start it with --join and an empty data directory. "
         "To go on with this node's data instead, stop all nodes and run `raftkv recover` on its data directory"
     )
-    JOIN = "stop the node; to reuse the machine, empty the data directory and restart with --join"
+    JOIN = (
+        "stop the node; to reuse the machine, empty the data directory except for any preserved-*, and restart with "
+        "--join"
+    )
     START_OR_RECOVER = (
         "start the members that are down. If their data is lost for good, stop all nodes and run `raftkv recover` on "
         "the data directories that are left"
@@ -84,6 +87,13 @@ BESIDE_OTHER_DATA = Standing(
     "other_history",
     "another member has data of another bootstrap, restore or recovery, and neither side has a leader. This node "
     "serves nothing, and keeps its data",
+    Remedy.CHOOSE,
+)
+FORKED = Standing(
+    OTHER_HISTORY,
+    "other_history",
+    "another member has committed other entries, because a disk was rolled back, and neither side has a leader. This "
+    "node serves nothing, and keeps its data",
     Remedy.CHOOSE,
 )
 AHEAD_OF_CLUSTER = Standing(

@@ -17,6 +17,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import structlog
 
@@ -35,6 +36,7 @@ from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged,
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import log_has_members, watermark_path
 from raftkv.storage.log_store import LogStore
+from raftkv.storage.set_aside import newest_facts
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.table_mapping import use_up_mappings
 from raftkv.storage.watermark import Watermark
@@ -53,6 +55,26 @@ class JoinInfo:
     """Id to (name, peer address)."""
     was_preserved: bool = False
     """Whether the node has just put its data into a preserved directory. It then asks to be readmitted."""
+
+    @classmethod
+    def from_facts(cls, facts: Mapping[str, Any]) -> JoinInfo | None:
+        """Read what `NodeStorage.describe_membership` has added to the facts of data that was set aside."""
+        if "members" not in facts:
+            return None  # the cluster is not formed yet, so the node takes part in that as at its first start
+        members = {int(node, 16): (name, address) for node, (name, address) in facts["members"].items()}
+        return cls(int(facts["cluster"], 16), int(facts["node"], 16), members, "cause" in facts)
+
+
+def interrupted_join(data_dir: Path) -> JoinInfo | None:
+    """If the node has set its data aside and has received no state since, return how it joins again.
+
+    Such a node must not follow its settings, with which it would bootstrap an empty cluster.
+    """
+    facts, log = newest_facts(data_dir), data_dir / "log"
+    join_info = JoinInfo.from_facts(facts)
+    if join_info is None or Watermark.owner(watermark_path(log)) != (join_info.cluster_id, join_info.node_id):
+        return None
+    return None if log_has_members(log) else join_info
 
 
 def must_join(config: NodeConfig) -> bool:

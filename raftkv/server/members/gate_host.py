@@ -8,13 +8,15 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
+from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.raft.core import Raft
-from raftkv.raft.types import Index, NodeId, Store, Term
+from raftkv.raft.types import EntryMark, NodeId, Store
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
+from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
@@ -34,7 +36,9 @@ class NodeGateHost:
         raft: Raft,
         peers: Peers,
         incoming: IncomingStreams,
+        incarnation: int,
         write_log: WriteLog,
+        raise_alarm: Callable[[AlarmRequest], None],
         restart: Callable[[], None],
     ) -> None:
         """
@@ -48,6 +52,7 @@ class NodeGateHost:
         self._peers = peers
         self._incoming = incoming
         self._write_log = write_log
+        self._raise_alarm = raise_alarm
         self._restart = restart
         self._logged = standing.GOOD
         self.on_votes_ignored: Callable[[], object] = lambda: None
@@ -57,6 +62,7 @@ class NodeGateHost:
             history_at_start(storage.log.history, storage.log, storage.machine.rolling_hash),
             self,
             cluster_id=storage.identity.cluster_id,
+            incarnation=incarnation,
             address=config.advertise_peer,
             redial_ticks=int(RECONNECT_MAX_S * 1000) // config.tick_ms + 5,
             rejoins=config.rejoin,
@@ -90,10 +96,10 @@ class NodeGateHost:
     def new_history(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + secrets.randbits(63), max(0, int(time.time()))
 
-    def term_starts(self) -> Sequence[tuple[Index, Term]]:
+    def term_starts(self) -> Sequence[EntryMark]:
         return self._storage.log.term_starts
 
-    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
         log = self._storage.log
         self._write_log(lambda: log.save_term_starts(starts))
 
@@ -118,6 +124,16 @@ class NodeGateHost:
 
     def close(self, caller: Caller) -> None:
         self._incoming.cancel(caller)
+
+    def report_lost_writes(self, former_member: NodeId) -> None:
+        directory = f"the preserved directory of the removed member {former_member:x}"
+        detail = f"unknown revisions; export them with `raftkv lost-writes` from {directory}"
+        structlog.get_logger().error("lost_writes", detail=detail)
+        if self.gate.feature_level >= ROLLBACK_LEVEL:
+            loss = LostWrites(directory=directory, detail=detail)
+            self._raise_alarm(
+                AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=former_member, alarm=LOST_WRITES, lost_writes=loss)
+            )
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self._log_standing()

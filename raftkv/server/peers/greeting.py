@@ -15,7 +15,7 @@ Numbers are hexadecimal, and separated by dots. Older versions send only the fir
     raftkv-history    the fields of the caller's `History`
     raftkv-entries    the marks of the caller's last committed entry and of its last entry
     raftkv-standing   the remaining fields of `Greeting`
-    raftkv-terms      with a snapshot: `Greeting.term_starts`
+    raftkv-terms      the marks of the first entries of terms; optional
     raftkv-verdict    in a refusal: the `Verdict`
 """
 
@@ -29,8 +29,8 @@ from itertools import chain
 import grpc
 
 import raftkv
-from raftkv.raft.types import Promise, Store
-from raftkv.replica.admission.greeting import EntryMark, Greeting, Refusal, Verdict
+from raftkv.raft.types import EntryMark, Promise, Store
+from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
 
@@ -41,7 +41,7 @@ BLANK = "blank"
 def to_headers(greeting: Greeting) -> tuple[tuple[str, str], ...]:
     """Return the greeting as gRPC metadata."""
     yours = greeting.yours
-    flags = (greeting.has_data, greeting.is_formed, greeting.has_leader)
+    flags = (greeting.has_data, greeting.is_formed, greeting.leader)
     headers = [
         ("raftkv-cluster", _format([greeting.cluster_id])),
         ("raftkv-store", _format([greeting.store.id, *greeting.store.origins])),
@@ -90,8 +90,8 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         return greeting
     history_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
     entries = _parse(headers, "raftkv-entries", 6)
-    applied, your_term, invited, has_data, is_formed, has_leader, *_ = _parse(headers, "raftkv-standing", 6)
-    terms = _parse(headers, "raftkv-terms", 2) if "raftkv-terms" in headers else []
+    applied, your_term, invited, has_data, is_formed, leader, *_ = _parse(headers, "raftkv-standing", 6)
+    terms = _parse(headers, "raftkv-terms", 3) if "raftkv-terms" in headers else []
     return replace(
         greeting,
         yours=Promise(your_store, your_term, your_last),
@@ -101,9 +101,9 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         newest=EntryMark(*entries[3:6]),
         has_data=bool(has_data),
         is_formed=bool(is_formed),
-        has_leader=bool(has_leader),
+        leader=leader,
         invited=invited,
-        term_starts=tuple(zip(terms[::2], terms[1::2], strict=False)),
+        term_starts=tuple([EntryMark(*terms[start : start + 3]) for start in range(0, len(terms) - 2, 3)]),
     )
 
 

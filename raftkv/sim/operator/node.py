@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, Term
+from raftkv.raft.types import ConfState, EntryMark, Index, NodeId, Role, SnapshotMeta, Store
 from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
@@ -93,6 +93,7 @@ class OperatedNode(SimNode):
             history_at_start(log.history, log, self.machine.rolling_hash),
             self,
             cluster_id=self.cluster_id,
+            incarnation=self.replica.incarnation,
             address=str(self.id),
             redial_ticks=REDIAL_TICKS + 1,
             rejoins=self.rejoins,
@@ -166,10 +167,10 @@ class OperatedNode(SimNode):
     def new_history(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._random.getrandbits(63), self._scheduler.now
 
-    def term_starts(self) -> Sequence[tuple[Index, Term]]:
+    def term_starts(self) -> Sequence[EntryMark]:
         return self.disk.visible.term_starts
 
-    def save_term_starts(self, starts: Sequence[tuple[Index, Term]]) -> None:
+    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
         self.disk.write(lambda log: setattr(log, "term_starts", starts), lambda: None)
 
     def renew_store(self, witness: NodeId) -> Store:
@@ -185,6 +186,9 @@ class OperatedNode(SimNode):
 
     def close(self, caller: Caller) -> None:
         self.world.streams.end_all(lambda stream: stream.caller is caller)
+
+    def report_lost_writes(self, former_member: NodeId) -> None:
+        self.world.counts["lost writes of a former member"] += 1
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self.world.check_start_over(self, cause, has_data=has_data, greeting=cluster[1] if cluster else None)

@@ -65,13 +65,11 @@ class World:
         """The stores that were rolled back under their id."""
         self.forked: set[int] = set()
         """The lineages that may have gone on twice from one point, after a rollback or from copies."""
-        self.reused_terms: set[int] = set()
-        """The lineages in which a term has had two leaders."""
         self.corrupted = False
         self.replicas_disagree = False
         """Whether a leader has heard all members, and found no hash that a majority has."""
-        self.witnessed: dict[tuple[NodeId, Term, StoreId], int] = {}
-        """(leader, term, store) for each rollback that a running leader can know of, with the node's start count."""
+        self.witnessed: set[tuple[NodeId, Term, StoreId]] = set()
+        """(leader, term, store) for each rollback that a running leader can know of."""
         self._lineages = 0
         self._leaders: dict[tuple[int, Term], tuple[NodeId, int]] = {}
         self._reunions: Counter[int] = Counter()
@@ -114,7 +112,7 @@ class World:
             if progress is None or not progress.on_record or progress.store != node.store:
                 continue
             if node.durable.last_index() < min(progress.match, leader.raft.commit):
-                self.witnessed[leader.id, leader.raft.term, node.store.id] = node.start_count
+                self.witnessed.add((leader.id, leader.raft.term, node.store.id))
 
     def _repeats_nothing(self, lineage: int) -> bool:
         """Return whether terms and revisions must be unique in a lineage. Copies may be used once."""
@@ -131,7 +129,9 @@ class World:
         is_acknowledgement = isinstance(message, AppendReply) and not message.rejected and node.leads
         if is_acknowledgement and (node.id, node.raft.term, caller.greeting.store.id) in self.witnessed:
             progress = node.raft.progress.get(caller.node)
-            if progress is not None and progress.on_record:
+            if caller.node in node.raft.conf.learners:  # it catches up before it counts again
+                self.witnessed.remove((node.id, node.raft.term, caller.greeting.store.id))
+            elif progress is not None and progress.on_record:
                 raise InvariantViolation("H3", f"leader {node.id} counts node {caller.node}, which was rolled back")
 
     def _take_data(self, node: OperatedNode, sender: OperatedNode, lineage: int) -> None:
@@ -171,13 +171,13 @@ class World:
     def check_repair(self, node: OperatedNode) -> None:
         self.add_to_trace(f"{node.id} is found to differ")
         self.counts["repair"] += 1
-        if not self.corrupted and node.lineage not in self.reused_terms:
+        if not self.corrupted:
             raise InvariantViolation("H4", f"node {node.id} is repaired, although no state was corrupted")
         self.lose_store(node)
 
     def check_replaced_state(self, node: OperatedNode, replaced: StateMachine) -> None:
         lost = {key for key in keys_of(replaced) - keys_of(node.machine) if key in self.acknowledged}
-        if lost and node.lineage not in self.reused_terms:
+        if lost:
             raise InvariantViolation("H4", f"a snapshot silently takes {sorted(lost)} from node {node.id}")
 
     def _lineages_of(self, machine: StateMachine) -> set[int]:
@@ -275,7 +275,7 @@ class World:
         if self._leaders.setdefault((lineage, event.term), leader) != leader:
             if self._repeats_nothing(lineage) and not node.raft.conf.founders:
                 raise InvariantViolation("R1", f"term {event.term} has a second leader, node {node.id}")
-            self.reused_terms.add(lineage)
+            self.counts["term reused"] += 1
 
     def on_power_cut(self, node: SimNode) -> None:
         self.stop(self.nodes[node.id])

@@ -11,11 +11,21 @@ import pytest
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Heartbeat, Vote
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, Promise, SnapshotMeta, Store, StoreRecord
+from raftkv.raft.types import (
+    ConfState,
+    Entry,
+    EntryKind,
+    EntryMark,
+    HardState,
+    Promise,
+    SnapshotMeta,
+    Store,
+    StoreRecord,
+)
 from raftkv.replica.admission import standing
-from raftkv.replica.admission.evidence import leader_lacks_entries_of, mark_of
+from raftkv.replica.admission.evidence import Evidence, mark_of
 from raftkv.replica.admission.gate import Caller, Gate
-from raftkv.replica.admission.greeting import EntryMark, Greeting, Refusal, Verdict
+from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
@@ -46,7 +56,11 @@ def log_at(index: int, conf: ConfState) -> SimLog:
 def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rejoins: bool = False):
     """Node 1, with store 10."""
     raft, host = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10)), Host()
-    return Gate(raft, history, host, cluster_id=5, address="", redial_ticks=30, rejoins=rejoins), raft, host
+    return (
+        Gate(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
+        raft,
+        host,
+    )
 
 
 def hello(store: int = 20, history: History | None = OURS, **fields) -> Greeting:
@@ -83,23 +97,23 @@ def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() ->
     assert isinstance(upgraded.admit(2, hello()), Caller)
     assert upgraded.history == OURS
     peer, _, _ = node()
-    assert isinstance(peer.admit(2, hello(history=LEGACY, has_leader=True)), Refusal)
+    assert isinstance(peer.admit(2, hello(history=LEGACY, leader=4)), Refusal)
     assert (peer.history, peer.standing) == (OURS, standing.GOOD), "it is no older history to give way to"
 
 
 def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> None:
     gate, _, _ = node()
-    gate.admit(2, hello(21, replace(OTHER, began_s=0), has_leader=True, yours=Promise()))
+    gate.admit(2, hello(21, replace(OTHER, began_s=0), leader=4, yours=Promise()))
     assert not gate.history.is_superseded
-    gate.admit(4, hello(40, OTHER, has_leader=True, yours=Promise(99)))
+    gate.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
     assert gate.history.is_superseded
 
 
 def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> None:
     gate, _, host = node(OTHER, rejoins=True)
-    refusal = gate.admit(4, hello(40, cluster_id=6, has_leader=True, yours=Promise()))
+    refusal = gate.admit(4, hello(40, cluster_id=6, leader=4, yours=Promise()))
     assert "cluster ID mismatch" in refusal.reason
-    assert (gate.standing, host.calls) == (standing.GOOD, [])
+    assert (gate.standing, set(host.calls)) == (standing.GOOD, {"term_starts"})
 
 
 def test_a_founder_that_meets_the_cluster_during_an_election_drops_out_of_it() -> None:
@@ -143,13 +157,13 @@ def test_the_history_at_a_start() -> None:
 
 def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() -> None:
     cluster = recorded()
-    raft = cluster[1].raft
-    own = mark_of(raft.log, cluster.propose("x"))
+    own = mark_of(cluster[1].raft.log, cluster.propose("x"))
+    evidence = Evidence(cluster[1].raft, lambda: ())
     for field in ("committed", "newest"):
-        assert not leader_lacks_entries_of(raft, hello(**{field: own}), ())
-        assert leader_lacks_entries_of(raft, hello(**{field: own._replace(checksum=own.checksum + 2)}), ())
-        assert leader_lacks_entries_of(raft, hello(**{field: own._replace(log_index=99)}), ())
-        assert not leader_lacks_entries_of(raft, hello(term=2, **{field: own._replace(log_index=99)}), ())
+        assert not evidence.has_forked_from(hello(**{field: own}))
+        assert evidence.has_forked_from(hello(**{field: own._replace(checksum=own.checksum + 2)}))
+        assert evidence.has_forked_from(hello(**{field: own._replace(log_index=99)}))
+        assert not evidence.has_forked_from(hello(term=2, **{field: own._replace(log_index=99)}))
 
 
 def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from raftkv.raft.types import UNKNOWN_STORE, Promise, Store
-from raftkv.replica.admission.greeting import EntryMark, Greeting, Refusal, Verdict
+from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Promise, Store
+from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers.greeting import from_headers, from_status, to_headers, to_status
@@ -24,9 +24,9 @@ FULL = Greeting(
     committed=EntryMark(11, 2, 99),
     newest=EntryMark(13, 3, 101),
     has_data=True,
-    has_leader=True,
+    leader=2,
     invited=15,
-    term_starts=((1, 1), (9, 2)),
+    term_starts=(EntryMark(1, 1, 5), EntryMark(9, 2, 7)),
 )
 
 
