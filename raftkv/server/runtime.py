@@ -88,7 +88,7 @@ from raftkv.server.pending_requests import PendingRequests, Waiter
 from raftkv.server.snapshots.sender import SnapshotSender
 from raftkv.server.ticker import Ticker
 from raftkv.server.tracing import CommandTracer, TraceReply, TraceRequest, current_trace
-from raftkv.state.commands import JUMP_CONTEXT, CommandKind, groups_in_context
+from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, CommandKind, groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import StateDamaged
@@ -849,6 +849,13 @@ class Runtime:
                 context = conf_change_context(self._raft, apply.entry)
                 if context:
                     apply.groups = groups_in_context(context)  # decodes the command, so that it is applied below
+                if context == JUMP_CONTEXT:
+                    self._log.warning(
+                        "revision_raised",
+                        detail=f"the cluster starts from copies, so its revision jumps by {JUMP_SIZE}. This uses up "
+                        "as much of the --bump-revision with which an earlier backup is restored",
+                        way_out="take a new backup with `raftkv snapshot save`",
+                    )
                 conf = self._raft.apply_conf_change(apply.entry)
         results = self.storage.apply(applies, conf)
         if conf is not None:

@@ -51,7 +51,9 @@ _CALL_BYTES = _CALL.size
 IDENTITY_BYTES = 16  # an *identity* is the first two fields of an AS_USER; see `raftkv.state.auth`
 _AS_USER = struct.Struct(f"{IDENTITY_BYTES}sB")
 BUMP_MIN = 1_000_000_000
-"""How far a REVISION_JUMP goes, and a restore at least. It covers a month of lost changes at 385 per second."""
+"""How far a restore raises the numbers at least. It covers a month of lost changes at 385 per second."""
+JUMP_SIZE = 100_000_000
+"""How far a REVISION_JUMP goes. It is far below `BUMP_MIN`, so that a restore also skips the jumps since its backup."""
 
 
 class CommandKind(enum.IntEnum):

@@ -20,7 +20,7 @@ Invariants (see also docs/invariants.md):
 - The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
   index gives the same state.
 - The revision is at least 1, and never below the compact revision. Neither number ever decreases.
-- LEASE_EXPIRE adds one revision per expired lease that has keys, and REVISION_JUMP adds `BUMP_MIN`. Any other command
+- LEASE_EXPIRE adds one revision per expired lease that has keys, and REVISION_JUMP adds `JUMP_SIZE`. Any other command
   adds one revision if it changes keys, and none otherwise.
 """
 
@@ -56,7 +56,7 @@ from raftkv._pb.state_pb2 import (
 )
 from raftkv.state import hashing, txn
 from raftkv.state.auth import AuthState
-from raftkv.state.commands import BUMP_MIN, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
+from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
 from raftkv.state.keys import (
     ALARM_END,
@@ -426,12 +426,12 @@ class StateMachine:
 
     def _jump(self, overlay: Overlay) -> Done:
         """Do to the running state what a restore does to a backup; `raftkv.state.restoring` has the reasons."""
-        overlay.revision += BUMP_MIN
+        overlay.revision += JUMP_SIZE
         self.jump_revision = overlay.revision
         self._compact(overlay, CompactionRequest(revision=overlay.revision))
         self._leases.restart_all(overlay)
-        self._sessions.skip_ids(overlay, BUMP_MIN)
-        self.auth.skip_revisions(overlay, BUMP_MIN)
+        self._sessions.skip_ids(overlay, JUMP_SIZE)
+        self.auth.skip_revisions(overlay, JUMP_SIZE)
         self._format = ROLLBACK_FORMAT
         return Done(overlay.revision)
 

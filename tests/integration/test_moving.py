@@ -10,6 +10,7 @@ import pytest
 from raftkv.client import AsyncClient, Compacted
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Proxy
+from raftkv.state.commands import JUMP_SIZE
 from raftkv.state.restoring import BUMP_MIN
 from tests.integration.test_exactly_once import Talk
 from tests.integration.test_joining import Spare, listed, until_all_vote
@@ -80,16 +81,17 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
                 shutil.copytree(tmp_path / name, cluster.layout.data(name))
             await cluster.restart("all", wait=False)
             async with AsyncClient(cluster.endpoints, timeout=30) as new:  # its write waits for the leader
-                assert (await new.put("first", "")).revision > BUMP_MIN > lost
+                assert (await new.put("first", "")).revision > JUMP_SIZE > lost
             with pytest.raises(Compacted):
                 await asyncio.wait_for(anext(watch), 60)
         assert (await client.get("k")).text == "copied"
         async with client.lock("job", ttl=60) as lock:
-            assert lock.fence > BUMP_MIN > token
+            assert lock.fence > JUMP_SIZE > token
         talk = Talk(cluster.endpoint(await cluster.wait_leader()))
-        assert await talk.open() > session + BUMP_MIN
+        assert await talk.open() > session + JUMP_SIZE
         await talk.close()
         await check_alike(cluster)
+        assert "take a new backup" in cluster.layout.log("n1").read_text()
 
 
 def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):

@@ -31,7 +31,7 @@ from raftkv.server.watch.history import (
 )
 from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher, WatchHub
 from raftkv.server.watch.matcher import Matcher, equivalent_prefix
-from raftkv.state.commands import BUMP_MIN, JUMP_CONTEXT, Command, CommandKind, Group, groups_in_context
+from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, Command, CommandKind, Group, groups_in_context
 from raftkv.state.keys import key_interval, prefix_end
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
@@ -610,5 +610,5 @@ def test_a_jump_of_the_revision_cancels_watches_that_are_up_to_date_or_ahead() -
     node.put(b"a")
     node.settle()
     client.read()
-    assert client.compacted == {0: 1 + BUMP_MIN, 1: 1 + BUMP_MIN}
+    assert client.compacted == {0: 1 + JUMP_SIZE, 1: 1 + JUMP_SIZE}
     assert [len(events) for events in client.events.values()] == [0, 0, 1]

@@ -12,10 +12,10 @@ from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseRemaining, SessionOpen, StoredUser
 from raftkv.raft.types import ConfChange, Entry, EntryKind
 from raftkv.state.auth import IDENTITY
-from raftkv.state.commands import BUMP_MIN, JUMP_CONTEXT, groups_in_context
+from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, groups_in_context
 from raftkv.state.leases import LeaseChange
 from raftkv.state.machine import StateMachine
-from raftkv.state.restoring import replay
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, replay
 from tests.unit.state.state_driver import Driver
 
 
@@ -32,10 +32,10 @@ def test_keys_stay_and_their_history_is_compacted(kv: Driver) -> None:
     kv.apply(QuotaSetRequest(prefix=b"k", max_keys=5), PutRequest(key=b"k", value=b"1"))
     jump(kv)
     for machine in (kv.machine, StateMachine(kv.store)):
-        assert machine.revision == machine.compact_revision == 2 + BUMP_MIN
+        assert machine.revision == machine.compact_revision == 2 + JUMP_SIZE
         assert machine.has_had_rollback
     assert kv.values() == {b"k": b"1"}
-    assert kv.apply(PutRequest(key=b"k2", value=b"2"))[0].header.revision == 3 + BUMP_MIN
+    assert kv.apply(PutRequest(key=b"k2", value=b"2"))[0].header.revision == 3 + JUMP_SIZE
 
 
 def test_sessions_end_and_their_ids_are_not_used_again(kv: Driver) -> None:
@@ -45,7 +45,7 @@ def test_sessions_end_and_their_ids_are_not_used_again(kv: Driver) -> None:
     restarted = Driver(kv.store.copy())
     (new,) = kv.apply(SessionOpen())
     assert restarted.apply(SessionOpen()) == [new]
-    assert new.session >> 20 > (old.session >> 20) + BUMP_MIN
+    assert new.session >> 20 > (old.session >> 20) + JUMP_SIZE
 
 
 def test_leases_get_their_whole_time_and_the_leader_is_told(kv: Driver) -> None:
@@ -73,4 +73,18 @@ def test_logins_end_and_neither_authentication_nor_an_alarm_refuses_the_jump(kv:
 
 def test_a_recovery_counts_on_from_a_jump_that_was_not_applied_yet(kv: Driver) -> None:
     replay(kv.machine, [Entry(1, 1, EntryKind.CONF_CHANGE, ConfChange(context=JUMP_CONTEXT).encode())])
-    assert kv.machine.revision == 1 + BUMP_MIN
+    assert kv.machine.revision == 1 + JUMP_SIZE
+
+
+def test_a_default_restore_from_before_nine_jumps_repeats_no_number(kv: Driver) -> None:
+    def numbers(node: Driver) -> tuple[int, int, int]:
+        opened, put = node.apply(SessionOpen(), PutRequest(key=b"k"))
+        return opened.session, put.header.revision, node.machine.auth.revision
+
+    kv.apply(AuthChange(user_add=StoredUser(name="root")))
+    backup = kv.store.copy()
+    for _ in range(9):
+        jump(kv)
+    convert_for_new_cluster(backup, BUMP_MIN)
+    for old, new in zip(numbers(kv), numbers(Driver(backup)), strict=True):
+        assert new > old
