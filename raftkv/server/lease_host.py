@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
@@ -23,6 +24,7 @@ class NodeLeaseHost:
     def __init__(
         self,
         node: NodeApi,
+        raft: Raft,
         peers: Peers,
         requests: PendingRequests,
         submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
@@ -30,11 +32,13 @@ class NodeLeaseHost:
         """
         Args:
             node: this node.
+            raft: its Raft logic.
             peers: sends messages to the other nodes.
             requests: this node's in-flight client requests.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
         """
         self._node = node
+        self._raft = raft
         self._peers = peers
         self._requests = requests
         self._submit_as_leader = submit_as_leader
@@ -51,6 +55,10 @@ class NodeLeaseHost:
     @property
     def term(self) -> int:
         return self._node.term
+
+    @property
+    def reunion(self) -> bool:
+        return self._raft.reunion
 
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         self._peers.send(peer, message)

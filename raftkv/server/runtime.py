@@ -175,7 +175,7 @@ class Runtime:
         self.space = SpaceManager(config, storage, self._is_leader, self.propose, self.submit_as_leader, self.spawn)
         self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s, self.measures)
         self._leases = LeaseManager(
-            NodeLeaseHost(self, self.peers, self.requests, self.submit_as_leader),
+            NodeLeaseHost(self, self._raft, self.peers, self.requests, self.submit_as_leader),
             time.monotonic,
             incarnation,
             is_waiter_done,

@@ -70,6 +70,10 @@ class SimLeaseHost:
     def term(self) -> int:
         return self._node.raft.term
 
+    @property
+    def reunion(self) -> bool:
+        return self._node.raft.reunion
+
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         self._node.send_lease(peer, message)
 

@@ -62,6 +62,11 @@ class LeaseHost(Protocol):
     @property
     def term(self) -> int: ...
 
+    @property
+    def reunion(self) -> bool:
+        """Whether this node leads a cluster that starts from copies, and takes no proposals yet."""
+        ...
+
     def send(self, peer: NodeId, message: LeaseRequest | LeaseReply) -> None:
         """Send a message to a peer. The message may be lost."""
         ...
@@ -158,7 +163,8 @@ class LeaseManager:
         if self.lessor.term == host.term:
             self.lessor.update_timers(lease_events, session_events)
         # A new leader knows all leases and sessions once it has applied an entry of its own term.
-        elif host.leader == host.node_id and machine.applied_term == host.term:
+        # Expiries and checkpoints from a reunion would commit after the jump that gives each lease its full TTL again.
+        elif host.leader == host.node_id and machine.applied_term == host.term and not host.reunion:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
 
     def connected(self, peer: NodeId) -> None:

@@ -25,6 +25,7 @@ class Node:
         self.machine = StateMachine(MemoryStore())
         self.leader = 0
         self.term = 1
+        self.reunion = False
         self.now = 100.0
         self.sent: list[tuple[int, LeaseRequest | LeaseReply]] = []
         self.commands: list[tuple[CommandKind, bytes, Callable[[Result | None], None]]] = []
@@ -478,3 +479,20 @@ def test_a_keepalive_that_waits_for_its_round_needs_no_commit() -> None:
     node.work(0.7)  # past half of the TTL, when a lease without a keepalive gets a checkpoint
     node.confirm_all()
     assert node.sent == [(2, LeaseReply(1, 1, (LeaseTimeLeft(7, 2000, 2000),)))]
+
+
+def test_lease_time_does_not_run_during_a_reunion() -> None:
+    node = Node()
+    node.grant(7, ttl_s=10)
+    node.reunion = True
+    node.lead(term=2)
+    node.work(20)
+    assert node.commands == []
+    node.reunion = False
+    node.apply(CommandKind.REVISION_JUMP, b"")
+    node.work(10)
+    node.commit()
+    assert 7 in node.machine.leases
+    node.work(1)
+    node.commit()
+    assert 7 not in node.machine.leases
