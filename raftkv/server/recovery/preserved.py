@@ -7,7 +7,8 @@ acknowledged.
 Both sides count revisions alike up to the point at which they parted, and give the same numbers to different writes
 afterwards. So the lost revisions are those after the last one whose *records* (stored changes) agree. Below its compact
 revision, a side keeps only the records of the values that were current then. A missing record proves nothing there, and
-the result may include revisions that the cluster has had and overwritten.
+a later revision may agree by chance. So a record that only one side has counts as lost, unless both agree on a later
+change of the same key. The result may thus include revisions that the cluster has had and overwritten.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
+from heapq import merge
 from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 
 from google.protobuf import json_format
@@ -25,7 +28,7 @@ from raftkv._pb.common_pb2 import Event
 from raftkv._pb.maintenance_pb2 import LostWrites
 from raftkv.server.recovery.restore import RestoreFailed
 from raftkv.server.recovery.survivors import recover_state
-from raftkv.state.keys import CHANGE_ID, RECORD_PREFIX
+from raftkv.state.keys import CHANGE_ID, RECORD_HEAD, RECORD_PREFIX
 from raftkv.state.mvcc import Reader
 from raftkv.state.restoring import read_state_header
 from raftkv.state.store import StateDamaged
@@ -64,21 +67,29 @@ def open_preserved(directory: Path, scratch_dir: Path) -> Iterator[tuple[Reader,
 def compare(preserved: Reader, cluster: Reader, is_stopped: Callable[[], bool] = bool) -> LostWrites:
     """Return which revisions of `preserved` are not those of `cluster`. If `is_stopped()`, the result is worthless."""
     first = 2  # revision 1 is the empty store
-    records = preserved.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(cluster.revision + 1, 0))
-    for revision, changes in groupby(records, lambda pair: CHANGE_ID.unpack_from(pair[0], len(RECORD_PREFIX))[0]):
-        agreements = {
-            other == record
-            for key, record in changes
-            if (other := cluster.get(key)) is not None or revision >= cluster.compact_revision
-        }
-        if False in agreements or is_stopped():
+    compacted = max(preserved.compact_revision, cluster.compact_revision)
+    doubts: dict[bytes, int] = {}  # key -> its first revision that only one side still has
+    end = RECORD_PREFIX + CHANGE_ID.pack(min(preserved.revision, cluster.revision) + 1, 0)
+    both = merge(preserved.iterate(RECORD_PREFIX, end), cluster.iterate(RECORD_PREFIX, end))
+    for change, pairs in groupby(both, itemgetter(0)):
+        revision = CHANGE_ID.unpack_from(change, len(RECORD_PREFIX))[0]
+        record, *others = (record for _, record in pairs)
+        *_, key_length, _ = RECORD_HEAD.unpack_from(record)
+        key = record[RECORD_HEAD.size : RECORD_HEAD.size + key_length]
+        if is_stopped():
             break
-        if agreements:
+        if others == [record]:
+            doubts.pop(key, None)
             first = revision + 1
+        elif not others and revision < compacted:
+            doubts.setdefault(key, revision)
+        else:
+            first = min(first, revision)
+            break
+    first = min([first, *doubts.values()])
     if first > preserved.revision:
         return LostWrites(exact=True)
-    exact = first >= max(preserved.compact_revision, cluster.compact_revision)
-    return LostWrites(first_revision=first, last_revision=preserved.revision, exact=exact)
+    return LostWrites(first_revision=first, last_revision=preserved.revision, exact=first >= compacted)
 
 
 def describe(loss: LostWrites) -> str:

@@ -53,6 +53,9 @@ def after(steps: str) -> StateMachine:
         ("a1 b1 c1", "a1 b1 b2 x1 /", (3, 4, False)),  # the cluster cannot tell that it has had b1
         ("a1 b1 b2 c1 /", "a1 x1", (3, 5, False)),
         ("a1 b1 -b c1 / d1", "a1 b1", (3, 6, False)),
+        ("a1 b1 c1", "a1 x1 c1 x2 y1 /", (3, 4, False)),  # c1 is the same by chance, and x1 was compacted
+        ("a1 b1 c1 d1", "a1 x1 c1 x2 /", (3, 5, False)),
+        ("a1 -a c1 /", "a1 x1 c1", (2, 4, False)),  # the delete was compacted
     ],
 )
 def test_the_lost_revisions_are_found(preserved: str, cluster: str, expected: tuple[int, int, bool]) -> None:
