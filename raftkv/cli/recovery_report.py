@@ -66,6 +66,11 @@ def _describe_survivor(survivor: OldClusterSummary) -> Iterator[str]:
 def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
     for problem in survivor.damage:
         yield f"Unreadable data: {problem}"
+    for path in survivor.preserved:
+        quoted = shlex.quote(str(path))
+        yield f"Writes in {path}, which its node set aside. They may have been acknowledged, and were not read."
+        yield f"  Export them with `raftkv lost-writes {quoted}`; if it asks for --from-revision, 1 exports everything."
+        yield f"  Or begin with that data instead: `raftkv recover {quoted} --data-dir NEW`."
     if survivor.has_majority:  # the user supplied the directories of a majority of the old cluster's nodes
         yield "Nothing, unless one of these directories was set back in place, as by a volume snapshot. They are a"
         yield "majority of the old cluster, so every acknowledged write is in one of them. You need no new cluster:"

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -31,6 +31,7 @@ from raftkv.storage import store_identity
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
 from raftkv.storage.log_opening import watermark_path
 from raftkv.storage.log_store import LogStore
+from raftkv.storage.set_aside import read_facts
 from raftkv.storage.snapshots import DISK_RESERVE_BYTES
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.surviving import RECOVERY_ADVICE, Survivor, errors_naming_original, lock_survivor
@@ -80,6 +81,8 @@ class OldClusterSummary:
     """How many members the old cluster had, according to the state."""
     has_majority: bool
     """Whether no acknowledged write can be missing; see `recovery.has_every_write`."""
+    preserved: Sequence[Path]
+    """The preserved directories inside the given ones that may hold acknowledged writes. They were not read."""
     not_on_record: Sequence[Path]
     """The directories that do not count towards that majority."""
     others: Sequence[LogPosition]
@@ -203,7 +206,9 @@ def _rebuild_state(best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor],
     state_name = survivor.newest_state() if log is None else log.state_name
     notes: list[str] = []
     if log is not None and log.last_index() == 0:
-        raise StoreUnusable(survivor.path, "this node never had any log entries", "there is nothing to recover")
+        preserved = " or ".join(map(str, _preserved_in(candidates)))
+        advice = f"recover from its earlier data in {preserved}" if preserved else "there is nothing to recover"
+        raise StoreUnusable(survivor.path, "this node never had any log entries", advice)
     try:
         if state_name is None:
             raise StoreDamaged(survivor.path, "contains no state", RECOVERY_ADVICE)
@@ -252,6 +257,8 @@ def _replay(
         summary = summarize(state.iterate(b"", None))
         conf = _membership(machine, log)
         facts = [candidate.facts for candidate in candidates]
+        has_every_write = recovery.has_every_write(facts, conf, conf_changes_follow=conf_changed)
+        preserved = _preserved_in(candidates)
         identity = None if log is None else log.identity
         return OldClusterSummary(
             path=best.survivor.path,
@@ -268,12 +275,24 @@ def _replay(
             alarms=len(machine.alarms),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
-            has_majority=not damage and recovery.has_every_write(facts, conf, conf_changes_follow=conf_changed),
+            has_majority=has_every_write and not damage and not preserved,
+            preserved=preserved,
             not_on_record=[each.survivor.path for each in candidates if not recovery.is_on_record(each.facts, conf)],
             others=[candidate.position for candidate in candidates if candidate is not best],
             damage=damage,
             notes=notes,
         )
+
+
+def _preserved_in(candidates: Sequence[_OpenedSurvivor]) -> list[Path]:
+    """Return the preserved directories of `candidates` that took writes of clients, whether reported or not."""
+    found = []
+    for path in sorted({path for each in candidates for path in each.survivor.path.glob("preserved-*/")}):
+        with suppress(OSError, ValueError):  # unreadable facts must not hide a loss
+            if not (read_facts(path) or {}).get("committed"):
+                continue
+        found.append(path)
+    return found
 
 
 @contextmanager

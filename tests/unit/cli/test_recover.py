@@ -9,6 +9,7 @@ import pytest
 
 from raftkv.cli.node import command as node
 from raftkv.state.restoring import BUMP_MIN
+from raftkv.storage.set_aside import mark, set_aside
 from tests.unit.cli.test_restore import run
 from tests.unit.server.test_recover import CLUSTER, history, newest_entry, survivor
 
@@ -64,6 +65,18 @@ def test_several_nodes_and_several_directories(tmp_path: Path, old: Path) -> Non
     assert "clients    must be restarted" in shown
     same = run("recover", old, *options[:-1], tmp_path / "same").stdout
     assert "clients    find the new cluster automatically" in same
+
+
+def test_preserved_data_is_named_and_both_ways_out_work(tmp_path: Path, old: Path) -> None:
+    mark(old, {"cause": "lost-writes", "committed": True})
+    preserved, _ = set_aside(old)
+    survivor(old, "n3", [], applied=0, commit=0)
+    assert f"earlier data in {preserved}" in run("recover", old, "--data-dir", tmp_path / "new").stderr
+    survivor(old, "n3", history("n3", 20), applied=10, commit=10)
+    shown = run("recover", old, "--data-dir", tmp_path / "new").stdout
+    export, again = (shlex.split(text)[1:] for text in shown.split("`")[1:4:2])
+    assert 'put -- "k060"' in run(*export, "--from-revision", "1").stdout
+    assert f"at revision {BUMP_MIN + 56}." in run(*again[:-1], tmp_path / "other").stdout
 
 
 def test_damage_is_one_line_and_exit_code_1(tmp_path: Path, old: Path) -> None:

@@ -459,6 +459,12 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
         found = recover(given, config(tmp_path / f"new-{number}", **n3)).old_cluster
         assert found.has_majority == (given == [one, two])
         assert found.not_on_record == [path for path in given if path in (copy, emptied)]
+    for name, facts in (("a", '{"committed": false}'), ("b", '{"committed": true}'), ("c", "damaged")):
+        (two / f"preserved-{name}").mkdir()
+        (two / f"preserved-{name}" / "differs").write_text(facts)
+        (two / f"preserved-{name}" / "reported").touch()
+    found = recover([one, two], config(tmp_path / "new", **n3)).old_cluster
+    assert (found.has_majority, found.preserved) == (False, [two / "preserved-b", two / "preserved-c"])
 
 
 @pytest.mark.parametrize(
