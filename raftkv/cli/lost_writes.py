@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from raftkv._pb.common_pb2 import Event
 
 _OPERATIONS_MAX = 128  # what a node allows in one transaction by default
+_BYTES_MAX = 1536 * 1024  # the same for its size
+_FRAMING_BYTES = 16  # what an operation adds to its key and value at most
 _ESCAPES = {byte: f"\\x{byte:02x}" for byte in range(256) if not 32 <= byte < 127}
 _ESCAPES |= {ord('"'): '\\"', ord("\\"): "\\\\", ord("\n"): "\\n"}
 _SCRIPT_HEAD = """\
@@ -72,7 +74,8 @@ def command(directory: Path, from_revision: int | None, output: str | None) -> N
 def _script(revision: int, events: Sequence[Event]) -> Iterator[str]:
     """Yield the lines of the script that repeat one revision."""
     yield f"\n# revision {revision}"
-    operations = []
+    batches: list[list[str]] = []
+    room = 0
     for event in {event.kv.key: event for event in events}.values():  # a transaction may name a key only once
         key = _quoted(event.kv.key)
         operation = f"del -- {key}" if event.type == event.DELETE else f"put -- {key} {_quoted(event.kv.value)}"
@@ -81,9 +84,14 @@ def _script(revision: int, events: Sequence[Event]) -> Iterator[str]:
         elif event.kv.lease:  # without its lease, the key of a lock would be held for ever
             yield f"# with lease {event.kv.lease:x}: {operation}"
         else:
-            operations.append(operation)
-    for start in range(0, len(operations), _OPERATIONS_MAX):
-        yield from ("raftkv txn <<'END'", "", *operations[start : start + _OPERATIONS_MAX], "END")
+            size = len(event.kv.key) + len(event.kv.value) + _FRAMING_BYTES
+            if size > room or len(batches[-1]) == _OPERATIONS_MAX:
+                batches.append([])
+                room = _BYTES_MAX
+            batches[-1].append(operation)
+            room -= size
+    for batch in batches:
+        yield from ("raftkv txn <<'END'", "", *batch, "END")
 
 
 def _quoted(data: bytes) -> str:

@@ -65,26 +65,42 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
     Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
     """
     from raftkv.cli import output
-    from raftkv.cli.calls import call_cluster
-    from raftkv.client.connections.routing import RoutingPurpose
-    from raftkv.client.methods import TXN
 
     source = stdin_bytes()  # None if stdin is closed
     if source is None or not (source.isatty() or source.peek(1)):
         raise click.UsageError("stdin is empty, so there is no transaction to run; nothing was done")
     request = read_txn(source, interactive=interactive or source.isatty())
     # Each --guard option names a lock. The transaction runs only if all those locks are still held.
-    if guards:
-        response = commit_guarded(settings, request, guards)
-    else:
-        read_only = all(op.HasField("request_range") for op in (*request.success, *request.failure))
-        response = call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
+    response = commit_guarded(settings, request, guards) if guards else _commit(settings, request)
     if settings.output == "json":
         output.print_json(output.as_json(response))
     elif settings.output == "fields":  # etcdctl's format with one field per line
         fields.print_lines(fields.format_txn(response))
     else:
         output.print_txn(response, hex_=settings.hex)
+
+
+def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.calls import call_cluster
+    from raftkv.client import RequestTooLarge
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import PUT, TXN
+
+    operations = (*request.success, *request.failure)
+    read_only = all(op.HasField("request_range") for op in operations)
+    try:
+        return call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
+    except RequestTooLarge:
+        if len(operations) != 1:
+            raise
+        put = operations[0].request_put
+        plain = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=put.key, value=put.value))
+        if request != kv_pb2.TxnRequest(success=[plain]):
+            raise
+    # A transaction adds a few bytes, so the largest values fit only into a put of their own.
+    done = call_cluster(settings, PUT, put, RoutingPurpose.WRITE)
+    return kv_pb2.TxnResponse(header=done.header, succeeded=True, responses=[kv_pb2.ResponseOp(response_put=done)])
 
 
 def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnRequest:

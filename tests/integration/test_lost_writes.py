@@ -33,6 +33,7 @@ from tests.unit.server.test_recover import entry, files
 pytestmark = pytest.mark.integration
 
 ODD_KEY, ODD_VALUE = b"-k \"'$x\\", b"\0\xff\nEND\n`ls`"
+LARGEST = b"x" * (1536 * 1024 - 10)  # with its key, it fills a put request
 
 
 def lose(cluster: LocalCluster, client: raftkv.Client, puts: dict[bytes, bytes]) -> None:
@@ -85,7 +86,7 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_fact
     endpoint, data = cluster.endpoint("n1"), data_of(cluster, "n3")
     with raftkv.Client(endpoint, timeout=30) as client:
         common = client.put("common", "1").revision
-        lose(cluster, client, {b"lost": b"1", ODD_KEY: ODD_VALUE})
+        lose(cluster, client, {b"lost": LARGEST, ODD_KEY: ODD_VALUE})
         client.put("same number", "1")
         cluster.restart("n3", wait=False)
         until(lambda: losses(client), "the alarm is raised")
@@ -103,7 +104,7 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_fact
         assert (code, files(Path(first.directory))) == (0, before)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         subprocess.run(["sh"], input=script.encode(), env={"PATH": path, "RAFTKV_ENDPOINTS": endpoint}, check=True)
-        assert [client.get(key).value for key in (b"lost", ODD_KEY)] == [b"1", ODD_VALUE]
+        assert [client.get(key).value for key in (b"lost", ODD_KEY)] == [LARGEST, ODD_VALUE]
 
         # A second loss, of which nothing can be read, does not hide the first.
         lose(cluster, client, {b"unreadable": b""})

@@ -9,10 +9,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmRequest, LostWrites
 from raftkv._pb.state_pb2 import MemberAttributes
+from raftkv.cli.lost_writes import _script
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server import lost_writes
 from raftkv.server.recovery.preserved import compare, save_loss
@@ -129,3 +131,10 @@ def test_the_export_leaves_out_leases_and_says_what_was_compacted(tmp_path: Path
     save_loss(old, LostWrites(first_revision=4, last_revision=4, exact=True))
     shown = run("lost-writes", old, "-o", "json").stdout
     assert json.loads(shown) == {"type": 1, "kv": {"key": "a2VwdA==", "mod_revision": 4}}
+
+
+@pytest.mark.parametrize(("count", "size", "transactions"), [(128, 1, 1), (129, 1, 2), (3, 600_000, 2)])
+def test_the_script_splits_a_revision_that_is_too_large(count: int, size: int, transactions: int) -> None:
+    events = [Event(kv={"key": b"%d" % number, "value": b"x" * size}) for number in range(count)]
+    lines = list(_script(2, events))
+    assert (lines.count("END"), sum(line.startswith("put") for line in lines)) == (transactions, count)
