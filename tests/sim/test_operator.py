@@ -103,20 +103,20 @@ def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:
 
 # The search begins at a seed that is known to find the mutant. It goes on if a change has made that another run.
 MUTANTS = {
-    histories_mix: 0,
-    backups_are_not_told_apart: 0,
-    a_second_cluster_goes_on: 0,
-    the_surviving_cluster_gives_way: 0,
-    stale_membership_refuses_peers: 0,
-    a_late_greeting_is_proof: 0,
-    greetings_never_reveal_lost_entries: 0,
-    a_rolled_back_node_keeps_its_id: 0,
-    lost_writes_are_repaired_away: 0,
-    a_snapshot_hides_lost_writes: 0,
-    leaders_of_one_term_look_alike: 0,
-    the_term_of_a_copy_rises_by_one: 0,
-    copies_repeat_revisions: 0,
-    recover_counts_every_directory: 0,
+    histories_mix: 21,
+    backups_are_not_told_apart: 36,
+    a_second_cluster_goes_on: 21,
+    the_surviving_cluster_gives_way: 18,
+    stale_membership_refuses_peers: 100,
+    a_late_greeting_is_proof: 23,
+    greetings_never_reveal_lost_entries: 35,
+    a_rolled_back_node_keeps_its_id: 17,
+    lost_writes_are_repaired_away: 15,
+    a_snapshot_hides_lost_writes: 15,
+    leaders_of_one_term_look_alike: 780,
+    the_term_of_a_copy_rises_by_one: 115,
+    copies_repeat_revisions: 11,
+    recover_counts_every_directory: 196,
 }
 
 

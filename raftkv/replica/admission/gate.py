@@ -401,7 +401,8 @@ class Gate:
             raft.adopt_store(self._host.renew_store(sender))
             self._host.redial()
         if not raft.store_records and (greeting.is_formed or greeting.yours.store):
-            self._is_latecomer |= not (greeting.yours.store and self._is_own(greeting.yours.store))
+            is_copy_with_data = self._is_own(greeting.yours.store) and self._has_data
+            self._is_latecomer |= greeting.yours.store != raft.store.id and not is_copy_with_data
             self._is_unrecorded = greeting.yours.store not in (0, raft.store.id)
         self._has_met_backup |= other is not None and bool(other.origin)
         if greeting.store.id in self._forked_at or self._has_forked_from(greeting):

@@ -89,7 +89,7 @@ class Operator:
         """Put a new key through `node`."""
         self._writes += 1
         operation = SimOperation(self._writes, OperationKind.PUT, b"k%d" % self._writes, node=node.id)
-        if node.gate.standing.serves:
+        if node.up and node.gate.standing.serves:
             node.post_event(lambda: node.receive_operation(operation))
         return operation
 
@@ -193,19 +193,22 @@ class Operator:
             self._world.original_survives = False  # writes may be lost, but not silently
 
     def roll_back_behind_holder(self) -> None:
-        """A minority is away, a follower is rolled back, and those two elect while the others are down."""
+        """A minority is away, another voter is rolled back, and these elect while the others are down."""
         world, leader = self._world, self._leader()
         if leader is None or len(leader.raft.conf.voters) < 3:
             return
-        followers = [world.nodes[voter] for voter in leader.raft.conf.voters if voter != leader.id]
-        victim, *absent = self._random.sample(followers, len(followers) // 2 + 1)
+        voters = [world.nodes[voter] for voter in leader.raft.conf.voters]
+        victim, *absent = self._random.sample(voters, len(voters) // 2 + 1)
         directory = victim.directory()
         for node in absent:
             world.stop(node)
+        if not leader.up:  # the rollback also undoes an election, whose term can then be used again
+            world.run(40)
+            leader = self._leader() or victim
         for _ in range(self._random.choice((1, 5))):
             self.write(leader)
             world.run(3)
-        for node in (leader, *followers):
+        for node in voters:
             world.stop(node)
         self._roll_back(victim, directory)
         for node in (victim, *absent):

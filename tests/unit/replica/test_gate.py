@@ -174,3 +174,10 @@ def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None
     cluster[2].lose_disk()
     cluster.tick(3)
     assert list(view.voters_on_record()) == [1, 3]
+
+
+def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again() -> None:
+    gate, raft, host = node(History(), FORMING, index=0)
+    host.renew_store = lambda witness: raft.store.renewed(11)
+    gate.admit(2, hello(yours=Promise(10, last=5)))
+    assert (raft.store.id, raft.is_barred) == (11, True)
