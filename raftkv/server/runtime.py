@@ -54,7 +54,6 @@ from raftkv.replica.effects import Answers, Apply, Persist
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.replica.replica import Replica
 from raftkv.rpc.connection import Dial, dial
 from raftkv.server.activity import Activity
@@ -107,8 +106,6 @@ highest write rate without noticeably delaying clients."""
 REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
 """Raft events that keep recurring while a node cannot reach a majority: this node starts a pre-vote, or another node
 suspects the leader. Their log lines are rate-limited."""
-REUNION_WAIT_TICKS = 1000
-"""How long a cluster that starts from copies waits for its learners to state their feature level."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 
@@ -145,7 +142,6 @@ class Runtime:
         self.measures = Measures()  # the node's metrics
         self.activity = Activity(replica.raft, incarnation, self.machine.revision)  # events for the dashboard
         self._raft = replica.raft
-        self._raft.reunion_context = self._reunion_context
         self._loop = asyncio.get_running_loop()
         self._task_group: asyncio.TaskGroup | None = None
         self._background_tasks: set[asyncio.Task[None]] = set()
@@ -413,21 +409,6 @@ class Runtime:
     def invite(self, member: NodeId) -> None:
         """If `member` runs in another history, tell it to preserve its data and join this one."""
         self.gate.invite(member)
-
-    def _reunion_context(self) -> bytes | None:
-        """Return the command that makes the revision jump when the cluster starts from copies, if all understand it."""
-        if self.feature_level >= ROLLBACK_LEVEL or self.machine.has_had_rollback:
-            return JUMP_CONTEXT
-        # Every voter has stated its level, because all have voted. A learner may still be starting.
-        if not self.feature_level and self._raft.now - self._raft.leader_since < REUNION_WAIT_TICKS:
-            return None
-        self._log.error(
-            "revision_not_raised",
-            detail="the cluster starts from copies, but a member is away or runs an older version. If the originals "
-            "took writes after they were copied, their revisions and fencing tokens are given out again",
-            way_out="in that case, run `raftkv snapshot save` and restore every node from that file",
-        )
-        return b""
 
     def peer_progress(self) -> Mapping[NodeId, ProgressStatus]:
         """Return the replication progress of each peer. The result is empty unless this node is the leader."""

@@ -94,7 +94,7 @@ def the_term_of_a_copy_rises_by_one(patch: pytest.MonkeyPatch) -> None:
 
 
 def copies_repeat_revisions(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(node, "JUMP_CONTEXT", b"")
+    patch.setattr(gate, "JUMP_CONTEXT", b"")
 
 
 def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,7 @@ from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, LEGACY_ID, History
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
-from raftkv.state.commands import Group, encode_batch
+from raftkv.state.commands import JUMP_CONTEXT, Group, encode_batch
 from raftkv.state.machine import StateMachine
 
 NOT_A_MEMBER_SUFFIX: Final = "is no member"
@@ -38,6 +38,8 @@ RIVAL_REDIALS = 10
 """A refused peer keeps dialing. One that misses this many attempts is taken to have stopped."""
 PATIENCE_ELECTIONS = 5
 """After this many election timeouts without a leader, a node gives advice that needs none."""
+REUNION_WAIT_TICKS = 1000
+"""How long a cluster that starts from copies waits for its learners to state their feature level."""
 
 _NO_GREETING = Greeting()
 _UPGRADE_ADVICE = "start the node with the same version as the other members"
@@ -94,6 +96,9 @@ class GateHost(Protocol):
     def report_lost_writes(self, former_member: NodeId) -> None:
         """Raise the alarm for a node with writes that the cluster lacks, which cannot do so as it is no member."""
 
+    def report_revision_not_raised(self) -> None:
+        """Warn that the cluster starts from copies without the jump, so that revisions may repeat."""
+
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         """Preserve the data and restart without it.
 
@@ -118,6 +123,7 @@ class Gate:
         address: str,
         redial_ticks: int,
         rejoins: bool,
+        reunion_wait_ticks: int = REUNION_WAIT_TICKS,
     ) -> None:
         """
         Args:
@@ -133,9 +139,11 @@ class Gate:
         self._address = address
         self._redial_ticks = redial_ticks
         self._rejoins = rejoins
+        self._reunion_wait_ticks = reunion_wait_ticks
         self._evidence = Evidence(raft, host.term_starts)
         # A group without commands, which makes the entry unique.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
+        raft.reunion_context = self._reunion_context
         self._snapshot_term_starts: Sequence[EntryMark] = ()  # those of the snapshot that is being received
         self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
         self.history = history
@@ -494,6 +502,16 @@ class Gate:
         history_id, now_s = self._host.new_history()
         # A cluster without founders was set up by an older version, which may still run on other members.
         self._bind(replace(self.history, id=history_id, began_s=now_s) if self._raft.conf.founders else LEGACY)
+
+    def _reunion_context(self) -> bytes | None:
+        """Return the command that makes the revision jump when the cluster starts from copies, if all understand it."""
+        if self.feature_level >= ROLLBACK_LEVEL or self._host.machine.has_had_rollback:
+            return JUMP_CONTEXT
+        # Every voter has stated its level, because all have voted. A learner may still be starting.
+        if not self.feature_level and self._raft.now - self._raft.leader_since < self._reunion_wait_ticks:
+            return None
+        self._host.report_revision_not_raised()
+        return b""
 
     def on_event(self, event: RaftEvent) -> None:
         """Handle an event of Raft."""

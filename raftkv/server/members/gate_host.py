@@ -125,6 +125,14 @@ class NodeGateHost:
     def close(self, caller: Caller) -> None:
         self._incoming.cancel(caller)
 
+    def report_revision_not_raised(self) -> None:
+        structlog.get_logger().error(
+            "revision_not_raised",
+            detail="the cluster starts from copies, but a member is away or runs an older version. If the originals "
+            "took writes after they were copied, their revisions and fencing tokens are given out again",
+            way_out="in that case, run `raftkv snapshot save` and restore every node from that file",
+        )
+
     def report_lost_writes(self, former_member: NodeId) -> None:
         directory = f"the preserved directory of the removed member {former_member:x}"
         detail = f"unknown revisions; export them with `raftkv lost-writes` from {directory}"

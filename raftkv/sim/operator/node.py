@@ -23,7 +23,7 @@ from raftkv.sim.disk import SimLog
 from raftkv.sim.lease_host import SimLeaseHost
 from raftkv.sim.node import DiskImage, NodeOptions, SimNode
 from raftkv.sim.operator.streams import REDIAL_TICKS
-from raftkv.state.commands import JUMP_CONTEXT, CommandKind
+from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 
@@ -87,7 +87,6 @@ class OperatedNode(SimNode):
         log = self.disk.visible
         if log.last_index() <= self.base:
             self.lineage = 0
-        self.raft.reunion_context = lambda: JUMP_CONTEXT
         self.gate = Gate(
             self.raft,
             history_at_start(log.history, log, self.machine.rolling_hash),
@@ -97,6 +96,7 @@ class OperatedNode(SimNode):
             address=str(self.id),
             redial_ticks=REDIAL_TICKS + 1,
             rejoins=self.rejoins,
+            reunion_wait_ticks=4 * REDIAL_TICKS,
         )
         self.comparison = CorruptionCheck(
             _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)
@@ -189,6 +189,9 @@ class OperatedNode(SimNode):
 
     def report_lost_writes(self, former_member: NodeId) -> None:
         self.world.counts["lost writes of a former member"] += 1
+
+    def report_revision_not_raised(self) -> None:
+        self.world.record_revision_not_raised(self)
 
     def start_over(self, cause: Standing, *, has_data: bool, cluster: tuple[NodeId, Greeting] | None) -> None:
         self.world.check_start_over(self, cause, has_data=has_data, greeting=cluster[1] if cluster else None)
