@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.operated import Site
 from tests.integration.released import FIRST, LAST, Release, unpack
 from tests.integration.terminal import Terminal
 
@@ -36,3 +37,13 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 def last_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
     """The code of the latest published version."""
     return unpack(LAST, tmp_path_factory.mktemp("last-release"))
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    """Three healthy nodes that hold k=old."""
+    with Site(tmp_path) as site:
+        site.up(*site.names)
+        site.wait_healthy(*site.names)
+        site.put("n1", "k", "old")
+        yield site

@@ -36,7 +36,7 @@ class Nodes:
     def start(self, name, *flags):
         command = [*self.command, f"--name={name}", f"--data-dir={self.directory / name}"]
         command += [f"--listen-client={self.client[name]}", f"--listen-peer={self.peer[name]}"]
-        if name in self.names:
+        if name in self.names and "--join" not in flags:
             command.append("--initial-cluster=" + ",".join(f"{each}={self.peer[each]}" for each in self.names))
         with (self.directory / f"{name}.log").open("ab") as log:
             self.processes[name] = subprocess.Popen([*command, *flags], stdout=log, stderr=log)

@@ -22,12 +22,13 @@ class Remedy(enum.Enum):
     REPLACE = "run `raftkv member replace NAME` against a node of the running cluster, or start this node with --rejoin"
     GIVE_WAY = (
         "to join the running cluster, run `raftkv member replace NAME` against one of its nodes; this node then keeps "
-        "its present data in preserved-*. If it is no member there, start it with --join and an empty data directory. "
-        "To go on with this node's data instead, stop all nodes and run `raftkv recover` on its data directory"
+        "its present data in preserved-*. If it is no member there, start it with an empty data directory, and with "
+        "--join in place of --initial-cluster. To go on with this node's data instead, stop all nodes and run "
+        "`raftkv recover` on its data directory"
     )
     JOIN = (
         "stop the node; to reuse the machine, empty the data directory except for any preserved-*, and restart with "
-        "--join"
+        "--join in place of --initial-cluster"
     )
     START_OR_RECOVER = (
         "start the members that are down. If their data is lost for good, stop all nodes and run `raftkv recover` on "
