@@ -41,13 +41,22 @@ class ReadyBuilder:
         return bool(
             self.messages
             or log.last_submitted < log.last  # some entries have not been handed out for writing
-            or log.has_committed  # some committed entries can be handed out for applying
+            or (log.has_committed and self._may_apply)  # some committed entries can be handed out for applying
             or self.messages_when_durable
             or self._submitted_vote != (raft.term, raft.vote)
             or log.snapshot_to_install is not None
             or self.send_snapshots
             or self.events
         )
+
+    @property
+    def _may_apply(self) -> bool:
+        """Applying waits until the term is durable.
+
+        Otherwise a crash could leave a commit that was learned in a later term than the stored one. A deposed leader
+        would take that for proof that it lacks committed entries.
+        """
+        return self._raft.term == self.durable_vote[0]
 
     def take(self) -> Ready:
         """Return the collected output as a Ready, and reset the builder."""
@@ -81,7 +90,7 @@ class ReadyBuilder:
             snapshot,
             tuple(messages),
             tuple(when_durable),
-            log.take_committed(raft.config.committed_bytes_max),
+            log.take_committed(raft.config.committed_bytes_max) if self._may_apply else (),
             tuple(raft.reads.confirmed),  # ReadIndex requests that now have their read index
             tuple(raft.reads.dropped),  # ReadIndex requests to retry, because the leader has changed
             tuple(self.send_snapshots),

@@ -219,14 +219,15 @@ def records_for_change(raft: Raft, change: ConfChange) -> tuple[StoreRecord, ...
 def current_record(raft: Raft, node: NodeId) -> StoreRecord | None:
     """Return the leader's up-to-date record of the store of `node`, or None if the store is unknown.
 
-    A record consists of the node's id, the store's id, and the last log index known to be durable in that store.
+    A record consists of the node's id, the store's id, and the last committed index known to be durable in that store.
+    Entries beyond it do not count, because another leader may remove them before the record is committed.
     """
     if node == raft.node_id:
-        return StoreRecord(node, raft.store.id, raft.log.stable) if raft.store.id else None
+        return StoreRecord(node, raft.store.id, min(raft.log.stable, raft.log.commit)) if raft.store.id else None
     progress = raft.progress.get(node)
     if progress is None or not progress.store.id:
         return None
-    return StoreRecord(node, progress.store.id, progress.match)
+    return StoreRecord(node, progress.store.id, min(progress.match, raft.log.commit))
 
 
 def remember_promise(raft: Raft, store: StoreId, term: Term, last: Index) -> None:

@@ -129,7 +129,6 @@ def test_an_older_write_makes_no_replaced_entry_durable() -> None:
     raft.step(4, Append(4, 3, 2, (), 4))
     ready = raft.ready()
     assert acknowledged(ready, after=False) == []
-    assert [found.index for found in ready.committed] == [1]
     raft.persisted(second.number)
     assert raft.log.stable == 1
     raft.persisted(third.number)

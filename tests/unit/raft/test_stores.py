@@ -488,3 +488,28 @@ class TestExpects:
     def test_a_node_that_is_being_added_accepts_any_node(self) -> None:
         cluster = recorded()
         assert cluster.add(4, ConfState(())).raft.may_be_member(9)
+
+
+def test_a_record_promises_no_entry_that_another_leader_may_remove() -> None:
+    cluster = recorded(5, replace(FAST, store_record_interval_entries=10))
+    for number in range(12):
+        cluster.propose(f"committed {number}", 1)
+    cluster.cut([1, 2], [3, 4, 5])
+    for number in range(8):
+        cluster.propose(f"uncommitted {number}", 1)
+    cluster.tick(1, only=1)
+    records = ConfChange.decode(cluster[1].log()[-1].data).stores
+    assert {record.last for record in records[:2]} == {cluster[1].raft.commit}
+
+
+def test_no_entry_is_applied_before_the_term_of_its_commit_is_durable() -> None:
+    cluster = recorded(5)
+    cluster.cut([1, 2], [3, 4, 5])
+    index, node = cluster.propose("x", 1), cluster[2]
+    node.slow_disk = True
+    term = node.raft.term
+    node.raft.step(1, Append(term + 2, index, term, (), index), cluster[1].store)
+    ready = node.raft.ready()
+    assert (node.raft.commit, ready.committed, node.raft.has_ready()) == (index, (), False)
+    node.raft.persisted(ready.number)
+    assert [entry.index for entry in node.raft.ready().committed] == [index]
