@@ -4,6 +4,7 @@ Such a node calls `mark` and stops. On its next start, it calls `set_aside` befo
 starts with no data. The data directory DIR gets these entries:
 
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
+    DIR/rejoining                      exists from the move until the node has a new log
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
     DIR/preserved-<time>-<random>/     the same for data that may hold writes which the cluster lacks; never deleted
     DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
@@ -38,6 +39,7 @@ LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its 
 OTHER_HISTORY = "history"  # a cause: the data stems from another bootstrap, restore or recovery than the cluster's
 _MARKER_FILE = "differs"  # the file that `mark` writes
 _REPORTED_FILE = "reported"
+REJOINING_FILE = "rejoining"
 _SCRATCH_DIR = "comparing"  # the directory that `open_evidence` creates
 
 
@@ -143,6 +145,7 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     target.mkdir(mode=0o700, exist_ok=True)
     for path in node_files(data_dir):
         path.rename(target / path.name)
+    (data_dir / REJOINING_FILE).touch()
     sync_directory(target)
     sync_directory(data_dir)
     # Move the marker last, so that an interrupted move is resumed on the next start.

@@ -36,7 +36,7 @@ from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged,
 from raftkv.storage.keys import Identity
 from raftkv.storage.log_opening import log_has_members, watermark_path
 from raftkv.storage.log_store import LogStore
-from raftkv.storage.set_aside import newest_facts
+from raftkv.storage.set_aside import REJOINING_FILE, newest_facts
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.table_mapping import use_up_mappings
 from raftkv.storage.watermark import Watermark
@@ -72,7 +72,10 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
     """
     facts, log = newest_facts(data_dir), data_dir / "log"
     join_info = JoinInfo.from_facts(facts)
-    if join_info is None or Watermark.owner(watermark_path(log)) != (join_info.cluster_id, join_info.node_id):
+    owner = Watermark.owner(watermark_path(log))
+    if owner is None:  # without the file, an operator has emptied the directory except for what was set aside
+        return join_info if (data_dir / REJOINING_FILE).exists() else None
+    if join_info is None or owner != (join_info.cluster_id, join_info.node_id):
         return None
     return None if log_has_members(log) else join_info
 
@@ -139,6 +142,7 @@ class NodeStorage:
         # This reads or creates the directory's id.
         claim = store_identity.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
         self.log.start_marking()
+        (self.directory / REJOINING_FILE).unlink(missing_ok=True)
         self._identity_repaired = claim.repaired
         self.store = claim.store
         """The unique id of this data directory (the node's *store*). The id lets the cluster detect a replaced disk."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.server.config import NodeConfig
-from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.node_storage import NodeStorage, interrupted_join
 from raftkv.storage import log_marker
 from raftkv.storage.log_marker import marked_batches
 from raftkv.storage.log_store import LogStore
@@ -79,4 +79,14 @@ def test_everything_is_set_aside(tmp_path: Path) -> None:
     with opened(tmp_path):
         mark(tmp_path, {"term": 1, "index": 2})
     set_aside(tmp_path)
-    assert [path.name for path in tmp_path.iterdir()] == ["evidence-1-2"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["evidence-1-2", "rejoining"]
+
+
+def test_a_node_that_is_killed_right_after_setting_its_data_aside_still_joins(tmp_path: Path) -> None:
+    with opened(tmp_path):
+        mark(tmp_path, {"term": 1, "index": 1, "cluster": "a", "node": "b", "members": {"b": ("n1", "here:1")}})
+    evidence, _ = set_aside(tmp_path)
+    assert interrupted_join(tmp_path).cluster_id == 10
+    for path in set(tmp_path.iterdir()) - {evidence}:  # as an operator does to reuse the machine
+        path.unlink()
+    assert interrupted_join(tmp_path) is None

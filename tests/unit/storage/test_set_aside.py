@@ -30,7 +30,7 @@ def test_all_that_the_node_wrote_is_moved_once_and_other_files_stay(tmp_path: Pa
     assert moved is not None
     assert moved == (tmp_path / "evidence-3-40", {"term": 3, "index": 40, "own": "a"})
     assert (moved[0] / "log" / "data").read_text() == "bad"
-    assert sorted(path.name for path in tmp_path.iterdir()) == ["evidence-3-40", "notes"]
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["evidence-3-40", "notes", "rejoining"]
     assert set_aside(tmp_path) is None
 
 
@@ -53,7 +53,7 @@ def test_the_oldest_evidence_goes(tmp_path: Path) -> None:
         begin(tmp_path, "bad")
         mark(tmp_path, {"term": 1, "index": index})
         assert set_aside(tmp_path) is not None
-    assert sorted(path.name for path in tmp_path.iterdir()) == [
+    assert sorted(path.name for path in tmp_path.glob("evidence-*")) == [
         f"evidence-1-{index}" for index in range(2, EVIDENCE_MAX + 2)
     ]
 
@@ -84,7 +84,7 @@ def test_preserving_that_was_cut_short_goes_on_into_the_same_directory(tmp_path:
     (tmp_path / "log").rename(target / "log")
     assert unreported(tmp_path) == []
     set_aside(tmp_path)
-    assert list(tmp_path.iterdir()) == unreported(tmp_path) == [target]
+    assert list(tmp_path.glob("*/")) == unreported(tmp_path) == [target]
     assert sorted(path.name for path in target.iterdir()) == ["differs", "log", "state-4", "store"]
 
 
