@@ -63,6 +63,20 @@ class EntryMark(NamedTuple):
         return cls(entry.index, entry.term, zlib.crc32(entry.data) | 1)
 
 
+class TermStart(NamedTuple):
+    """The mark of a term's first entry, and the term of the entry before it."""
+
+    log_index: Index
+    term: Term
+    checksum: int
+    previous_term: Term
+
+    @property
+    def marks(self) -> tuple[EntryMark, EntryMark]:
+        """The entries on both sides of the boundary."""
+        return EntryMark(self.log_index - 1, self.previous_term), EntryMark(self.log_index, self.term, self.checksum)
+
+
 @dataclass(frozen=True, slots=True)
 class HardState:
     """Term, vote and commit index, as written to disk.

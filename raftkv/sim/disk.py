@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from random import Random
 
-from raftkv.raft.types import Compacted, ConfState, Entry, EntryMark, HardState, Index, SnapshotMeta, Term
+from raftkv.raft.types import Compacted, ConfState, Entry, EntryMark, HardState, Index, SnapshotMeta, Term, TermStart
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.state.store import MemoryStore
 
@@ -28,7 +28,7 @@ class SimLog:
         self.state_name = "state-1"
         """The name of the state that belongs to this log. Each received snapshot is stored under a new name."""
         self.history = b""
-        self.term_starts: Sequence[EntryMark] = ()
+        self.term_starts: Sequence[TermStart] = ()
         self._meta = SnapshotMeta(index=0, term=0, conf=conf)  # the end of the compacted prefix
         self._entries: list[Entry] = []
 
@@ -125,8 +125,8 @@ class SimLog:
         assert meta.index <= self.last_index(), f"cannot compact to {meta.index}: the log ends at {self.last_index()}"
         assert meta.term == self.term(meta.index), f"cannot compact to {meta.index}: the entry has a different term"
         for entry in self._entries[: meta.index - self._meta.index]:
-            if entry.term > self.term(entry.index - 1):
-                self.term_starts = (*self.term_starts, EntryMark.of(entry))
+            if entry.term > (previous_term := self.term(entry.index - 1)):
+                self.term_starts = (*self.term_starts, TermStart(*EntryMark.of(entry), previous_term))
         del self._entries[: meta.index - self._meta.index]
         self._meta = meta
         self._advance_commit(meta.index)

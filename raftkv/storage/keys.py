@@ -4,7 +4,7 @@
     "i"                       identity: format version, cluster id, node id, creation time, name
     "b"                       boot count: how many times this log has been opened
     "h"                       the history that the entries belong to (`raftkv.replica.admission.history`); optional
-    "t"                       marks of the first entries of the latest terms that are compacted; optional
+    "t"                       the `TermStart` of each of the latest terms that are compacted; optional
     "m"                       the compacted prefix: index and term of its last entry, and the conf state after it
     "s"                       name of the directory with the state machine's current database
     "x" <index>               entry: term of the entry before it, its own term, kind, data
@@ -38,7 +38,7 @@ from dataclasses import dataclass, replace
 from google_crc32c import extend as crc32c_extend
 from google_crc32c import value as crc32c
 
-from raftkv.raft.types import ConfState, Entry, EntryKind, EntryMark, NodeId, SnapshotMeta, StoreRecord
+from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord, TermStart
 
 FORMAT_VERSION = 3
 PREVIOUS_FORMAT_VERSION = 2
@@ -67,7 +67,7 @@ CHECKSUM_BYTES = 4
 _pack_checksum = struct.Struct("<I").pack
 _U64 = struct.Struct(">Q")
 
-_TERM_START = struct.Struct(">QQI")  # the fields of an `EntryMark`
+_TERM_START = struct.Struct(">QQIQ")  # the fields of a `TermStart`
 _ENTRY_KEY = struct.Struct(">cQ")
 _ENTRY_PREFIX = struct.Struct(">cQQQB")  # key, then previous term, term, kind
 _ENTRY_HEADER = struct.Struct(">QQB")  # previous term, term, kind
@@ -289,12 +289,12 @@ def decode_identity(value: bytes) -> Identity:
     return Identity(cluster_id, node_id, body[_IDENTITY.size :].decode(), created_unix_s, version)
 
 
-def encode_term_starts(starts: Sequence[EntryMark]) -> bytes:
+def encode_term_starts(starts: Sequence[TermStart]) -> bytes:
     return append_checksum(KEY_TERM_STARTS, b"".join([_TERM_START.pack(*start) for start in starts]))
 
 
-def decode_term_starts(value: bytes) -> list[EntryMark]:
-    return [EntryMark(*start) for start in _TERM_START.iter_unpack(verify_checksum(KEY_TERM_STARTS, value))]
+def decode_term_starts(value: bytes) -> list[TermStart]:
+    return [TermStart(*start) for start in _TERM_START.iter_unpack(verify_checksum(KEY_TERM_STARTS, value))]
 
 
 def encode_number(key: bytes, number: int) -> bytes:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from raftkv.file_sync import sync_directory
-from raftkv.raft.types import ConfState, Entry, EntryMark, SnapshotMeta
+from raftkv.raft.types import ConfState, Entry, SnapshotMeta, TermStart
 from raftkv.storage import keys
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import Engine, EngineOptions, error_text, is_locked  # `Engine` wraps one LevelDB
@@ -56,7 +56,7 @@ class LoadedLog:
     state_name: str  # the directory that holds the current state
     index: LogIndex  # the terms of all entries
     history: bytes  # empty if none is stored
-    term_starts: list[EntryMark]  # in the compacted prefix
+    term_starts: list[TermStart]  # in the compacted prefix
 
 
 def watermark_path(path: Path) -> Path:

@@ -25,7 +25,16 @@ from dataclasses import replace
 from pathlib import Path
 
 from raftkv.file_sync import sync_directory
-from raftkv.raft.types import TERM_STARTS_MAX, Compacted, ConfState, Entry, EntryMark, HardState, SnapshotMeta
+from raftkv.raft.types import (
+    TERM_STARTS_MAX,
+    Compacted,
+    ConfState,
+    Entry,
+    EntryMark,
+    HardState,
+    SnapshotMeta,
+    TermStart,
+)
 from raftkv.storage import keys, log_opening
 from raftkv.storage._leveldb import leveldb
 from raftkv.storage.engine import Engine, EngineOptions, error_text
@@ -215,7 +224,7 @@ class LogStore:
         self._write_batch(batch, self._tail)
         self.history = history
 
-    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
+    def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         """Replace `term_starts` with those of a snapshot."""
         self.term_starts = list(starts)
         batch = self._engine.batch(sync=True)
@@ -277,7 +286,8 @@ class LogStore:
         batch = self._engine.batch(sync=True)
         self._put_meta(batch, meta)
         if indexes := self._index.term_starts(meta.index)[-TERM_STARTS_MAX:]:
-            new_starts = [EntryMark.of(self.entries(index, index + 1, 0)[0]) for index in indexes]
+            marks = [EntryMark.of(self.entries(index, index + 1, 0)[0]) for index in indexes]
+            new_starts = [TermStart(*mark, self.term(mark.log_index - 1)) for mark in marks]
             self.term_starts = [*self.term_starts, *new_starts][-TERM_STARTS_MAX:]
             batch.put(keys.KEY_TERM_STARTS, keys.encode_term_starts(self.term_starts))
         self._write_batch(batch, replace(self._tail, commit=max(self._tail.commit, meta.index)))

@@ -2,7 +2,7 @@
 
 Raft rules this out. It happens when a disk is rolled back, and votes before any node that knows better is reachable.
 That disk can even elect a second leader in one term. So each leader makes the first entry of its term unique, and nodes
-remember those entries beyond compaction.
+remember beyond compaction where each term begins and ends.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
-from raftkv.raft.types import TERM_STARTS_MAX, EntryMark, Index
+from raftkv.raft.types import TERM_STARTS_MAX, EntryMark, Index, TermStart
 from raftkv.replica.admission.greeting import Greeting
 
 
@@ -24,12 +24,12 @@ def mark_of(log: Log, index: Index) -> EntryMark:
 class Evidence:
     """What one node knows of its committed entries."""
 
-    def __init__(self, raft: Raft, compacted_term_starts: Callable[[], Sequence[EntryMark]]) -> None:
+    def __init__(self, raft: Raft, compacted_term_starts: Callable[[], Sequence[TermStart]]) -> None:
         self._raft = raft
         self._compacted_term_starts = compacted_term_starts
-        self._term_starts: list[EntryMark] = []
+        self._term_starts: list[TermStart] = []
 
-    def term_starts(self) -> Sequence[EntryMark]:
+    def term_starts(self) -> Sequence[TermStart]:
         """Return the first entry of each of the latest committed terms, as far as it is known."""
         log, starts = self._raft.log, self._term_starts
         known_term = starts[-1].term if starts else 0
@@ -37,7 +37,7 @@ class Evidence:
         term = max(starts[-1].term if starts else 0, log.term(log.first - 1) or 0)
         while term < (log.term(log.commit) or 0):
             last_of_term, _ = log.find_conflict_by_term(log.commit, term)
-            start = mark_of(log, last_of_term + 1)
+            start = TermStart(*mark_of(log, last_of_term + 1), log.term(last_of_term) or 0)
             if start.term <= term:
                 break  # it is being compacted, and comes with `_compacted_term_starts` next time
             starts.append(start)
@@ -45,7 +45,7 @@ class Evidence:
         del starts[:-TERM_STARTS_MAX]
         return starts
 
-    def replace_term_starts(self, starts: Sequence[EntryMark]) -> None:
+    def replace_term_starts(self, starts: Sequence[TermStart]) -> None:
         """Take the term starts of a snapshot."""
         self._term_starts = list(starts)
 
@@ -56,9 +56,10 @@ class Evidence:
         own_starts, other_starts = self.term_starts(), greeting.term_starts
         own_by_term = {start.term: start for start in own_starts}
         return (
-            any(own_by_term.get(start.term, start) != start for start in other_starts)
-            or any(_contradict(other, mark) for mark in (own, *own_starts))
-            or any(_contradict(own, mark) for mark in other_starts)
+            any(_differ(own_by_term.get(start.term, start), start) for start in other_starts)
+            or _contradict(own, other)
+            or any(_contradict(other, mark) for start in own_starts for mark in start.marks)
+            or any(_contradict(own, mark) for start in other_starts for mark in start.marks)
             or (other.log_index <= log.commit and _contradict(other, mark_of(log, other.log_index)))
             or (raft.leader == raft.node_id and self._leader_lacks_entries_of(greeting))
         )
@@ -75,6 +76,11 @@ class Evidence:
             or (newest.term == raft.term and newest.log_index > log.last)
             or (newest.term == own.term and _contradict(newest, own))
         )
+
+
+def _differ(one: TermStart, other: TermStart) -> bool:
+    """Return whether two logs begin the same term differently."""
+    return one.log_index != other.log_index or any(map(_contradict, one.marks, other.marks))
 
 
 def _contradict(one: EntryMark, other: EntryMark) -> bool:

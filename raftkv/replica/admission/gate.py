@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, Protocol
 from raftkv.raft.core import Raft
 from raftkv.raft.messages import Append, Heartbeat, PreVote, Vote
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import EntryMark, Index, NodeId, Role, Store, StoreId
+from raftkv.raft.types import Index, NodeId, Role, Store, StoreId, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
@@ -72,10 +72,10 @@ class GateHost(Protocol):
     def new_history(self) -> tuple[int, int]:
         """Return a random id above `LEGACY_ID`, and the Unix time."""
 
-    def term_starts(self) -> Sequence[EntryMark]:
+    def term_starts(self) -> Sequence[TermStart]:
         """Return the first entries of the latest terms in the compacted part of the log."""
 
-    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
+    def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         """Store what `term_starts` is to return from now on."""
 
     @property
@@ -144,7 +144,7 @@ class Gate:
         # A group without commands, which makes the entry unique.
         raft.term_start_data = encode_batch([Group(origin=0, incarnation=incarnation, commands=())])
         raft.reunion_context = self._reunion_context
-        self._snapshot_term_starts: Sequence[EntryMark] = ()  # those of the snapshot that is being received
+        self._snapshot_term_starts: Sequence[TermStart] = ()  # those of the snapshot that is being received
         self._forked_at: dict[StoreId, int] = {}  # the peers' stores whose logs have forked, and when they last dialed
         self.history = history
         self.standing = standing.GOOD
@@ -318,6 +318,18 @@ class Gate:
         record = self._raft.store_records.get(peer)
         return record is not None and record.store in (store.id, *store.origins)
 
+    def _is_recorded_by(self, greeting: Greeting) -> bool:
+        """Store ids are random, so a record of one proves a common history."""
+        return bool(greeting.yours.store) and self._is_own(greeting.yours.store)
+
+    def _is_kin(self, peer: NodeId, greeting: Greeting) -> bool:
+        """Return whether the peer shares this node's history, although one of the two may not know its id."""
+        return (
+            self._is_recorded_by(greeting)
+            or self._has_on_record(peer, greeting.store)
+            or self._follows_older_peer(greeting)
+        )
+
     def _is_foreign(self, peer: NodeId, greeting: Greeting) -> bool:
         own = self.history
         if greeting.cluster_id != self._cluster_id:
@@ -388,13 +400,9 @@ class Gate:
     def _hear(self, sender: NodeId, greeting: Greeting) -> None:
         raft, other = self._raft, greeting.history
         if other is not None and other.id and greeting.cluster_id == self._cluster_id:
-            # Store ids are random, so a record of one proves a common history.
-            is_recorded = bool(greeting.yours.store) and self._is_own(greeting.yours.store)
-            if self.history.id == 0 and is_recorded and not self.history.excludes(other):
+            if self.history.id == 0 and self._is_recorded_by(greeting) and not self.history.excludes(other):
                 self._bind(other)
-            elif self.history.id == LEGACY_ID != other.id and (
-                is_recorded or self._has_on_record(sender, greeting.store) or self._follows_older_peer(greeting)
-            ):
+            elif self.history.id == LEGACY_ID != other.id and self._is_kin(sender, greeting):
                 self._bind(other)  # an older version has filled this log, and stored no id
         if self._is_foreign(sender, greeting):
             self._hear_rival(sender, greeting)
@@ -431,8 +439,7 @@ class Gate:
     def _hear_rival(self, sender: NodeId, greeting: Greeting) -> None:
         other = greeting.history or LEGACY
         is_same_cluster = greeting.cluster_id == self._cluster_id
-        is_kin = self._has_on_record(sender, greeting.store) or self._follows_older_peer(greeting)
-        if is_same_cluster and other.id == LEGACY_ID and is_kin:
+        if is_same_cluster and other.id == LEGACY_ID and self._is_kin(sender, greeting):
             return  # it takes this history's id when it hears from this node
         is_related = is_same_cluster or self._claims_this_node(greeting) or sender in self._raft.store_records
         self._rivals[sender] = _Rival(greeting, self._raft.now, is_related)

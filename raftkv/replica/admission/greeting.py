@@ -12,7 +12,7 @@ import enum
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Index, NodeId, Promise, Store, StoreId, Term
+from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Index, NodeId, Promise, Store, StoreId, Term, TermStart
 from raftkv.replica.admission.history import History
 
 _NO_PROMISE = Promise()
@@ -52,7 +52,7 @@ class Greeting:
     """The leader of the sender's cluster, if that is formed. It shows that a majority of the voters survives."""
     invited: StoreId = 0
     """A store of another history whose node an operator has told to join the sender's cluster."""
-    term_starts: tuple[EntryMark, ...] = ()
+    term_starts: tuple[TermStart, ...] = ()
     """The first entry of the latest committed term; with a snapshot, those of all terms that the sender remembers."""
 
 

@@ -10,7 +10,7 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.raft.core import Raft
-from raftkv.raft.types import EntryMark, NodeId, Store
+from raftkv.raft.types import NodeId, Store, TermStart
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting
@@ -96,10 +96,10 @@ class NodeGateHost:
     def new_history(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + secrets.randbits(63), max(0, int(time.time()))
 
-    def term_starts(self) -> Sequence[EntryMark]:
+    def term_starts(self) -> Sequence[TermStart]:
         return self._storage.log.term_starts
 
-    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
+    def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         log = self._storage.log
         self._write_log(lambda: log.save_term_starts(starts))
 

@@ -15,7 +15,7 @@ Numbers are hexadecimal, and separated by dots. Older versions send only the fir
     raftkv-history    the fields of the caller's `History`
     raftkv-entries    the marks of the caller's last committed entry and of its last entry
     raftkv-standing   the remaining fields of `Greeting`
-    raftkv-terms      the marks of the first entries of terms; optional
+    raftkv-terms      the fields of each `TermStart`; optional
     raftkv-verdict    in a refusal: the `Verdict`
 """
 
@@ -29,7 +29,7 @@ from itertools import chain
 import grpc
 
 import raftkv
-from raftkv.raft.types import EntryMark, Promise, Store
+from raftkv.raft.types import EntryMark, Promise, Store, TermStart
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
@@ -91,7 +91,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
     history_id, began_s, origin, base, is_latecomer, is_superseded, *_ = _parse(headers, "raftkv-history", 6)
     entries = _parse(headers, "raftkv-entries", 6)
     applied, your_term, invited, has_data, is_formed, leader, *_ = _parse(headers, "raftkv-standing", 6)
-    terms = _parse(headers, "raftkv-terms", 3) if "raftkv-terms" in headers else []
+    terms = _parse(headers, "raftkv-terms", 4) if "raftkv-terms" in headers else []
     return replace(
         greeting,
         yours=Promise(your_store, your_term, your_last),
@@ -103,7 +103,7 @@ def from_headers(headers: Mapping[str, str]) -> Greeting:
         is_formed=bool(is_formed),
         leader=leader,
         invited=invited,
-        term_starts=tuple([EntryMark(*terms[start : start + 3]) for start in range(0, len(terms) - 2, 3)]),
+        term_starts=tuple([TermStart(*terms[start : start + 4]) for start in range(0, len(terms) - 3, 4)]),
     )
 
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.types import ConfState, EntryMark, Index, NodeId, Role, SnapshotMeta, Store
+from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store, TermStart
 from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
@@ -167,10 +167,10 @@ class OperatedNode(SimNode):
     def new_history(self) -> tuple[int, int]:
         return LEGACY_ID + 1 + self._random.getrandbits(63), self._scheduler.now
 
-    def term_starts(self) -> Sequence[EntryMark]:
+    def term_starts(self) -> Sequence[TermStart]:
         return self.disk.visible.term_starts
 
-    def save_term_starts(self, starts: Sequence[EntryMark]) -> None:
+    def save_term_starts(self, starts: Sequence[TermStart]) -> None:
         self.disk.write(lambda log: setattr(log, "term_starts", starts), lambda: None)
 
     def renew_store(self, witness: NodeId) -> Store:

@@ -21,6 +21,7 @@ from raftkv.raft.types import (
     SnapshotMeta,
     Store,
     StoreRecord,
+    TermStart,
 )
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
@@ -101,6 +102,12 @@ def test_a_log_that_an_older_version_has_filled_takes_the_id_of_its_cluster() ->
     assert (peer.history, peer.standing) == (OURS, standing.GOOD), "it is no older history to give way to"
 
 
+def test_a_node_that_joined_under_an_older_leader_is_no_earlier_history() -> None:
+    gate, _, _ = node()
+    gate.admit(4, hello(40, LEGACY, leader=2, applied=12, last=12))  # ahead of the leader's own stream
+    assert (gate.history, gate.standing) == (OURS, standing.GOOD)
+
+
 def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> None:
     gate, _, _ = node()
     gate.admit(2, hello(21, replace(OTHER, began_s=0), leader=4, yours=Promise()))
@@ -164,6 +171,18 @@ def test_a_second_leader_of_one_term_is_found_out_by_the_entries_themselves() ->
         assert evidence.has_forked_from(hello(**{field: own._replace(checksum=own.checksum + 2)}))
         assert evidence.has_forked_from(hello(**{field: own._replace(log_index=99)}))
         assert not evidence.has_forked_from(hello(term=2, **{field: own._replace(log_index=99)}))
+
+
+@pytest.mark.parametrize(
+    ("committed", "has_forked"),
+    [((16, 4), True), ((16, 3), False), ((16, 2), True), ((10, 2), False), ((163, 5), True), ((164, 5), False)],
+)
+def test_a_fork_shows_in_a_compacted_stretch_of_any_other_term(committed: tuple[int, int], has_forked: bool) -> None:
+    log = SimLog(FORMED)
+    log.install(SnapshotMeta(200, 5, FORMED), HardState(5, 0, 200), "state-1")
+    raft = Raft(1, RaftConfig(), log, 200, random.Random(1), Store(10))
+    evidence = Evidence(raft, lambda: (TermStart(11, 3, 1, 2), TermStart(164, 5, 1, 3)))
+    assert evidence.has_forked_from(hello(committed=EntryMark(*committed))) == has_forked
 
 
 def test_a_store_that_is_not_on_record_has_no_say_about_the_right_hash() -> None:

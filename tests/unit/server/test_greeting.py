@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 
-from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Promise, Store
+from raftkv.raft.types import UNKNOWN_STORE, EntryMark, Promise, Store, TermStart
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import History
 from raftkv.rpc.call import CallStatus
@@ -26,7 +26,7 @@ FULL = Greeting(
     has_data=True,
     leader=2,
     invited=15,
-    term_starts=(EntryMark(1, 1, 5), EntryMark(9, 2, 7)),
+    term_starts=(TermStart(1, 1, 5, 0), TermStart(9, 2, 7, 1)),
 )
 
 

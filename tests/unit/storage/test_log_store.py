@@ -55,6 +55,17 @@ def test_an_installed_snapshot_is_there_after_a_restart(tmp_path: Path) -> None:
     log.close()
 
 
+def test_the_boundaries_of_terms_outlast_compaction(tmp_path: Path) -> None:
+    log = new_log(tmp_path / "log")
+    log.append(HardState(5, 0, 4), [entry(1, 2), entry(2, 2), entry(3, 5), entry(4, 5)])
+    log.compact(SnapshotMeta(2, 2, CONF))
+    log.compact(SnapshotMeta(4, 5, CONF))
+    log.close()
+    log = open_log(tmp_path / "log")
+    assert [(start.log_index, start.previous_term, start.term) for start in log.term_starts] == [(1, 0, 2), (3, 2, 5)]
+    log.close()
+
+
 def test_a_commit_index_may_be_written_alone(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     log.append(HardState(1, 1, 0), entries(1, 1, 1))
