@@ -75,6 +75,7 @@ class World:
         self._reunions: Counter[int] = Counter()
         self._in_place: set[int] = set()  # the lineages in which a store was rolled back under its id
         self._not_raised: set[int] = set()  # the lineages that started from copies without the jump, and said so
+        self._corrupt_stores: set[StoreId] = set()  # lost already, although their nodes take some time to stop
         self._revisions: set[tuple[int, int]] = set()  # (lineage, revision) of the acknowledged writes
 
     @property
@@ -182,6 +183,7 @@ class World:
         self.counts["repair"] += 1
         if not self.corrupted:
             raise InvariantViolation("H4", f"node {node.id} is repaired, although no state was corrupted")
+        self._corrupt_stores.add(node.store.id)
         self.lose_store(node)
 
     def check_replaced_state(self, node: OperatedNode, replaced: StateMachine) -> None:
@@ -211,6 +213,7 @@ class World:
             if record.node in logs
             and self.nodes[record.node].store.id == record.store
             and record.store not in self.rolled_back
+            and record.store not in self._corrupt_stores
             # Otherwise it may restart with an earlier membership, and need the votes of that one.
             and max(logs[record.node].hard_state.commit, logs[record.node].first_index() - 1) >= index
         ]
