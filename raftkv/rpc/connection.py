@@ -80,6 +80,7 @@ UNREAD_BYTES_MAX: Final = 16 << 20
 beyond the high-water mark because ping acknowledgements and statuses are always written immediately."""
 CLOSE_TIMEOUT_S: Final = 1.0
 """After a connection error, how long the peer has to read our GOAWAY before we abort the connection."""
+GOAWAY_TEXT_BYTES_MAX: Final = 500
 INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 
 STREAM_ID_MAX: Final = (1 << 31) - 100_000
@@ -659,7 +660,8 @@ class Connection(asyncio.Protocol):
 
         The peer has not processed the calls whose stream id is above `last_stream_id`. Fail those calls as retryable.
         """
-        debug_text = (event.additional_data or b"").decode("utf-8", "backslashreplace")
+        debug_data = (event.additional_data or b"")[:GOAWAY_TEXT_BYTES_MAX]
+        debug_text = replace_unprintable(debug_data.decode("utf-8", "backslashreplace"))  # it may reach a terminal
         if self._on_call is not None:  # we are the server, so there are no outgoing calls to fail
             if event.error_code:
                 self.failure_reason = f"the peer reported HTTP/2 error {event.error_code}" + (

@@ -13,30 +13,43 @@ flow-control accounting, which the `Window` class provides.
 h2 still gets every frame that the `fast_path` callback declines. It also gets padded DATA frames, and the DATA frames
 of three kinds of streams: unknown streams, closed streams, and streams with a content-length header.
 
-See RFC 9113, 4.1, 6.1 and 6.9.
+h2 handles all frames of a read without a pause, so the limits on costly frames are checked here, ahead of it.
+
+See RFC 9113, 4.1, 6.1, 6.9 and 10.5.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator, Mapping
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
-from h2.exceptions import FrameTooLargeError
+from h2.exceptions import DenialOfServiceError, FrameTooLargeError
+
+from raftkv.rpc.headers import HEADERS_BYTES_MAX
 
 if TYPE_CHECKING:
     from raftkv.rpc.call import Call
     from raftkv.rpc.held_calls import HeldCalls
 
 PREFACE_BYTES: Final = 24  # the length of the connection preface, which a client sends before its first frame
+HEADER_BLOCK_BYTES_MAX: Final = 2 * HEADERS_BYTES_MAX
+"""A longer block of headers closes the connection without being decoded."""
+SETTINGS_WORK_MAX: Final = 300_000
+SETTINGS_WORK_PER_S: Final = 1_000_000
+"""A token bucket for SETTINGS frames. Each open call costs one token, because a frame may change every window."""
+_SETTINGS_WORK_MIN: Final = 100
 
 # Frame types.
 DATA: Final = 0
 HEADERS: Final = 1
+_SETTINGS: Final = 4
 _PUSH_PROMISE: Final = 5
 PING: Final = 6
 _WINDOW_UPDATE: Final = 8
 _CONTINUATION: Final = 9
+_HEADER_BLOCK_TYPES: Final = (HEADERS, _PUSH_PROMISE, _CONTINUATION)
 END_STREAM: Final = 1
 """The flag with which a sender closes its side of a stream."""
 END_HEADERS: Final = 4
@@ -83,6 +96,8 @@ class FrameReader:
         self._partial_frame = bytearray()  # the beginning of a frame that is still arriving
         # Whether a header block is unfinished. If so, every frame goes to h2, which rejects all but CONTINUATION.
         self._in_headers = False
+        self._header_block_bytes = 0  # of the unfinished block
+        self._settings_work, self._settings_at = 0.0, 0.0  # the tokens in use after the latest SETTINGS frame
         self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
 
     def split(self, data: bytes) -> Iterator[tuple[Call | None, bytes]]:
@@ -92,6 +107,7 @@ class FrameReader:
 
         Raises:
             FrameTooLargeError: a frame is longer than this side accepts.
+            DenialOfServiceError: a block of headers is too long, or SETTINGS frames come too often.
         """
         if self._partial_frame:
             self._partial_frame += data
@@ -115,6 +131,8 @@ class FrameReader:
                 if h2_start < offset:
                     yield None, data[h2_start:offset]
                 raise FrameTooLargeError(f"a frame is {size} bytes long; the limit is {self._frame_bytes_max}")
+            if self._header_block_bytes + size > HEADER_BLOCK_BYTES_MAX and frame_type in _HEADER_BLOCK_TYPES:
+                raise DenialOfServiceError(f"a block of headers is longer than {HEADER_BLOCK_BYTES_MAX} bytes")
             if frame_end > end:
                 self._needed_bytes = _HEADER_BYTES + size
                 break
@@ -146,8 +164,11 @@ class FrameReader:
                     h2_start = offset = frame_end
                     continue
             if frame_type != DATA:
-                if frame_type in (HEADERS, _PUSH_PROMISE, _CONTINUATION):
+                if frame_type in _HEADER_BLOCK_TYPES:
                     self._in_headers = not flags & END_HEADERS
+                    self._header_block_bytes = self._header_block_bytes + size if self._in_headers else 0
+                elif frame_type == _SETTINGS:
+                    self._charge_settings(size)
             elif not flags and not self._in_headers:
                 if h2_start < offset:
                     yield None, data[h2_start:offset]
@@ -162,6 +183,13 @@ class FrameReader:
             yield None, data[h2_start:offset]
         if offset < end:
             self._partial_frame += data[offset:]
+
+    def _charge_settings(self, size: int) -> None:
+        now = time.monotonic()
+        in_use = max(0.0, self._settings_work - (now - self._settings_at) * SETTINGS_WORK_PER_S)
+        self._settings_work, self._settings_at = in_use + _SETTINGS_WORK_MIN + size + len(self._calls), now
+        if self._settings_work > SETTINGS_WORK_MAX:
+            raise DenialOfServiceError("too many SETTINGS frames")
 
 
 class Window:

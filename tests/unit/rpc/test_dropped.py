@@ -74,10 +74,15 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     assert caplog.messages == [f"raftkv: the connection from {theirs.peer_address} was dropped: reset by peer"]
 
 
-async def test_an_error_that_the_client_reports_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("sent", "logged"), [(b"window", "window"), (b"a\nb\x1b[2J", "a b [2J"), (b"x" * 9000, "x" * 500)], ids=range(3)
+)
+async def test_an_error_that_the_client_reports_is_logged(
+    sent: bytes, logged: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async with client_of() as client:
-        await client.send(GoAwayFrame(0, last_stream_id=0, error_code=3, additional_data=b"window").serialize())
+        await client.send(GoAwayFrame(0, last_stream_id=0, error_code=3, additional_data=sent).serialize())
         client.writer.close()
         await client.writer.wait_closed()
         await until(lambda: caplog.messages)
-    assert caplog.messages[0].endswith("was dropped: the peer reported HTTP/2 error 3: window")
+    assert caplog.messages[0].endswith(f"was dropped: the peer reported HTTP/2 error 3: {logged}")

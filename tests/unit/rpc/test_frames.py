@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 from h2.events import DataReceived, PingAckReceived, StreamEnded, StreamReset, TrailersReceived
-from h2.exceptions import FrameTooLargeError
+from h2.exceptions import DenialOfServiceError, FrameTooLargeError
 from h2.settings import SettingCodes
-from hyperframe.frame import DataFrame, Frame, HeadersFrame, PingFrame
+from hyperframe.frame import ContinuationFrame, DataFrame, Frame, HeadersFrame, PingFrame, SettingsFrame
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.frames import PREFACE_BYTES, FrameReader, Window
+from raftkv.rpc.frames import HEADER_BLOCK_BYTES_MAX, PREFACE_BYTES, FrameReader, Window
 from tests.unit.rpc.raw_client import ECHO, IDLE, REFUSE, client_of, head, message
 
 
@@ -94,6 +95,33 @@ def test_a_frame_that_is_too_long_is_refused_by_its_length() -> None:
     assert next(frames) == (None, ping)
     with pytest.raises(FrameTooLargeError):
         next(frames)
+
+
+@pytest.mark.parametrize("parts", [1, 2, 8])
+def test_a_long_block_of_headers_is_refused_before_it_is_decoded(parts: int) -> None:
+    def block(size: int) -> bytes:
+        frames = [HeadersFrame(1, bytes(size // parts + size % parts))]
+        frames += [ContinuationFrame(1, bytes(size // parts)) for _ in range(parts - 1)]
+        frames[-1].flags.add("END_HEADERS")
+        return b"".join(frame.serialize() for frame in frames)
+
+    reader, longest = FrameReader({}, 1 << 20, 0), block(HEADER_BLOCK_BYTES_MAX)
+    assert list(reader.split(2 * longest)) == [(None, 2 * longest)]
+    with pytest.raises(DenialOfServiceError, match="longer than 131072 bytes"):
+        next(reader.split(block(HEADER_BLOCK_BYTES_MAX + 1)[:-1]))
+
+
+def test_settings_frames_are_limited_by_the_windows_that_they_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr("raftkv.rpc.frames.time", clock)
+    frame = SettingsFrame(settings={SettingCodes.INITIAL_WINDOW_SIZE: 70_000}).serialize()
+    reader = FrameReader(dict.fromkeys(range(65_536), Call(Idle(), 1, {}, 1 << 16)), 1 << 14, 0)
+    for tenths in range(100):  # as often as gRPC adjusts its window
+        now = tenths / 10
+        assert list(reader.split(frame)) == [(None, frame)]
+    with pytest.raises(DenialOfServiceError):
+        next(reader.split(5 * frame))
+    assert list(FrameReader({}, 1 << 14, 0).split(1000 * frame)) == [(None, 1000 * frame)]
 
 
 @given(st.integers(8, 1 << 20), st.lists(st.integers(0, 1 << 18)))
