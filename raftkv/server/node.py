@@ -214,13 +214,13 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
     health = HealthService()
     # Two services feed the dashboard. `ActivityService` reports Raft events and metrics (`measures`). `SampleService`
     # reports the keys, locks and leases that are on screen.
-    activity = ActivityService(runtime, runtime.activity, runtime.measures, runtime.incoming.is_open)
+    is_connected = runtime.incoming.is_open
     client_services = services.register(
         client_server,
         runtime,
         # Each lambda builds an additional service, given the node's access control.
-        lambda _: activity.service(),
-        lambda access_control: SampleService(runtime, access_control, runtime.lessor.expiry_times).service(),
+        lambda access: ActivityService(runtime, access, runtime.activity, runtime.measures, is_connected).service(),
+        lambda access: SampleService(runtime, access, runtime.lessor.expiry_times).service(),
     )
     health.register(client_server)
     runtime.serving_status.on_change = health.update

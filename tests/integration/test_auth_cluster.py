@@ -38,6 +38,32 @@ async def check_restricted(endpoint: str, token: str) -> None:
         assert await Login(channel).outcome("Range", key=b"app/k", serializable=True) == NO_USER
 
 
+async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Path) -> None:
+    async def read_to_the_end(call: grpc.aio.UnaryStreamCall) -> str:
+        try:
+            async for _ in call:
+                pass
+        except grpc.aio.AioRpcError as error:
+            return error.details()
+        return OK
+
+    async with (
+        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        connect(cluster.endpoint("n1")) as channel,
+    ):
+        follow = channel.unary_stream("/raftkv.v1.Activity/Follow")
+        anonymous = follow(b"", timeout=30)
+        await anext(aiter(anonymous))
+        root = await Login(channel).enable()
+        assert await read_to_the_end(anonymous) == NO_USER
+        await root("UserAdd", name="admin", password=password_of("admin"), options={})
+        await root("UserGrantRole", user="admin", role="root")
+        call = follow(b"", timeout=30, metadata=[("token", (await root.log_in("admin")).token)])
+        await anext(aiter(call))
+        await root("UserDelete", name="admin")
+        assert await read_to_the_end(call) == BAD_TOKEN
+
+
 async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) -> None:
     async with AsyncLocalCluster(3, directory=tmp_path / "old", arguments=ARGUMENTS) as cluster:
         first = await cluster.wait_leader()

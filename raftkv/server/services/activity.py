@@ -13,6 +13,7 @@ from collections.abc import AsyncGenerator, Callable
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket
 from raftkv.raft.types import NodeId
 from raftkv.server.activity import Activity, Subscription
+from raftkv.server.auth.access import Access
 from raftkv.server.measures import Histogram, Measures
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.methods import Context, Service, ServiceMethod
@@ -57,9 +58,15 @@ class ActivityService:
     """Serves raftkv.v1.Activity. `has_stream` returns whether the stream from a peer to this node is open."""
 
     def __init__(
-        self, node: NodeApi, activity: Activity, measures: Measures, has_stream: Callable[[NodeId], bool]
+        self,
+        node: NodeApi,
+        access: Access,
+        activity: Activity,
+        measures: Measures,
+        has_stream: Callable[[NodeId], bool],
     ) -> None:
         self._node = node
+        self._access = access
         self._activity = activity
         self._measures = measures
         self._has_stream = has_stream
@@ -75,11 +82,12 @@ class ActivityService:
     async def follow(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Send reports until the client disconnects or the node stops. `raw` is a serialized FollowRequest."""
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
-        loop, measures = asyncio.get_running_loop(), self._measures
+        loop, measures, caller = asyncio.get_running_loop(), self._measures, self._access.caller(context)
         writes, reads = _HistogramDelta(measures.writes), _HistogramDelta(measures.reads)
         reported_failures = measures.writes_failed
         with self._activity.subscribe() as subscription:
             while True:
+                caller.check_root()  # the permission may have been revoked since the call began
                 report = self._report(subscription)
                 report.writes.extend(writes.take())
                 report.reads.extend(reads.take())

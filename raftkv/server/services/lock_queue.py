@@ -239,6 +239,7 @@ class LockQueue:
         """
         request = _proclaim_txn(key, create_revision, lease, value)
         check_txn(request, self._limits)
+        check_size(request.ByteSize(), self._limits)
         await self._quota.check_space()
         response = await self._propose(caller, request, deadline)
         if not response.succeeded:
@@ -255,6 +256,7 @@ class LockQueue:
         """
         request = _release_txn(key, create_revision)
         check_txn(request, self._limits)
+        check_size(request.ByteSize(), self._limits)
         self._quota.check_not_corrupt()
         response = await self._propose(caller, request, deadline)
         deleted = response.succeeded and response.responses[0].response_delete_range.deleted > 0

@@ -290,6 +290,15 @@ async def test_an_election(served: Served, name: str) -> None:
         assert (await failure(call(method, request))).details() == '"leader" field must be provided'
 
 
+async def test_a_proclamation_has_the_size_limit_of_any_write(served: Served) -> None:
+    await grant(served, 1)
+    won = await elections(served).Campaign(election_pb2.CampaignRequest(name=b"e", lease=1))
+    error = await failure(
+        elections(served).Proclaim(election_pb2.ProclaimRequest(leader=won.leader, value=bytes(1536 * 1024)))
+    )
+    assert error.details() == "etcdserver: request is too large"
+
+
 async def test_a_candidate_whose_lease_ends_does_not_win(served: Served) -> None:
     """In etcd it does, because a campaign does not check its own key after waiting."""
     first = (
