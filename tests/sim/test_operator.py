@@ -33,6 +33,10 @@ def test_operator_seeds(part: int) -> None:
     assert not [name for name in reached if not counts[name]]
 
 
+def test_a_joining_node_stays_with_the_cluster_that_it_follows() -> None:
+    assert run_operator_seed(7105320).faults["original survives"]
+
+
 def test_a_seed_decides_everything() -> None:
     assert run_operator_seed(3) == run_operator_seed(3)
 

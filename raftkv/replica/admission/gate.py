@@ -468,7 +468,7 @@ class Gate:
     def _was_begun_beside(self, rival: NodeId, greeting: Greeting) -> bool:
         """Return whether this node's history is the later of the two."""
         if not self._has_data:
-            return True
+            return not self._follows_formed_cluster  # that cluster's members decide
         # A history that has a voter on record which now runs in the other one was there first.
         claims_rival = rival in self._raft.store_records
         if self._claims_this_node(greeting) != claims_rival:

@@ -85,11 +85,12 @@ class OperatedNode(SimNode):
     def start(self) -> None:
         super().start()
         log = self.disk.visible
-        if log.last_index() <= self.base:
+        history = history_at_start(log.history, log, self.machine.rolling_hash)
+        if log.last_index() <= max(self.base, history.base):  # a backup's state may have come as a snapshot
             self.lineage = 0
         self.gate = Gate(
             self.raft,
-            history_at_start(log.history, log, self.machine.rolling_hash),
+            history,
             self,
             cluster_id=self.cluster_id,
             incarnation=self.replica.incarnation,

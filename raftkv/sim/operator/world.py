@@ -102,6 +102,7 @@ class World:
         if node.up:
             self.add_to_trace(f"{node.id} stops")
             node.crash()
+            self.witnessed = {each for each in self.witnessed if each[0] != node.id}
             self.streams.end_all(lambda stream: node in (stream.sender, stream.receiver))
 
     def record_rollback(self, node: OperatedNode) -> None:
