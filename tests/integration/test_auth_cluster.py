@@ -90,6 +90,7 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
         assert "root must add this node" in await asyncio.to_thread(spare.refusal, "n4", "--join", endpoint)
         await raftkv("member", "add", "n4", "--peer", spare.peer, "--endpoints", endpoint, ROOT)
         with spare.running("n4", "--join", endpoint):
+            await asyncio.to_thread(until, lambda: '"serving":true' in (tmp_path / "n4.log").read_text())
             await check_restricted(spare.client, token)
         await raftkv("snapshot", "save", tmp_path / "backup", "--endpoints", endpoint, ROOT)
         logs = "".join(cluster.log(name).read_text() for name in cluster.names)

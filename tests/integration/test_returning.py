@@ -103,7 +103,7 @@ def test_emptied_first_members_that_know_of_their_cluster_form_no_other(nodes: N
     empty(nodes, "n2")
     nodes.start("n2", EXISTING)
     nodes.wait_logged("n2", "store_not_on_record")
-    run(nodes, advice(nodes.log("n2")))
+    run(nodes, advice(nodes.log("n2").rpartition('"store_not_on_record"')[2]))
     wait_healthy(nodes, "n2")
 
     nodes.kill("n3")
