@@ -296,7 +296,9 @@ class _Client:
         if call.complete:
             return
         answer = operation.answer
-        if operation.outcome is not Outcome.OK or shared.random.random() < shared.config.lost_answer_chance:
+        # A session is full when many calls have overtaken one that is still being retried.
+        must_retry = operation.outcome is not Outcome.OK or (answer and answer.result is RefusalCode.SESSION_FULL)
+        if must_retry or shared.random.random() < shared.config.lost_answer_chance:
             # Back off as real clients do. Immediate retries could overwhelm a cluster with small flow-control windows.
             call.failures += 1
             pause_ticks = min(10 << max(0, call.failures - 3), RETRY_TICKS_MAX)
@@ -306,10 +308,7 @@ class _Client:
         if answer.result is RefusalCode.SESSION_EXPIRED:
             self._session_ended(call.session)
             return
-        if isinstance(answer.result, RefusalCode) and answer.result in (
-            RefusalCode.STALE_SEQUENCE,  # the cluster has already discarded this call's answer
-            RefusalCode.SESSION_FULL,  # the session's answer cache is full
-        ):
+        if answer.result is RefusalCode.STALE_SEQUENCE:  # the cluster has already discarded this call's answer
             raise InvariantViolation("X2", f"a call that is still unanswered was rejected with {answer}: {operation}")
         if answer.revision < call.min_revision:
             raise InvariantViolation(

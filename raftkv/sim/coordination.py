@@ -116,7 +116,8 @@ class CoordinationModel(ReferenceModel):
         session.first_incomplete = max(session.first_incomplete, call.first_incomplete)
         for old_seq in [old_seq for old_seq in session.answers if old_seq < session.first_incomplete]:
             del session.answers[old_seq]
-        assert len(session.answers) < _ANSWERS_MAX, "a simulated client has overflowed its session's answer cache"
+        if len(session.answers) >= _ANSWERS_MAX and seq != session.first_incomplete:
+            return Answer(revision, RefusalCode.SESSION_FULL)
         answer = session.answers[seq] = self._execute(call.mutation)
         return answer
 
