@@ -469,11 +469,12 @@ class Gate:
         """Return whether this node's history is the later of the two."""
         if not self._has_data:
             return not self._follows_formed_cluster  # that cluster's members decide
-        # A history that has a voter on record which now runs in the other one was there first.
-        claims_rival = rival in self._raft.store_records
-        if self._claims_this_node(greeting) != claims_rival:
-            return not claims_rival
         own, other = self.history, greeting.history or LEGACY
+        # A history that has a voter on record which went on to begin the other one was there first. A latecomer proves
+        # nothing: it may have returned from the later history.
+        claims_rival, is_claimed = rival in self._raft.store_records, self._claims_this_node(greeting)
+        if claims_rival != is_claimed and not (other if claims_rival else own).is_latecomer:
+            return is_claimed
         return (own.began_s, own.id) > (other.began_s, other.id)
 
     def _bind_to_leader(self, greeting: Greeting) -> None:

@@ -175,6 +175,8 @@ class World:
         if cause == standing.AHEAD_OF_CLUSTER:
             if node.lineage not in self.forked:
                 raise InvariantViolation("H4", f"node {node.id} reports lost writes, but nothing was rolled back")
+        elif not has_data and not node.raft.leader:
+            pass  # it has nothing of its cluster, and may join any other
         elif node.lineage == self.original and self.original_survives and not (greeting and greeting.invited):
             raise InvariantViolation("H2", f"node {node.id} leaves its cluster, which survives")
         self.lose_store(node)
@@ -285,6 +287,10 @@ class World:
         if event.kind != "became_leader":
             return
         lineage, leader = self.nodes[node.id].lineage, (node.id, node.start_count)
+        founders = [self.nodes[founder] for founder in node.raft.conf.founders]
+        if founders and lineage in self.confs and all(founder.lineage != lineage for founder in founders):
+            self.forked.add(lineage)  # all founders have lost their disks, and this node missed the forming
+            self._in_place.add(lineage)
         if node.raft.reunion:
             self.counts["reunion"] += 1
             self.forked.add(lineage)

@@ -116,6 +116,15 @@ def test_the_records_say_which_history_was_first_even_if_the_clocks_do_not() -> 
     assert gate.history.is_superseded
 
 
+def test_a_node_that_has_returned_from_a_second_cluster_does_not_prove_that_one_earlier() -> None:
+    returned, _, _ = node(replace(OURS, is_latecomer=True))
+    returned.admit(4, hello(40, OTHER, leader=4, yours=Promise(99)))
+    assert not returned.history.is_superseded
+    left_behind, _, _ = node(OTHER)
+    left_behind.admit(2, hello(21, returned.history, leader=4, yours=Promise()))
+    assert left_behind.history.is_superseded
+
+
 def test_an_unrelated_cluster_that_dials_a_reused_address_changes_nothing() -> None:
     gate, _, host = node(OTHER, rejoins=True)
     refusal = gate.admit(4, hello(40, cluster_id=6, leader=4, yours=Promise()))
