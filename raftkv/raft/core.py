@@ -83,8 +83,8 @@ from raftkv.raft.types import (
 )
 
 TERM_INCREMENT_FOR_COPY = 1000
-"""A candidate that runs on a copied data directory raises its term by this much instead of by 1. After the copy was
-made, the original node may have voted in further terms. The copy must not cast a second vote in any of them."""
+"""A candidate that needs the vote of a copied data directory raises its term by this much instead of by 1. After the
+copy was made, the original may have voted in further terms. A second vote in any of them must not elect anyone."""
 
 
 class Raft:
@@ -634,10 +634,11 @@ class Raft:
         self.candidacy.campaign_delay = -1  # cancel any scheduled campaign
         self._reset_election_timer()
 
-    def become_candidate(self) -> None:
-        """Start an election in the next term, and vote for this node."""
+    def become_candidate(self, *, reunion: bool = False) -> None:
+        """Start an election in a later term, and vote for this node. `reunion`: it depends on the votes of copies."""
         assert self.role is not Role.LEADER
-        self.term += 1 if self.on_record else TERM_INCREMENT_FOR_COPY
+        self.candidacy.skipped_terms = reunion or not self.on_record
+        self.term += TERM_INCREMENT_FOR_COPY if self.candidacy.skipped_terms else 1
         self.vote = self.node_id
         self.verified_index = 0
         self.role = Role.CANDIDATE

@@ -64,6 +64,7 @@ class Candidacy:
         "postponed_reason",
         "pre_vote_retry_ticks",
         "reason",
+        "skipped_terms",
         "stores",
         "uncommitted_conf",
         "votes",
@@ -77,6 +78,7 @@ class Candidacy:
         # nodes may already know that the change is committed, so we must win a majority under this conf state too.
         self.uncommitted_conf: ConfState | None = None
         self.attempts = 0  # elections started since a leader was last known
+        self.skipped_terms = False  # whether this election raised the term by `TERM_INCREMENT_FOR_COPY`
         self.leader_is_dead = False  # whether the last leader is proven dead; if so, failed campaigns retry quickly
         self.campaign_delay = -1  # ticks until a scheduled campaign; -1: none is scheduled
         self.pre_vote_retry_ticks = 0  # ticks until pre-votes are requested again
@@ -167,18 +169,18 @@ def _other_voters(raft: Raft) -> list[NodeId]:
 
 def _decide_pre_vote(raft: Raft) -> bool:
     """Start the election if the pre-vote is won, or step down if it is lost. Return whether it was won."""
-    result, _ = stores.vote_result(raft)
+    result, reunion = stores.vote_result(raft)
     if result is VoteResult.WON:
-        _start_election(raft)
+        _start_election(raft, reunion=reunion)
         return True
     if result is VoteResult.LOST:
         raft.become_follower(raft.term, leader=0, why="pre-vote refused")
     return False
 
 
-def _start_election(raft: Raft) -> None:
+def _start_election(raft: Raft, *, reunion: bool = False) -> None:
     """Raise the term and request votes; the requests are sent once our own vote is durable."""
-    raft.become_candidate()
+    raft.become_candidate(reunion=reunion)
     # A split vote elects nobody, so retry sooner than after a full election timeout. The wait doubles with each
     # attempt, so that voters with slow disks have time to answer.
     doublings = min(raft.candidacy.attempts, 16)  # more would exceed any election timeout
@@ -201,6 +203,9 @@ def _decide_vote(raft: Raft) -> None:
     """Become leader if the election is won, or step down if it is lost."""
     result, reunion = stores.vote_result(raft)  # `reunion` is True if the win depends on copied stores
     if result is VoteResult.WON and raft.node_id in raft.candidacy.votes:  # our own vote is durable
+        if reunion and not raft.candidacy.skipped_terms:  # the originals may have elected another leader in this term
+            _start_election(raft, reunion=True)
+            return
         raft.reunion = reunion
         raft.become_leader()
     elif result is VoteResult.LOST:

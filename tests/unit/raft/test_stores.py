@@ -359,6 +359,16 @@ class TestReunion:
         cluster.tick()
         assert cluster[1].data == cluster[2].data == [b"first", b"x"]
 
+    @pytest.mark.parametrize("pre_vote", [True, False])
+    def test_copies_elect_an_original_in_a_term_that_no_one_has_used(self, pre_vote: bool) -> None:
+        cluster = recorded(config=replace(FAST, pre_vote=pre_vote))
+        term = cluster[3].raft.term
+        for node in (cluster[1], cluster[2]):
+            node.put_back(node.copy_disk())
+        cluster[3].restart()
+        cluster.elect(3)
+        assert cluster[3].raft.term >= term + 1000
+
     def test_nothing_is_proposed_before_the_change_that_carries_the_context(self) -> None:
         cluster = recorded()
         for node in cluster:
