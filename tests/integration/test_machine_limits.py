@@ -55,6 +55,7 @@ def test_data_is_its_owners_alone_whatever_the_umask(tmp_path: Path) -> None:
     with LocalCluster(1, directory=tmp_path / "c", command=under("umask 0")) as cluster:
         with raftkv.Client(cluster.endpoints, timeout=30) as client:
             client.put("a", "1")
+        cluster.kill("n1")  # a running node renames files
         data = [tmp_path / "c", *(tmp_path / "c" / "n1").rglob("*")]
         assert len(data) > 10
         assert [path for path in data if path.stat().st_mode & 0o077] == []
