@@ -119,7 +119,8 @@ def _follow_advice(world: World, operator: Operator) -> OperatedNode:
         ):
             return leader
         for node in operator.machines:
-            if node.up and node not in members and node.lineage not in (0, leader.lineage):
+            is_other_side = node.up and leader.lineage in world.forked and node.raft.leader not in (0, leader.id)
+            if node.up and node not in members and (is_other_side or node.lineage not in (0, leader.lineage)):
                 world.stop(node)  # another cluster, which may list the same members
         for node in members:
             _apply_remedy(world, operator, leader, node)

@@ -173,7 +173,8 @@ class World:
         if not has_data and node.lineage in self._lineages_of(node.machine):
             raise InvariantViolation("H4", f"node {node.id} sets acknowledged writes aside without an alarm")
         if cause == standing.AHEAD_OF_CLUSTER:
-            if node.lineage not in self.forked:
+            # Peers refuse a forked store even after it was rolled back to empty. That raises no alarm.
+            if node.lineage not in self.forked and (has_data or node.store.id not in self.rolled_back):
                 raise InvariantViolation("H4", f"node {node.id} reports lost writes, but nothing was rolled back")
         elif not has_data and not node.raft.leader:
             pass  # it has nothing of its cluster, and may join any other
