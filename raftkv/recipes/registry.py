@@ -20,6 +20,7 @@ import json
 import logging
 import random
 import secrets
+from bisect import bisect_left
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass, field
@@ -129,13 +130,17 @@ class Registry:
             Unavailable: the initial read timed out. During later outages, `follow` waits for the cluster.
         """
         prefix = self._key_prefix + _check_key_part("service", service).encode() + b"/"
-        previous_instances: tuple[Instance, ...] | None = None
+        keys: list[bytes] = []  # sorted; a change costs a search, not a new parse of every instance
+        instances: list[Instance] = []  # of these keys
+        is_first = True
         async with aclosing(follow(self._client, prefix)) as states:  # the keys under `prefix`, after each change
             async for state in states:
-                instances = _sort_instances({key: self._parse_instance(item) for key, item in state.items.items()})
-                if instances != previous_instances:
-                    previous_instances = instances
-                    yield instances
+                items = {key: state.items.get(key) for key in (*state.deleted, *(item.key for item in state.changed))}
+                changes = {key: None if item is None else self._parse_instance(item) for key, item in items.items()}
+                changed_count = sum(_update_sorted(keys, instances, *change) for change in changes.items())
+                if changed_count or is_first:
+                    is_first = False
+                    yield tuple(instances)
 
     def _key(self, instance: Instance) -> bytes:
         return self._key_prefix + instance.service.encode() + b"/" + instance.id.encode()
@@ -337,3 +342,14 @@ def _check_key_part(parameter: str, value: str) -> str:
 
 def _sort_instances(instances_by_key: Mapping[bytes, Instance | None]) -> tuple[Instance, ...]:
     return tuple(instance for key in sorted(instances_by_key) if (instance := instances_by_key[key]) is not None)
+
+
+def _update_sorted(keys: list[bytes], instances: list[Instance], key: bytes, instance: Instance | None) -> bool:
+    """Set or remove the instance of `key` in two parallel lists. Return whether that has changed anything."""
+    start = bisect_left(keys, key)
+    end = start + (keys[start : start + 1] == [key])
+    new = [] if instance is None else [instance]
+    if instances[start:end] == new:
+        return False
+    keys[start:end], instances[start:end] = [key] * len(new), new
+    return True

@@ -15,6 +15,7 @@ from raftkv.recipes.background import BackgroundTasks
 T = TypeVar("T")
 REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse
 RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive `keep_s`; see `RetentionLeases`
+RETENTION_KEYS_MAX: Final = 1_000  # the keys of a lease expire in one revision, which holds up all other writes
 
 _background: Final = BackgroundTasks(name="raftkv recipe")
 
@@ -90,6 +91,7 @@ class _RetentionLease:
 
     grant_task: asyncio.Task[int] | None = None  # returns the lease id
     usable_until: float = 0.0  # a key attached after this time would expire too early
+    key_count: int = 0
 
 
 # root client -> retention time in seconds -> lease
@@ -102,7 +104,7 @@ class RetentionLeases:
     If `keep_s` is None, the keys never expire.
 
     Keys that are written at about the same time share a lease. For example, with `keep_s=100`, a lease lasts 110
-    seconds and accepts new keys during the first 10 seconds.
+    seconds and accepts new keys during the first 10 seconds, up to `RETENTION_KEYS_MAX` of them.
     """
 
     def __init__(self, client: AsyncClient, keep_s: float | None) -> None:
@@ -117,10 +119,12 @@ class RetentionLeases:
         """Return the id of a lease that lasts at least another `keep_s` seconds, or 0 if keys never expire."""
         if self._keep_s is None:
             return 0
-        if self._shared_lease.grant_task is None or clock.now() > self._shared_lease.usable_until:
-            self._shared_lease.usable_until = clock.now() + self._keep_s * RETENTION_SLACK_FRACTION
-            self._shared_lease.grant_task = in_background(self._grant(self._keep_s * (1 + RETENTION_SLACK_FRACTION)))
-        return await asyncio.shield(self._shared_lease.grant_task)
+        lease = self._shared_lease
+        if lease.grant_task is None or clock.now() > lease.usable_until or lease.key_count >= RETENTION_KEYS_MAX:
+            lease.usable_until, lease.key_count = clock.now() + self._keep_s * RETENTION_SLACK_FRACTION, 0
+            lease.grant_task = in_background(self._grant(self._keep_s * (1 + RETENTION_SLACK_FRACTION)))
+        lease.key_count += 1
+        return await asyncio.shield(lease.grant_task)
 
     async def _grant(self, ttl_s: float) -> int:
         try:
