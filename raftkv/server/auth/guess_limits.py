@@ -41,7 +41,7 @@ class LoginAttempt(NamedTuple):
     connection: str
     """The client's `host:port`."""
     password_hash: bytes
-    """The user's stored hash, which identifies the user. Empty if the user does not exist or has no password."""
+    """The user's stored hash, or a decoy, which identifies the user."""
 
     @property
     def host(self) -> str:

@@ -4,8 +4,8 @@ One check takes about 60 ms of CPU time, so fifty checks per second would occupy
 each check is cached, whether the password was correct or not. A password whose result is not cached counts as a
 *guess*, unless it turns out to be correct. Guesses are rate-limited.
 
-A `LoginAttempt` holds the client's address and the user's stored password hash. The hash is empty if the user does not
-exist or has no password.
+A `LoginAttempt` holds the client's address and the user's stored password hash. A user who does not exist or has no
+password gets a *decoy* hash, so that neither the limits nor the time of a login tell which users exist.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import secrets
 import bcrypt
 
 from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_must_wait
-from raftkv.server.errors import InvalidField
+from raftkv.server.errors import InvalidField, TooManyRequests
 
 PASSWORD_BYTES_MAX = 72
 """bcrypt ignores any further bytes of a password."""
@@ -65,6 +65,13 @@ class Passwords:
             raise InvalidField("password", f"it is longer than bcrypt's limit of {PASSWORD_BYTES_MAX} bytes")
         return await asyncio.wrap_future(self._thread.submit(bcrypt.hashpw, raw, bcrypt.gensalt(self._cost)))
 
+    def attempt(self, connection: str, name: str, password_hash: bytes) -> LoginAttempt:
+        """Describe a login as the user `name`. `password_hash` is that user's stored hash, or empty."""
+        if not password_hash:
+            noise = base64.b64encode(hmac.digest(self._digest_key, name.encode(), "sha512"), altchars=b"./")
+            password_hash = b"$2b$%02d$%b.%b" % (self._cost, noise[:21], noise[21:52])
+        return LoginAttempt(connection, password_hash)
+
     async def throttle(self, attempt: LoginAttempt, password: str) -> None:
         """Reject or delay a login before the node looks up the user with a linearizable read.
 
@@ -76,7 +83,14 @@ class Passwords:
             TooManyRequests: the client has no guesses left for this user.
         """
         self._limits.check_guess_allowed(attempt)
-        if self._cached_results.get(self._digest(attempt, password.encode())) is False:
+        digest = self._digest(attempt, password.encode())
+        if digest not in self._cached_results and digest not in self._pending_checks:
+            try:
+                self._limits.check_bcrypt_allowed(attempt)
+            except TooManyRequests:
+                self._limits.charge_guess(attempt)  # as in `_start_check`
+                raise
+        elif self._cached_results.get(digest) is False:
             elapsed_s = asyncio.get_running_loop().time() % REPEATED_FAILURE_BATCH_S
             await asyncio.sleep(REPEATED_FAILURE_BATCH_S - elapsed_s)
 

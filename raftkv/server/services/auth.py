@@ -15,7 +15,6 @@ from typing import Any
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
 from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error
-from raftkv.server.auth.guess_limits import LoginAttempt
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, PermissionNotGiven, RoleNameEmpty
 from raftkv.server.limits import request_limits
@@ -79,14 +78,17 @@ class AuthService:
             password_hash = _copy_user(self._node.machine.auth, request.name).password_hash
             # Reject or delay password guessing before the costly linearizable read below. A `LoginAttempt` identifies
             # the user by the stored password hash.
-            await self._passwords.throttle(LoginAttempt(context.peer_address, password_hash), request.password)
+            await self._passwords.throttle(
+                self._passwords.attempt(context.peer_address, request.name, password_hash), request.password
+            )
         _, auth = await self._read_auth_state(context)
         if not auth.enabled:
             raise AuthNotEnabled
         # Read the auth revision before checking the password. If the password changes during the check, the token will
         # carry a revision from before that change, and will therefore be invalid.
         user, revision = _copy_user(auth, request.name), auth.revision
-        if not await self._passwords.check(LoginAttempt(context.peer_address, user.password_hash), request.password):
+        attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
+        if not await self._passwords.check(attempt, request.password):
             raise AuthFailed
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
 
