@@ -29,13 +29,16 @@ REPEATS = 2000
 
 def entry_costs_s(put_count: int, value_bytes: int) -> dict[str, float]:
     """Return the time that a node needs to hash an entry of `put_count` puts, and to remember that hash."""
-    machine, chain = StateMachine(MemoryStore()), hashing.next_rolling_hash
+    machine = StateMachine(MemoryStore())
     puts = [PutRequest(key=b"load/%02d/%06d" % (each, each), value=bytes(value_bytes)) for each in range(put_count)]
     commands = tuple(Command(seq, CommandKind.PUT, put.SerializeToString()) for seq, put in enumerate(puts))
     hash_input: list[bytes] = []
-    with mock.patch.object(hashing, "next_rolling_hash", lambda *arguments: hash_input.extend(arguments[-1]) or 0):
+    with mock.patch.object(hashing.EntryHash, "take", lambda _, changes: hash_input.extend(changes) or 0):
         machine.apply_many([(1, 1, [Group(1, 1, commands)])])
-    parts = {"hash": lambda: chain(0, 1, 1, hash_input), "comparison": lambda: machine.hashes.add((1, 1))}
+    parts = {
+        "hash": lambda: hashing.EntryHash(0, 1, 1).take(hash_input.copy()),
+        "comparison": lambda: machine.hashes.add((1, 1)),
+    }
     return {name: timeit.timeit(part, number=REPEATS) / REPEATS for name, part in parts.items()}
 
 

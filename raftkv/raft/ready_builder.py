@@ -33,6 +33,8 @@ class ReadyBuilder:
         self.durable_vote = self._submitted_vote  # the term and the vote on disk
         # In-flight writes that change the term or the vote, as (Ready number, (term, vote)).
         self._vote_writes: deque[tuple[int, tuple[Term, NodeId]]] = deque()
+        self.holds_committed = False
+        """Set while the caller is busy with earlier entries. Committed entries then stay in the log, not in memory."""
 
     @property
     def pending(self) -> bool:
@@ -56,7 +58,7 @@ class ReadyBuilder:
         Otherwise a crash could leave a commit that was learned in a later term than the stored one. A deposed leader
         would take that for proof that it lacks committed entries.
         """
-        return self._raft.term == self.durable_vote[0]
+        return self._raft.term == self.durable_vote[0] and not self.holds_committed
 
     def take(self) -> Ready:
         """Return the collected output as a Ready, and reset the builder."""

@@ -14,7 +14,8 @@ For each `Effects`, the driver
     4. buffers the committed entries, and answers the reads that can already be served.
 
 When the replica has no more effects, the driver applies the buffered entries in one batch, and answers their callers.
-While it applies them, the other nodes are already processing the messages from step 2.
+While it applies them, the other nodes are already processing the messages from step 2. A batch that takes long is
+spread over several runs of the driver. Raft goes on in between, but hands out no further entries to apply.
 
 This order is chosen for speed. It is safe to send messages before the write is done, because the replica holds back
 every message that depends on a write. Such a message appears in `Effects.send` only after the write is durable.
@@ -22,7 +23,7 @@ every message that depends on a write. Such a message appears in `Effects.send` 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
 from typing import Protocol
 
 from raftkv.raft.ready import RaftEvent
@@ -36,6 +37,9 @@ UNAPPLIED_BYTES_MAX = 256 << 10
 APPLY_WAIT_TICKS = 2
 """How long `Driver._should_defer_apply` may postpone applying committed entries while a disk write is in flight. The
 limit keeps a slow disk from delaying watchers."""
+
+
+Applying = Generator[None, None, Sequence[Sequence[Sequence[object]]]]
 
 
 class DriverHost(Protocol):
@@ -64,8 +68,8 @@ class DriverHost(Protocol):
         """
         ...
 
-    def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
-        """Apply committed entries.
+    def apply(self, applies: Sequence[Apply]) -> Applying:
+        """Apply committed entries. To pause, schedule another call to `Driver.run`, and yield.
 
         Returns:
             The command results, indexed as [entry][group][command]. Within an entry, the commands are grouped by the
@@ -136,11 +140,25 @@ class Driver:
         self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
         self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
+        self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
+        leases.next_read_round = lambda: replica.next_read_round
 
     @property
     def is_installing(self) -> bool:
         """Whether a received snapshot is being written to the disk."""
         return bool(self._installing)
+
+    @property
+    def is_applying(self) -> bool:
+        """Whether a batch has begun to be applied, and has paused."""
+        return self._applying is not None
+
+    def abandon_apply(self) -> None:
+        """Give up on the paused batch, because its state is being closed or replaced."""
+        if self._applying is not None:
+            self._applying[1].close()
+            self._applying = None
+            self._replica.raft.ready_builder.holds_committed = False
 
     def tick(self) -> None:
         """Advance the replica and the leases by one tick."""
@@ -155,13 +173,19 @@ class Driver:
             self._pending_write_number = 0
         for write_number in [write for write in self._installing if write <= number]:
             meta = self._installing.pop(write_number)
+            self.abandon_apply()
             self._replica.installed(meta)
             self._host.installed(meta)
         self._replica.persisted(number)
 
-    def run(self) -> None:
-        """Execute effects until none are left or the host requests a pause."""
+    def run(self, *, resumes_apply: bool = True) -> None:
+        """Execute effects until none are left or the host requests a pause.
+
+        Args:
+            resumes_apply: whether to go on with a paused batch. If not, the host must have scheduled another run.
+        """
         host, next_effects = self._host, self._replica.next_effects
+        paused_batch = self._applying if resumes_apply else None
         while True:
             self._leases.update()  # reacts to a loss of leadership, and sends waiting keepalives to the leader
             while (effects := next_effects()) is not None:
@@ -172,9 +196,17 @@ class Driver:
                 if not (replica_changed or effects.has_more):  # `has_more`: the replica has further effects ready
                     break
             host.flush()
-            if not self._unapplied or self._should_defer_apply():
+            if self._applying is not None:
+                if not self._installing and self._applying is paused_batch:
+                    self._continue_apply(*self._applying)
+            elif not self._unapplied or self._should_defer_apply():
                 return
-            self._apply_buffered()
+            else:
+                self._apply_buffered()
+            if self._applying is not None:
+                self._leases.renew_while_applying(self._replica)
+                host.flush()
+                return
 
     def _should_defer_apply(self) -> bool:
         """Return whether to defer applying until the in-flight write has completed.
@@ -222,7 +254,19 @@ class Driver:
     def _apply_buffered(self) -> None:
         applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
         if applies:
-            results = self._host.apply(applies)
-            self._leases.applied()  # picks up the changes to leases and sessions
-            self._host.answer(self._replica.applied(applies, results))
-            self._host.applied()
+            self._continue_apply(applies, self._host.apply(applies))
+
+    def _continue_apply(self, applies: list[Apply], steps: Applying) -> None:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            results = stop.value
+        else:
+            self._applying = (applies, steps)
+            self._replica.raft.ready_builder.holds_committed = True
+            return
+        self._applying = None
+        self._replica.raft.ready_builder.holds_committed = False
+        self._leases.applied()  # picks up the changes to leases and sessions
+        self._host.answer(self._replica.applied(applies, results))
+        self._host.applied()

@@ -42,7 +42,10 @@ class PendingReads:
         self.in_round: dict[int, list[PendingRead]] = {}
         self._round_tick = 0  # when the in-flight round began
         self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), oldest round first
-        self._next_context = 1
+        self.next_context = 1
+        """The id of the next round. Any round with this id or a higher one begins later than now."""
+        self.last_confirmed = (0, 0)
+        """The id and the read index of the latest round that was confirmed."""
 
     def __len__(self) -> int:
         """Return the number of pending reads, including abandoned reads."""
@@ -66,8 +69,8 @@ class PendingReads:
         if self.in_round and tick - self._round_tick > self._retry_ticks:
             self.cancel_round()
         if self.waiting and not self.in_round:
-            context = self._next_context
-            self._next_context += 1
+            context = self.next_context
+            self.next_context += 1
             self.in_round[context] = self.waiting
             self.waiting = []
             self._round_tick = tick
@@ -90,6 +93,7 @@ class PendingReads:
         reads = self.in_round.pop(context, None)
         if reads is not None:
             self._confirmed.append((index, reads))
+            self.last_confirmed = (context, index)
 
     def can_serve(self, applied: int) -> bool:
         """Return whether there are reads whose read index is at most `applied`, the last applied index."""

@@ -141,6 +141,16 @@ class Replica:
         """The index that must be applied before the next read is served; 0 if no read has a read index yet."""
         return self._reads.awaited_index
 
+    @property
+    def next_read_round(self) -> int:
+        """The number of the round that a read which is requested now will be part of, at the earliest."""
+        return self._reads.next_context
+
+    @property
+    def confirmed_read_round(self) -> tuple[int, int]:
+        """The number and the read index of the latest round that a quorum has confirmed."""
+        return self._reads.last_confirmed
+
     def receive(self, sender: NodeId, message: PeerMessage, store: Store = UNKNOWN_STORE) -> None:
         """Handle a message from a peer. Never raises, whatever the message contains.
 

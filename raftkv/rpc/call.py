@@ -13,11 +13,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final, Protocol
 
 import grpc
 
+from raftkv.rpc.buffers import Buffers, ConnectionRoom, Payload, Pieces
 from raftkv.rpc.frames import Window
+from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
 
 Metadata = Sequence[tuple[str, str]]
 """Names and values of headers or trailers."""
@@ -26,6 +29,13 @@ PREFIX_BYTES: Final = 5  # gRPC's message prefix: a one-byte compression flag an
 # The whole prefix is read as one number. That number is the message length, plus 2^32 if the compression flag is set.
 _COMPRESSED_MIN: Final = 1 << 32
 _BYTE_ORDER: Final = "big"
+CALL_BYTES: Final = 8 << 10
+"""About what a call and its task take. This counts while the call waits for its client."""
+FREE_STREAM_BYTES: Final = 32 << 10
+"""This many unsent bytes of a stream do not count, so that a slow watcher is never ended. Streams are limited."""
+FREE_HEADER_BYTES: Final = 4 << 10
+INBOX_MESSAGES_MAX: Final = 65_536
+"""A server ends a call with more unread messages. Only empty messages are small enough for that many to arrive."""
 
 
 class CallStatus(Exception):
@@ -60,6 +70,9 @@ class CallTransport(Protocol):
     socket_read_count: int  # how often the connection has read from its socket
     peer_address: str  # `host:port` of the other side
     common_name: str  # from the peer's verified certificate; empty if there is no such certificate
+    buffers: Buffers | None  # counts what the calls of a server hold; None if nothing is counted
+    room: ConnectionRoom
+    response_cost: int  # how many bytes of memory it takes to send one byte of a response
 
     def send_pending(self, call: Call) -> None: ...  # sends as much of `call.unsent` as possible
     def send_response(self, call: Call, response: bytes) -> bool: ...
@@ -68,27 +81,36 @@ class CallTransport(Protocol):
     def send_status(self, call: Call, status: CallStatus) -> None: ...
     def acknowledge(self, call: Call) -> None: ...
     def reset(self, call: Call) -> None: ...
+    def evict(self, call: Call) -> None: ...  # drops the call's unsent bytes, and ends it
 
 
 class Call:
     """One call, on the client's or the server's side. Use it only on the event loop."""
 
     __slots__ = (
+        "_backlog",
+        "_backlog_bytes",
         "_connection",
         "_inbox",
         "_on_message",
         "_receive_buffer",
         "_state_changed",
+        "awaits_request",
         "bypasses_h2",
+        "counted_incoming",
+        "counted_unsent",
+        "extra_header_bytes",
         "final_status",
         "h2_unacked_bytes",
         "has_response_headers",
         "headers",
         "is_half_close_pending",
         "is_queued",
+        "is_stream",
         "on_end",
         "on_unblocked",
         "pending_trailers",
+        "queued_bytes",
         "remote_closed",
         "stream_id",
         "unacked_bytes",
@@ -114,7 +136,16 @@ class Call:
         self.remote_closed = False
         """Whether the peer has closed its side of the stream and will send no more messages."""
 
+        self.is_stream = False
+        """Server only: whether the call can have many responses."""
+        self.awaits_request = False
+        """Server only: whether the handler is still waiting for its only request."""
+        self.queued_bytes = 0
+        """Server only: the size of the responses that the handler keeps back while the call is blocked."""
+
         # Used by the connection only.
+        self.counted_incoming = self.counted_unsent = 0  # this call's part of the server's `Buffers`
+        self.extra_header_bytes = 0  # beyond FREE_HEADER_BYTES
         self.unsent = bytearray()
         """Outgoing bytes that wait for room in the peer's flow-control window or the socket."""
         self.is_half_close_pending = False
@@ -134,6 +165,8 @@ class Call:
         """The receive window. It produces the WINDOW_UPDATE frames for the bytes that have bypassed h2."""
 
         self._connection = connection
+        self._backlog: deque[bytes] | None = None  # what follows `unsent`, while a message in `Pieces` is being sent
+        self._backlog_bytes = 0
         self._inbox: deque[bytes] = deque()
         # None means that messages go to `_inbox`. Storing `self._enqueue` here instead would create a reference cycle
         # that keeps finished calls alive.
@@ -143,14 +176,84 @@ class Call:
 
     # Sending.
 
-    def send(self, *messages: bytes) -> None:
+    def send(self, *messages: Payload) -> None:
         """Send messages in one write; if the call has ended, drop them."""
         if self.final_status is None:
             unsent = self.unsent
             for message in messages:
-                unsent += len(message).to_bytes(PREFIX_BYTES, _BYTE_ORDER)
-                unsent += message
+                prefix = len(message).to_bytes(PREFIX_BYTES, _BYTE_ORDER)
+                if self._backlog is None and not isinstance(message, Pieces):
+                    unsent += prefix
+                    unsent += message
+                else:
+                    self._backlog = self._backlog or deque()
+                    self._backlog += (prefix, *(message.parts if isinstance(message, Pieces) else (message,)))
+                    self._backlog_bytes += PREFIX_BYTES + len(message)
+            if self._backlog is not None:
+                self.refill()
             self._connection.send_pending(self)
+
+    def refill(self, size: int = 1 << 16) -> None:
+        """Move pieces into `unsent` until it has `size` bytes. Call this after taking bytes from `unsent`."""
+        if self._backlog is not None and len(self.unsent) < size:
+            while self._backlog and len(self.unsent) < size:
+                self._backlog_bytes -= len(self._backlog[0])
+                self.unsent += self._backlog.popleft()
+            self._backlog = self._backlog or None
+            self.count_unsent(has_moved=True)
+
+    def drop_buffers(self) -> None:
+        """Forget what the call has not sent or completely received, because it has ended."""
+        self.unsent.clear()
+        self._receive_buffer = bytearray()
+        self._backlog, self._backlog_bytes, self.queued_bytes = None, 0, 0
+        if self.counted_unsent:
+            self.count_unsent()
+        if self.counted_incoming:
+            self.count_incoming(has_ended=True)
+
+    def count_unsent(self, *, has_moved: bool = False) -> None:
+        """Bring this call's part of `Buffers.outgoing` up to date."""
+        connection = self._connection
+        if connection.buffers is not None:
+            size = (len(self.unsent) + self._backlog_bytes) * connection.response_cost + self.queued_bytes
+            size = size and max(0, size + (-FREE_STREAM_BYTES if self.is_stream else CALL_BYTES))
+            connection.room.add(size - self.counted_unsent)
+            self.counted_unsent = size
+            connection.buffers.outgoing.hold(self, size, partial(connection.evict, self), has_moved=has_moved)
+
+    def count_incoming(self, *, has_ended: bool = False) -> None:
+        """Bring this call's part of `Buffers.incoming` up to date."""
+        buffers = self._connection.buffers
+        if buffers is not None:
+            size = len(self._receive_buffer) + self.extra_header_bytes + self.awaits_request * CALL_BYTES
+            if self._inbox:
+                size += max(len(self._inbox[0]), self.unacked_bytes)
+            self.counted_incoming = 0 if has_ended or self.final_status is not None else size
+            buffers.incoming.hold(self, self.counted_incoming, self._end_slow_request)
+
+    def _end_slow_request(self) -> None:
+        on_end = self.on_end
+        text = "raftkv: this node holds too many unfinished requests, and this one has waited longest"
+        if self.awaits_request:
+            trailers = ((EXECUTED_TRAILER, "no"), (RETRY_AFTER_TRAILER, "1000"))
+            self.close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers))
+        else:
+            self.close(CallStatus(grpc.StatusCode.UNAVAILABLE, text))
+        self._inbox.clear()
+        self._receive_buffer = bytearray()
+        if on_end is not None:
+            on_end()
+
+    @property
+    def room(self) -> ConnectionRoom:
+        """Says whether the connection can take more responses."""
+        return self._connection.room
+
+    @property
+    def response_cost(self) -> int:
+        """How many bytes of memory it takes to send one byte of a response."""
+        return self._connection.response_cost
 
     def send_last(self, message: bytes) -> None:
         """Send the last message and half-close the call. Client only."""
@@ -209,12 +312,14 @@ class Call:
             self.on_end = None
             self._connection.send_status(self, status)
 
-    def respond(self, response: bytes) -> None:
+    def respond(self, response: Payload) -> None:
         """Send a unary response and the status OK. Server only; does nothing if the call has ended."""
         self.on_end = None
         # `send_response` is a fast path that sends headers, message and status together. If it cannot, it sends nothing
         # and returns False.
-        if self.final_status is None and not self._connection.send_response(self, response):
+        if self.final_status is None and (
+            isinstance(response, Pieces) or not self._connection.send_response(self, response)
+        ):
             self.send_response_headers()
             self.send(response)
             self.close(OK)
@@ -246,6 +351,18 @@ class Call:
         message = self._inbox.popleft()
         self._acknowledge()
         return message
+
+    async def read_only_request(self) -> bytes | None:
+        """Like `read`, for a server's call that has a single request."""
+        if self._inbox:
+            return await self.read()
+        self.awaits_request = True
+        self.count_incoming()
+        try:
+            return await self.read()
+        finally:
+            self.awaits_request = False
+            self.count_incoming()
 
     async def read_until_declined(self, try_handle: Callable[[bytes], bool]) -> bytes | None:
         """Pass each message to the callback `try_handle` as it arrives, until the callback returns False.
@@ -329,6 +446,8 @@ class Call:
             self._receive_buffer += data
             self._deliver_complete_messages()
         self._acknowledge()
+        if self._receive_buffer or self.counted_incoming or self.unacked_bytes > FREE_HEADER_BYTES:
+            self.count_incoming()
 
     def _deliver_complete_messages(self) -> None:
         buffer = self._receive_buffer
@@ -346,6 +465,10 @@ class Call:
                 break
             (self._on_message or self._enqueue)(bytes(buffer[offset + PREFIX_BYTES : offset + PREFIX_BYTES + length]))
             offset += PREFIX_BYTES + length
+            if len(self._inbox) > INBOX_MESSAGES_MAX and self._connection.buffers is not None:
+                raise CallStatus(
+                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"raftkv: more than {INBOX_MESSAGES_MAX} unread messages"
+                )
         del buffer[:offset]
 
     def _too_large(self, size: int) -> CallStatus:
@@ -360,3 +483,5 @@ class Call:
         """Acknowledge the received bytes, unless there are still unread messages in the inbox."""
         if self.unacked_bytes and not self._inbox:
             self._connection.acknowledge(self)
+            if self.counted_incoming:
+                self.count_incoming()

@@ -34,7 +34,8 @@ from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, St
 from h2.settings import SettingCodes
 from hyperframe.frame import GoAwayFrame
 
-from raftkv.rpc.call import OK, Call, CallStatus, Metadata, internal_error
+from raftkv.rpc.buffers import Buffers, ConnectionRoom
+from raftkv.rpc.call import FREE_HEADER_BYTES, OK, Call, CallStatus, Metadata, internal_error
 from raftkv.rpc.frames import (
     ACK,
     DATA,
@@ -117,6 +118,9 @@ class Connection(asyncio.Protocol):
         """
         self.message_bytes_max = limits.message_bytes_max
         self.socket_read_count = 0
+        self.buffers: Buffers | None = None
+        self.room = ConnectionRoom()
+        self.response_cost = 1
         self.peer_address = ""  # the peer's `host:port`
         self.common_name = ""  # the name in the peer's verified certificate, if any
 
@@ -327,6 +331,8 @@ class Connection(asyncio.Protocol):
         """Send as many of the call's buffered bytes as the peer's window and the socket allow."""
         if call.unsent:
             self._sender.send(call)
+            if call.unsent or call.counted_unsent:
+                call.count_unsent()
         if call.is_half_close_pending:
             self._half_close(call)
         self._request_flush()
@@ -424,6 +430,11 @@ class Connection(asyncio.Protocol):
             call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.CANCELLED, "the call was cancelled locally")
         )
 
+    def evict(self, call: Call) -> None:
+        """End a call whose client does not take its responses. A status would have to wait behind them."""
+        status = CallStatus(grpc.StatusCode.UNAVAILABLE, "the client is not reading the responses")
+        self._reset_call(call, ErrorCodes.INTERNAL_ERROR, status)  # etcd's clients resume a watch after this code
+
     def _reset_call(self, call: Call, code: ErrorCodes, status: CallStatus) -> None:
         self._reset_stream(call.stream_id, code)
         self._end_call(call, status)
@@ -451,6 +462,8 @@ class Connection(asyncio.Protocol):
             self._send_trailers(call, call.pending_trailers)
             self._end_call(call, call.final_status)
             return
+        if call.counted_unsent:
+            call.count_unsent(has_moved=True)
         self._half_close(call)
         call.wake()
         if call.on_unblocked is not None:
@@ -602,6 +615,9 @@ class Connection(asyncio.Protocol):
 
     def _register_call(self, stream_id: int, headers: Mapping[str, str]) -> Call:
         call = self._calls[stream_id] = Call(self, stream_id, headers, self._limits.call_window_bytes)
+        if (size := sum(map(len, headers.values())) + sum(map(len, headers))) > FREE_HEADER_BYTES:
+            call.extra_header_bytes = size - FREE_HEADER_BYTES
+            call.count_incoming()
         return call
 
     def _on_response(self, event: events.ResponseReceived | events.TrailersReceived) -> None:
@@ -683,7 +699,7 @@ class Connection(asyncio.Protocol):
     def _end_call(self, call: Call, status: CallStatus) -> None:
         """Remove a call whose stream is closed. If the call has no final status yet, it gets `status`."""
         if self._calls.pop(call.stream_id, None) is not None:
-            call.unsent.clear()
+            call.drop_buffers()
             if call.pending_trailers is not None:
                 call.pending_trailers = None
                 self._blocked_response_count -= 1

@@ -10,17 +10,23 @@ that carries a call's final status.
 from __future__ import annotations
 
 import asyncio
+import functools
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from typing import Any, Final, NoReturn
 
 import grpc
 
+from raftkv.rpc.buffers import ConnectionRoom, Payload
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.server import Handler, Server
+from raftkv.rpc.shares import Shares
+from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
 
 _SECONDS_PER_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 """The units of a grpc-timeout header, in seconds."""
 _DIGITS_MAX: Final = 8  # the most digits that a grpc-timeout may have, by gRPC's specification
+STREAMS_MAX: Final = 40_000
+"""The limit on the open streams of all methods together, shared by IP address. It applies before any login."""
 
 
 class ClientGone(Exception):
@@ -97,13 +103,29 @@ class Context:
         """Whether responses are buffered because the client's flow-control window or the socket is full."""
         return self._call.blocked
 
-    def send(self, *responses: bytes) -> None:
+    @property
+    def room(self) -> ConnectionRoom:
+        """Says whether the connection can take more responses."""
+        return self._call.room
+
+    @property
+    def response_cost(self) -> int:
+        """How many bytes of memory it takes to send one byte of a response."""
+        return self._call.response_cost
+
+    def set_queued_bytes(self, size: int) -> None:
+        """Count the responses that the handler keeps back as unsent, so that a client cannot leave them for ever."""
+        if self._call.final_status is None:
+            self._call.queued_bytes = size
+            self._call.count_unsent()
+
+    def send(self, *responses: Payload) -> None:
         """Send responses immediately, in one write. They are discarded if the call has ended."""
         self._call.send_response_headers()
         self._call.send(*responses)
         self._call.flush()
 
-    async def write(self, *responses: bytes) -> None:
+    async def write(self, *responses: Payload) -> None:
         """Send responses in one write, and wait while the call is blocked.
 
         Raises:
@@ -128,6 +150,10 @@ class Context:
 class MethodServer(Server):
     """A server that accepts handlers from grpc's generated code."""
 
+    @functools.cached_property
+    def _streams(self) -> Shares:
+        return Shares(STREAMS_MAX)
+
     def add_generic_rpc_handlers(self, generic_rpc_handlers: object) -> None:
         """Do nothing: generated code passes the same handlers to `add_registered_method_handlers`."""
 
@@ -136,7 +162,23 @@ class MethodServer(Server):
     ) -> None:
         """Register the methods of a service. Client-streaming methods with a single response are not supported."""
         for name, handler in handlers.items():
-            self.add(f"/{service}/{name}", _adapt_handler(handler))
+            adapted = _adapt_handler(handler)
+            self.add(f"/{service}/{name}", self._as_stream(adapted) if handler.response_streaming else adapted)
+
+    def _as_stream(self, handler: Handler) -> Handler:
+        async def run(call: Call) -> None:
+            host, call.is_stream = call.peer_host, True
+            if not self._streams.allows(host):
+                trailers = ((EXECUTED_TRAILER, "no"), (RETRY_AFTER_TRAILER, "1000"))
+                text = f"raftkv: too many open streams on this node; the limit is {STREAMS_MAX}"
+                raise CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, text, trailers)
+            self._streams.add(host)
+            try:
+                await handler(call)
+            finally:
+                self._streams.add(host, -1)
+
+        return run
 
     def serve(self, call: Call) -> None:
         """Serve a call, or reject it if it uses compression."""
@@ -154,7 +196,7 @@ def _adapt_handler(handler: Any) -> Handler:
     `handler` is typed as `Any` because grpc's type stubs are incomplete.
     """
     parse = handler.request_deserializer or bytes  # without a deserializer, messages stay bytes
-    serialize = handler.response_serializer or bytes
+    serialize = handler.response_serializer or (lambda payload: payload)
     if handler.unary_unary is not None:
         serve = _adapt_unary(handler.unary_unary, parse, serialize)
     elif handler.unary_stream is not None:
@@ -189,7 +231,7 @@ def _adapt_handler(handler: Any) -> Handler:
     return run
 
 
-def _adapt_unary(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], bytes]) -> Any:
+def _adapt_unary(method: Any, parse: Callable[[bytes], Any], serialize: Callable[[Any], Payload]) -> Any:
     async def serve(call: Call, context: Context) -> None:
         request = await _read_single_request(call)
         call.respond(serialize(await method(parse(request), context)))
@@ -222,7 +264,7 @@ def _adapt_bidi_stream(method: Any, parse: Callable[[bytes], Any], serialize: Ca
 
 
 async def _read_single_request(call: Call) -> bytes:
-    request = await call.read()
+    request = await call.read_only_request()
     if request is None:
         raise CallStatus(grpc.StatusCode.INTERNAL, "the call has no request message")
     return request

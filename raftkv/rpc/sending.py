@@ -119,7 +119,7 @@ class Sender:
                 remaining_bytes -= PART_BYTES
                 continue
             call.is_queued = False
-            remaining_bytes -= unsent_bytes
+            remaining_bytes -= min(unsent_bytes, PART_BYTES)
             if unsent_bytes and not call.unsent:
                 self._on_sent(call)
 
@@ -155,6 +155,7 @@ class Sender:
             else:
                 frames += unsent[:size]
                 del unsent[:size]
+            call.refill()
             if len(frames) > PART_BYTES:
                 self._flush()  # if the write buffer is full, this sets `is_paused`
         return stream.outbound_flow_control_window > 0

@@ -24,6 +24,7 @@ import grpc
 from hyperframe.frame import DataFrame
 
 from raftkv.rpc.accepting import SocketAcceptor
+from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.call import OK, Call, CallStatus, internal_error
 from raftkv.rpc.connection import LOG, Connection, Traffic, address_text
 from raftkv.rpc.dropped import DroppedConnectionLog
@@ -120,6 +121,8 @@ class Server:
         """The overload checks, by path. The server runs a path's check before it creates a task for a call."""
         self.traffic = Traffic()
         """The byte counters for all HTTP/2 connections combined."""
+        self.buffers: Buffers | None = None
+        """Limits what slow clients make this server hold. Set it before the server starts."""
         self.unknown_path_hint = ""
         """Text to append to the error message for a path without a handler."""
         self.connections_max = 1 << 30
@@ -276,6 +279,7 @@ class Server:
         connection = Connection(self._limits, on_call=on_call, on_lost=self._on_connection_lost)
         connection.after_read = serve_new_calls
         connection.traffic = self.traffic
+        connection.buffers = self.buffers
         connection.limit_new_calls(self._call_budgets)
         return connection
 

@@ -216,6 +216,14 @@ class NodeConfig:
         least=MIB,
         most=1 << 40,
     )
+    max_response_bytes: int = _option(
+        512 * MIB,
+        "The largest response that this node builds. With 64 MiB more, it is also the limit on all responses that wait "
+        "for their clients. Read larger ranges in pages.",
+        unit="bytes",
+        least=16 * MIB,
+        most=2000 * MIB,
+    )
     client_requests_per_s: int = _option(
         0,
         "This node's limit on requests per second from each client. A client is identified by its user, or else by "

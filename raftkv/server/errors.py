@@ -152,6 +152,14 @@ class RequestTooLarge(RequestRefused):
     """The request exceeds `max_request_bytes`."""
 
 
+class ResponseTooLarge(RequestRefused):
+    """The response to a read would exceed `max_response_bytes`."""
+
+
+class ResultWithheld(RequestError):
+    """A write was applied, but its response is too large, or has keys that the caller may not read."""
+
+
 class NoSpace(RequestRefused):
     """The NOSPACE alarm is active. Writes that need space are rejected until it is disarmed."""
 

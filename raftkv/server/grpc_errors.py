@@ -194,6 +194,8 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
     ),
     errors.InvalidField: StatusTemplate(StatusCode.INVALID_ARGUMENT, "INVALID_FIELD"),
     errors.RequestTooLarge: _etcd_status(StatusCode.INVALID_ARGUMENT, "REQUEST_TOO_LARGE", "request is too large"),
+    errors.ResponseTooLarge: StatusTemplate(StatusCode.INVALID_ARGUMENT, "RESPONSE_TOO_LARGE"),
+    errors.ResultWithheld: StatusTemplate(StatusCode.FAILED_PRECONDITION, "RESULT_NOT_KEPT"),
     errors.NoSpace: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
     errors.Corrupt: _etcd_status(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
     errors.NotLeader: _etcd_status(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),

@@ -7,10 +7,8 @@ are not counted, because an overloaded node must still renew leases and report i
 
 from __future__ import annotations
 
-import contextlib
 import random
 import time
-from collections.abc import Iterator
 
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import TooManyRequests
@@ -112,15 +110,6 @@ class Inflight:
         schedule = self._unary_retries if is_unary else self._stream_retries
         return TooManyRequests(limit_name, schedule.next_delay_s())
 
-    @contextlib.contextmanager
-    def count_request(self, size: int) -> Iterator[None]:
-        """Count a request for the duration of a `with` block."""
-        self.enter(size)
-        try:
-            yield
-        finally:
-            self.leave(size)
-
     def leave(self, size: int) -> None:
         """Stop counting a request that has completed or was cancelled."""
         self.requests -= 1
@@ -153,6 +142,11 @@ class InflightShare(Inflight):
 def unlimited_inflight() -> Inflight:
     """Return an `Inflight` that never rejects a request."""
     return Inflight(requests_max=1 << 62, bytes_max=1 << 62)
+
+
+def stored_results_max(quota_bytes: int) -> int:
+    """Return how much of the storage quota the results that sessions keep for retries may take."""
+    return quota_bytes // 4
 
 
 def request_limits(config: NodeConfig) -> RequestLimits:

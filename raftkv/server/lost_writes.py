@@ -84,7 +84,7 @@ async def _compare(runtime: Runtime, directory: Path) -> LostWrites:
                 preserved.save_loss(directory, loss)
         return loss
 
-    with contextlib.closing(runtime.machine.store.view()) as view:
+    with contextlib.closing(runtime.machine.view()) as view:
         return await in_stoppable_thread(stopped.set, compare, runtime.machine.reader(view))
 
 

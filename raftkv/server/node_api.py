@@ -178,6 +178,11 @@ class NodeApi(Protocol):
         """Cancel a request, given its waiter or future. A command not yet sent to the leader is dropped."""
         ...
 
+    @property
+    def is_applying_long(self) -> bool:
+        """Whether one batch of entries is taking long to apply."""
+        ...
+
     async def read_barrier(self, deadline: float | None) -> None:
         """Wait until everything that was committed at the time of this call is applied here."""
         ...

@@ -27,7 +27,7 @@ import contextvars
 import logging
 import shutil
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import Any
 
 import structlog
@@ -49,7 +49,7 @@ from raftkv.raft.types import (
 from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.replica.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
-from raftkv.replica.driver import Driver
+from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, Persist
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
@@ -59,7 +59,7 @@ from raftkv.rpc.connection import Dial, dial
 from raftkv.server.activity import Activity
 from raftkv.server.config import NodeConfig, has_port
 from raftkv.server.corruption_host import NodeCorruptionHost
-from raftkv.server.disk.file_pins import FilePins
+from raftkv.server.disk.file_pins import START_BYTES, FilePins
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
@@ -72,6 +72,7 @@ from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.idleness import Idleness
 from raftkv.server.lease_host import NodeLeaseHost, is_waiter_done
+from raftkv.server.limits import stored_results_max
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
 from raftkv.server.measures import Measures
@@ -88,7 +89,7 @@ from raftkv.server.snapshots.sender import SnapshotSender
 from raftkv.server.ticker import Ticker
 from raftkv.server.tracing import CommandTracer, TraceReply, TraceRequest, current_trace
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, CommandKind, groups_in_context
-from raftkv.state.machine import StateMachine
+from raftkv.state.machine import Results, StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import StoreUnusable
@@ -108,6 +109,8 @@ REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
 suspects the leader. Their log lines are rate-limited."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
+APPLY_STEP_S = 0.01
+"""Applying a batch of entries pauses after this long, and goes on in the next turn."""
 
 
 class Runtime:
@@ -130,6 +133,7 @@ class Runtime:
         self.replica = replica
         self.storage = storage
         self.machine: StateMachine = storage.machine
+        self.machine.answers_for = (self.node_id, incarnation)
         self.on_applied: Callable[[], None] = lambda: None
         """Called after entries have been applied or a snapshot has been installed."""
         self.out_of_service = ""
@@ -175,6 +179,7 @@ class Runtime:
             time.monotonic,
             incarnation,
             is_waiter_done,
+            stored_results_max(config.quota_backend_bytes),
         )
         self.lessor = self._leases.lessor  # tracks the deadlines of leases
         self._driver = Driver(replica, self._leases, self)
@@ -200,6 +205,8 @@ class Runtime:
         self._heartbeat_overdue_at = 0.0  # from this `time.monotonic()` on, `send_overdue_heartbeat` takes action
         self._is_turn_scheduled = False
         self._turn_deadline = 0.0  # the loop time at which the current turn should stop
+        self._pause_apply_at = 0.0  # a `time.perf_counter()`
+        self._has_postponed_background_work = False
         self._closed = False
         self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
         self._last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
@@ -397,6 +404,11 @@ class Runtime:
         return self.serving_status.reasons
 
     @property
+    def is_applying_long(self) -> bool:
+        """Whether one batch of entries is taking long to apply. Every node does that work, so this one is healthy."""
+        return self._read_probe.is_excused
+
+    @property
     def conf(self) -> ConfState:
         """The members of the cluster, as of the last entry that this node has applied."""
         return self._raft.conf
@@ -550,6 +562,7 @@ class Runtime:
     def close(self) -> None:
         """Stop the disk thread and close the node's storage. No method may be called afterwards."""
         self._closed = True
+        self._driver.abandon_apply()
         self._log_writer.close()
         self.space.close()
         self.storage.close()
@@ -687,10 +700,13 @@ class Runtime:
     def _schedule_turn(self) -> None:
         if not self._is_turn_scheduled:
             self._is_turn_scheduled = True
-            self._loop.call_soon(self._turn, context=self._turn_context)
+            self._loop.call_soon(self._scheduled_turn, context=self._turn_context)
 
-    def _turn(self) -> None:
+    def _scheduled_turn(self) -> None:
         self._is_turn_scheduled = False
+        self._turn(resumes_apply=True)  # only these turns do, so one loop iteration has one step of a large command
+
+    def _turn(self, *, resumes_apply: bool = False) -> None:
         if self._closed:
             return  # the disk thread may report its last write after `close`
         self._turn_deadline = self._loop.time() + TURN_S_MAX
@@ -700,7 +716,7 @@ class Runtime:
             if self._raft.now >= self._next_periodic_work_tick:  # `now` counts ticks
                 self._do_periodic_work()
             has_requests = not self.requests.idle
-            self._driver.run()
+            self._driver.run(resumes_apply=resumes_apply)
             if has_requests:
                 self._idleness.mark_busy()
             elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
@@ -755,13 +771,14 @@ class Runtime:
         """Send everything that is queued for peers."""
         self.peers.flush()
 
-    def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[Result]]]:
-        """Apply committed entries (one per `Apply`), in one write to LevelDB.
+    def apply(self, applies: Sequence[Apply]) -> Applying:
+        """Apply committed entries (one per `Apply`), usually in one write to LevelDB.
 
         Return the results, indexed as [entry][group][command]. A group holds the commands that came from one node.
         """
         started_at = time.perf_counter()
-        results = self._apply(applies)
+        self._pause_apply_at = started_at + APPLY_STEP_S
+        results = yield from self._apply(applies)
         duration_s = time.perf_counter() - started_at
         self.measures.applies.observe(duration_s)
         if self._tracer.timings:
@@ -772,6 +789,18 @@ class Runtime:
             self._corruption_check.applied()
         return results
 
+    def _must_pause_apply(self) -> bool:
+        now = time.perf_counter()
+        if not self._pause_apply_at:  # the first step after a pause
+            self._pause_apply_at = now + APPLY_STEP_S
+        if now < self._pause_apply_at:
+            return False
+        self._pause_apply_at = 0.0
+        self._schedule_turn()
+        if not self.stopping:
+            self._file_pins.on_written(START_BYTES)  # a short command may write a lot
+        return True
+
     def answer(self, answers: Answers) -> None:
         """Deliver results to the waiting requests."""
         self.requests.answer(answers)
@@ -780,6 +809,8 @@ class Runtime:
         """Notify watchers and followers after entries have been applied and their requests answered."""
         self.activity.on_applied(self.machine.revision, self.machine.applied_term)
         self.on_applied()
+        if self._has_postponed_background_work:
+            self._work_in_background()
         if self._raft.role is Role.LEADER:
             self._commit_notices.committed()
 
@@ -787,6 +818,7 @@ class Runtime:
         """Switch to the state of a received snapshot, now that the snapshot has replaced the log."""
         try:
             self.machine = self.storage.switch_state()
+            self.machine.answers_for = (self.node_id, self.replica.incarnation)
         except (StoreUnusable, StateDamaged) as error:
             self.exit_fatal(error)
         self.on_applied()
@@ -822,7 +854,7 @@ class Runtime:
         self._raft.set_wants_commit_notice(wants_notices)
         self._schedule_turn()
 
-    def _apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[Result]]]:
+    def _apply(self, applies: Sequence[Apply]) -> Generator[None, None, Results]:
         conf = None
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
@@ -838,7 +870,7 @@ class Runtime:
                         way_out="take a new backup with `raftkv snapshot save`",
                     )
                 conf = self._raft.apply_conf_change(apply.entry)
-        results = self.storage.apply(applies, conf)
+        results = yield from self.storage.apply(applies, conf, self._must_pause_apply)
         if conf is not None:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
@@ -913,6 +945,9 @@ class Runtime:
 
     def _work_in_background(self) -> None:
         """Spend a fraction of a tick on removing compacted revisions and on filling the key filter."""
+        self._has_postponed_background_work = self.machine.is_applying
+        if self.machine.is_applying:
+            return
         deadline = self._loop.time() + self.config.tick_ms / 1000 * BACKGROUND_SHARE
         while self.machine.sweep(CHANGES_PER_SWEEP_STEP) and self._loop.time() < deadline:
             pass
@@ -944,11 +979,13 @@ class Runtime:
     def _update_health(self) -> None:
         lag = self._raft.commit - self.machine.applied_index
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
-        restoring = self._driver.is_installing or lag > self.config.apply_lag_max
+        restoring = self._driver.is_installing or (lag > self.config.apply_lag_max and not self.is_applying_long)
         standing = self.gate_host.update()
         self._set_out_of_service("" if standing.serves else standing.reason)
         # `awaited_index` is the log index that must be applied before the next read can be served.
-        self._read_probe.update(self.leader, self.machine.applied_index, self.replica.awaited_index)
+        self._read_probe.update(
+            self.leader, self.machine.applied_index, self.replica.awaited_index, self.machine.is_applying
+        )
         self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
         # `is_diverged` means that the state is corrupt. `standing.reason` says why this node's votes are ignored.
         reason = self.out_of_service or ("replica differs" if self.machine.is_diverged else standing.reason)

@@ -118,6 +118,7 @@ class SimConfig:
             merges_turns=random.random() < 0.7,  # whether events in quick succession share a turn
             unapplied_bytes_max=unapplied_bytes_max,
             shortcut_chance=shortcut_chance,
+            pause_chance=Random(f"{seed}/steps").choice((0.0, 0.0, 0.0, 0.2)),
             # How often a leader broadcasts its commit index without waiting for the next heartbeat.
             commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
         )

@@ -24,7 +24,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, Store, Term
-from raftkv.replica.driver import Driver
+from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, PeerMessage, Persist
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
@@ -37,6 +37,7 @@ from raftkv.sim.disk import SimDisk, SimLog, SimState
 from raftkv.sim.history import READ_KINDS, Answer, OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import InternalCall, NodeMessage, SimLeaseHost
 from raftkv.sim.requests import KeepAlive
+from raftkv.state import unfinished
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Done
 from raftkv.state.store import MemoryStore
@@ -76,6 +77,8 @@ class NodeOptions:
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
     disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
+    pause_chance: float = 0.0
+    """The probability of a pause after each step of an apply. If it is not 0, every change is spilled on its own."""
     commit_notice_chance: float = 0.0
     """The probability that a leader broadcasts its commit index (a *commit notice*) right after applying entries.
 
@@ -185,6 +188,7 @@ class SimNode:
         # later draws, and a known seed would no longer reproduce its run.
         self._commit_notice_random = Random(node_id)
         self._shortcut_random = Random(node_id)
+        self._pause_random = Random(node_id)
         self.lease_clock_rate = 1.0
         """The rate of the lease clock relative to true time. It stays close to 1.0, whereas `clock` may drift
         widely."""
@@ -349,7 +353,9 @@ class SimNode:
         self._turn_scheduled = False
         try:
             self.driver.run()
-            assert self._turn_scheduled or not self.raft.has_ready(), "the driver has left work undone"
+            assert self._turn_scheduled or self.driver.is_applying or not self.raft.has_ready(), (
+                "the driver has left work undone"
+            )
         except PowerCut:
             if self.raft.role is Role.LEADER:
                 self._host.check_commit(self)  # followers may already have received the new commit index
@@ -411,13 +417,16 @@ class SimNode:
     def flush(self) -> None:
         """Do nothing, because simulated nodes do not buffer messages."""
 
-    def apply(self, applies: Sequence[Apply]) -> Sequence[Sequence[Sequence[object]]]:
-        """Apply committed entries in one write of the state."""
+    def apply(self, applies: Sequence[Apply]) -> Applying:
+        """Apply committed entries."""
         for apply in applies:
             self._host.before_apply(self, apply)
             if apply.entry.kind is EntryKind.CONF_CHANGE:
                 self.raft.apply_conf_change(apply.entry)
-        results = self.machine.apply_many([(apply.entry.index, apply.entry.term, apply.groups) for apply in applies])
+        if self.options.pause_chance:
+            self.machine.step_cost = self.machine.spill_changes = 1
+        entries = [(apply.entry.index, apply.entry.term, apply.groups) for apply in applies]
+        results = yield from self.machine.apply_steps(entries, None, self._must_pause_apply)
         self._state.after_write()
         for apply, results_by_group in zip(applies, results, strict=True):
             self._host.check_results(self, apply, results_by_group)
@@ -425,6 +434,14 @@ class SimNode:
         self._compact_if_due()
         self._crash_point()
         return results
+
+    def _must_pause_apply(self) -> bool:
+        if not self.options.pause_chance or self._pause_random.random() >= self.options.pause_chance:
+            return False
+        self._state.after_write()  # a crash may keep the part that was spilled
+        self._crash_point()
+        self.after(self._pause_random.choice((0, 0, UNITS_PER_TICK // 4, 2 * UNITS_PER_TICK)), lambda: None)
+        return True
 
     def applied(self) -> None:
         """After entries were applied, sometimes broadcast the commit index: see `NodeOptions.commit_notice_chance`."""
@@ -444,7 +461,9 @@ class SimNode:
         meta = SnapshotMeta(
             self.machine.applied_index, self.machine.applied_term, self.raft.conf_at(self.machine.applied_index)
         )
-        self._host.send_snapshot(self, peer, meta, self._state.store.copy())
+        state = self._state.store.copy()
+        unfinished.undo(state)  # a real node reads from a view that was taken before the first spill
+        self._host.send_snapshot(self, peer, meta, state)
 
     def report(self, event: RaftEvent) -> None:
         """Forward a Raft event to the simulator."""

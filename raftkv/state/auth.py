@@ -24,10 +24,10 @@ from raftkv.state.keys import (
     USER_PREFIX,
     key_interval,
 )
+from raftkv.state.mvcc import ReadableStore
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
-from raftkv.state.store import KeyValueStore
 
 ROOT: Final = "root"
 """The role with all rights. While authentication is on, the user "root" must have this role."""
@@ -47,7 +47,7 @@ class AuthState:
     change has no effect and returns a `RefusalCode`.
     """
 
-    def __init__(self, store: KeyValueStore) -> None:
+    def __init__(self, store: ReadableStore) -> None:
         encoded_revisions = store.get(AUTH_REVISIONS_KEY)
         # As in etcd, the auth revision starts at 1.
         revision, enabled_at = (1, 0) if encoded_revisions is None else AUTH_REVISIONS.unpack(encoded_revisions)

@@ -55,10 +55,19 @@ class RecentHashes:
         return None
 
 
-def next_rolling_hash(rolling_hash: int, index: int, term: int, hash_input: Iterable[bytes]) -> int:
-    """Return the rolling hash (64 bits) after an entry whose changes are encoded in `hash_input`."""
-    data = _CHAIN_HEADER.pack(rolling_hash, index, term) + b"".join(hash_input)
-    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big")
+class EntryHash:
+    """Computes the rolling hash (64 bits) after an entry, from the one before and the entry's encoded changes."""
+
+    __slots__ = ("_digest",)
+
+    def __init__(self, rolling_hash: int, index: int, term: int) -> None:
+        self._digest = blake2b(_CHAIN_HEADER.pack(rolling_hash, index, term), digest_size=8)
+
+    def take(self, hash_input: list[bytes]) -> int:
+        """Add the changes in `hash_input`, empty that list, and return the hash so far."""
+        self._digest.update(b"".join(hash_input))
+        hash_input.clear()
+        return int.from_bytes(self._digest.digest(), "big")
 
 
 def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[None, None, HashKVResult]:

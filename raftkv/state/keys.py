@@ -20,6 +20,7 @@ executed only once.
     l/i<id>                            a lease: its time to live, and its remaining time at the last checkpoint, in ms
     l/k<id><key>                       this key is attached to this lease; no value
     m/state                            applied index and term, revision, compact revision, rolling hash
+    m/spilled/<store key>              this `e/r` entry belongs to an unfinished batch; see unfinished.py
     m/sweep                            the change id at which deletion of compacted data resumes; absent when finished
     m/size                             applied index, and the total size of `c`, `h` and `r`; see size.py
     m/conf                             the membership as of the applied index; see `conf` in machine.py
@@ -63,6 +64,7 @@ HISTORY_PREFIX = b"h"
 HISTORY_END = b"i"
 RECORD_PREFIX = b"r"
 STATE_KEY = b"m/state"
+SPILLED_PREFIX = b"m/spilled/"
 SWEEP_KEY = b"m/sweep"
 SIZE_KEY = b"m/size"
 CONF_KEY = b"m/conf"
@@ -124,6 +126,8 @@ ROLLBACK_FORMAT = 4
 """Replaces both once the revision has jumped or lost writes were reported. Older versions would give sessions other ids
 and misread the alarm.
 """
+UNFINISHED = 0x80
+"""Added to the format while the store has changes beyond its applied index; see `raftkv.state.unfinished`."""
 CHANGE_ID_BYTES = 12
 KEY_META_BYTES = 36
 RECORD_HEAD_BYTES = RECORD_HEAD.size
@@ -165,11 +169,12 @@ class StateHeader(NamedTuple):
         Raises:
             StateDamaged: `stored` is not a value that this code can read.
         """
-        if len(stored) != STATE.size or stored[0] not in (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT):
+        formats = (STATE_FORMAT, RESTRICTED_FORMAT, ROLLBACK_FORMAT)
+        if len(stored) != STATE.size or stored[0] & ~UNFINISHED not in formats:
             supported = f"{STATE_FORMAT}, {RESTRICTED_FORMAT} or {ROLLBACK_FORMAT}"
             raise StateDamaged(f"the state record {STATE_KEY!r} is not in format {supported}: {stored[:16].hex()}")
         state_format, *other_fields = STATE.unpack(stored)
-        return cls._make((*other_fields, state_format))
+        return cls._make((*other_fields, state_format & ~UNFINISHED))
 
 
 def history_prefix(key: bytes) -> bytes:

@@ -53,7 +53,3 @@ class LeaseKeyCache:
         """Return the sorted keys of the lease, or None if they are not cached."""
         keys = self._keys.get(lease)
         return None if keys is None else sorted(keys)
-
-    def clear(self) -> None:
-        """Clear the cache. Call this after rolling back changes."""
-        self._keys.clear()

@@ -33,9 +33,10 @@ from raftkv.state.keys import (
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.mvcc import ReadableStore  # anything readable: the store, a view of it, or an `Overlay`
-from raftkv.state.overlay import Overlay
+from raftkv.state.overlay import BYTES_PER_CHANGE, SPILL_CHANGES, Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, KeyRanges
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 from raftkv.state.store import KeyValueStore
 
 TTL_MS_MIN = 2_000
@@ -83,17 +84,22 @@ def granted_ttl_ms(request: LeaseGrantRequest, ttl_ms_min: int = TTL_MS_MIN) -> 
     return min(max(requested_ms, ttl_ms_min, TTL_MS_MIN), TTL_MS_MAX)
 
 
-def keys_of(source: ReadableStore, lease: int) -> list[bytes]:
-    """Return the keys attached to a lease, in order."""
-    if not lease:
-        return []
-    return list(_keys_from(source, lease, start=b""))
-
-
-def _keys_from(source: ReadableStore, lease: int, start: bytes) -> Iterator[bytes]:
+def keys_of(source: ReadableStore, lease: int, start: bytes = b"") -> Iterator[bytes]:
+    """Yield the keys attached to a lease, in order, from `start` on."""
     prefix = KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease)
     end = (int.from_bytes(prefix, "big") + 1).to_bytes(len(prefix), "big")  # the end of the prefix's key range
     return (store_key[_USER_KEY_OFFSET:] for store_key, _ in source.iterate(prefix + start, end))
+
+
+def is_within(source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
+    """Return whether all keys of a lease are in `ranges`. This costs one seek per range, not one per key."""
+    start: bytes | None = None if ranges is ALL_KEYS else b""
+    while start is not None and (key := next(keys_of(source, lease, start), None)) is not None:
+        containing_range = ranges.range_containing(key)
+        if containing_range is None:
+            return False
+        _, start = containing_range  # continue after the end of this range
+    return True
 
 
 class Leases:
@@ -108,25 +114,17 @@ class Leases:
         self._lease_keys = lease_keys  # caches which keys are attached to recently granted leases
         self._events: list[LeaseEvent] | None = None  # None until `take_events` is first called
 
-    def keys_of(self, source: ReadableStore, lease: int) -> list[bytes]:
-        """Return the keys attached to a lease, in order. On a cache miss, read them from `source`."""
+    def keys_of(self, source: ReadableStore, lease: int, start: bytes = b"") -> Iterator[bytes]:
+        """Like the function `keys_of`, but use the cache if it has the lease. `source` must be the latest state."""
         cached_keys = self._lease_keys.keys_of(lease)
-        return keys_of(source, lease) if cached_keys is None else cached_keys
+        return keys_of(source, lease, start) if cached_keys is None else iter(cached_keys)
 
     def is_within(self, source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
-        """Return whether all keys of a lease are in `ranges`. This costs one seek per range, not one per key."""
-        if ranges is ALL_KEYS:
-            return True
-        cached_keys = self._lease_keys.keys_of(lease)
-        if cached_keys is not None:
-            return all(map(ranges.range_containing, cached_keys))
-        start: bytes | None = b""
-        while start is not None and (key := next(_keys_from(source, lease, start), None)) is not None:
-            containing_range = ranges.range_containing(key)
-            if containing_range is None:
-                return False
-            _, start = containing_range  # continue after the end of this range
-        return True
+        """Like the function `is_within`, but use the cache if it has the lease."""
+        cached_keys = None if ranges is ALL_KEYS else self._lease_keys.keys_of(lease)
+        if cached_keys is None:
+            return is_within(source, lease, ranges)
+        return all(map(ranges.range_containing, cached_keys))
 
     def take_events(self) -> list[LeaseEvent]:
         """Return and clear the events since the last call, in order. No events are collected before the first call."""
@@ -148,22 +146,22 @@ class Leases:
         response.header.revision = overlay.revision
         return response
 
-    def revoke(self, overlay: Overlay, request: LeaseRevokeRequest) -> LeaseRevokeResponse | RefusalCode:
+    def revoke(self, overlay: Overlay, request: LeaseRevokeRequest) -> Steps[LeaseRevokeResponse | RefusalCode]:
         """Remove a lease and delete all its keys in one revision. The caller must then close that revision."""
         if request.ID not in self.records:
             return RefusalCode.LEASE_NOT_FOUND
-        self._remove(overlay, request.ID, LeaseChange.REVOKED)
+        yield from self._remove(overlay, request.ID, LeaseChange.REVOKED)
         response = LeaseRevokeResponse()
         response.header.revision = overlay.read_revision  # the open revision if keys were deleted, else the latest
         return response
 
-    def expire(self, overlay: Overlay, request: LeaseExpire, entry_term: int) -> RefusalCode | None:
+    def expire(self, overlay: Overlay, request: LeaseExpire, entry_term: int) -> Steps[RefusalCode | None]:
         """Remove expired leases. As in etcd, their keys are deleted in one revision per lease."""
         if request.proposer_term != entry_term:
             return RefusalCode.STALE_TERM
         for lease in request.ids:
             if lease in self.records:
-                self._remove(overlay, lease, LeaseChange.EXPIRED)
+                yield from self._remove(overlay, lease, LeaseChange.EXPIRED)
                 overlay.close_revision()
         return None
 
@@ -197,17 +195,50 @@ class Leases:
         if self._events is not None:
             self._events.append((change, lease))
 
-    def _remove(self, overlay: Overlay, lease: int, change: LeaseChange) -> None:
+    def _remove(self, overlay: Overlay, lease: int, change: LeaseChange) -> Steps[None]:
         del self.records[lease]
         # These flags are stored with each deletion, so that watch events can show whether the lease expired.
         flags = TOMBSTONE | EXPIRED if change is LeaseChange.EXPIRED else TOMBSTONE
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
         overlay.set_lease_entry(key, None)  # None deletes the entry
         overlay.hash_input.append(key + bytes((flags,)))
-        for attached_key in self.keys_of(overlay, lease):
-            key_meta = overlay.get(LIVE_KEY_PREFIX + attached_key)
-            assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
-            overlay.delete(attached_key, key_meta, flags)
+        start: bytes | None = b""
+        while start is not None:
+            keys, start = _next_keys(self.keys_of(overlay, lease, start))
+            cost = 0
+            for attached_key, key_meta in _with_metadata(overlay, keys):
+                assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
+                overlay.delete(attached_key, key_meta, flags)
+                if (cost := cost + 2 + len(attached_key) // BYTES_PER_COST) >= STEP_COST:
+                    yield cost
+                    cost = 0
+            overlay.spill_if_full()
+            yield cost + SEEK_COST
         self._lease_keys.remove_lease(lease)
         if self._events is not None:
             self._events.append((change, lease))
+
+
+def _with_metadata(overlay: Overlay, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | None]]:
+    """Yield sorted `keys` with their metadata. While they are neighbours, one scan is cheaper than many lookups."""
+    found = 0
+    if len(keys) >= STEP_COST:
+        entries = overlay.iterate(LIVE_KEY_PREFIX + keys[0], LIVE_KEY_PREFIX + keys[-1] + b"\0")
+        for position, (store_key, key_meta) in enumerate(entries):
+            if store_key[1:] == keys[found]:
+                yield keys[found], key_meta
+                found += 1
+            elif position > 4 * found + 16 or len(store_key) > BYTES_PER_COST:
+                break
+    for key in keys[found:]:
+        yield key, overlay.get(LIVE_KEY_PREFIX + key)
+
+
+def _next_keys(keys: Iterator[bytes]) -> tuple[list[bytes], bytes | None]:
+    """Return enough keys for one spill, and the key at which to go on, if there may be more."""
+    taken, changes = [], 0
+    for key in keys:
+        taken.append(key)
+        if (changes := changes + 1 + len(key) // BYTES_PER_CHANGE) >= SPILL_CHANGES:
+            return taken, key + b"\0"
+    return taken, None

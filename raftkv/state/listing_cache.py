@@ -16,6 +16,8 @@ The cache is never stale. It even reflects changes that are applied but not yet 
 
 from __future__ import annotations
 
+from raftkv.state.creation_order import CreationOrder
+
 DIRECTORIES_MAX = 256
 """The maximum number of cached listings, and also of directories marked as too large. The oldest are evicted first."""
 LISTING_KEYS_MAX = 128
@@ -29,16 +31,18 @@ _SLASH = b"/"
 class ListingCache:
     """The listings of recent directories. Call `put` and `delete` for every change of a live key."""
 
-    __slots__ = ("_large_directories", "_listings")
+    __slots__ = ("_large_directories", "_listings", "by_creation")
 
     def __init__(self) -> None:
         self._listings: dict[bytes, dict[bytes, bytes]] = {}  # directory -> key -> metadata; the oldest first
         self._large_directories: dict[bytes, None] = {}  # directories that are too large to cache; the oldest first
+        self.by_creation = CreationOrder()
+        """The larger directories that clients read in the order of creation."""
 
     @property
     def has_listings(self) -> bool:
         """Whether any listing is cached. If not, `put` and `delete` need not be called."""
-        return bool(self._listings)
+        return bool(self._listings or self.by_creation.lines)
 
     def listing(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]] | None:
         """Return the sorted (key, metadata) pairs in [start, stop). A `stop` of None means no upper bound.
@@ -59,7 +63,7 @@ class ListingCache:
 
     def parent_to_list(self, start: bytes, stop: bytes | None) -> tuple[bytes, bytes] | None:
         """Return the parent of the directory [start, stop) as a range, or None if there is no cacheable parent."""
-        if not start.endswith(_SLASH) or stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
+        if not is_directory(start, stop):
             return None
         parent = _parent(start)
         return (parent, _range_end(parent)) if parent and parent not in self._large_directories else None
@@ -75,9 +79,7 @@ class ListingCache:
 
         Nothing is cached if the range is not a small directory, or if a cached listing covers it already.
         """
-        if stop != _range_end(start) or len(start) > KEY_BYTES_MAX:
-            return
-        if len(pairs) > LISTING_KEYS_MAX or not start.endswith(_SLASH) or self.listing(start, stop) is not None:
+        if len(pairs) > LISTING_KEYS_MAX or not is_directory(start, stop) or self.listing(start, stop) is not None:
             return
         if any(len(key) > KEY_BYTES_MAX for key, _ in pairs):
             self.mark_large(start)
@@ -88,6 +90,8 @@ class ListingCache:
 
     def put(self, key: bytes, key_meta: bytes) -> None:
         """Update the metadata of a key in all cached listings that cover it."""
+        if self.by_creation.lines:
+            self.by_creation.put(key, key_meta)
         listings = self._listings
         if not listings:
             return
@@ -103,6 +107,8 @@ class ListingCache:
 
     def delete(self, key: bytes) -> None:
         """Remove a key from all cached listings."""
+        if self.by_creation.lines:
+            self.by_creation.delete(key)
         listings = self._listings
         if not listings:
             return
@@ -113,9 +119,10 @@ class ListingCache:
                 keys.pop(key, None)
             directory_length = key.find(_SLASH, directory_length) + 1
 
-    def clear(self) -> None:
-        """Clear the cached listings. Call this after undoing changes that were passed to `put` or `delete`."""
-        self._listings.clear()
+
+def is_directory(start: bytes, stop: bytes | None) -> bool:
+    """Return whether [start, stop) is exactly one directory, with a name that is short enough to be cached."""
+    return start.endswith(_SLASH) and stop == _range_end(start) and len(start) <= KEY_BYTES_MAX
 
 
 def _range_end(directory: bytes) -> bytes:

@@ -6,6 +6,9 @@ An entry holds *commands*, such as puts. A *group* holds those commands of an en
 `apply_many` buffers the changes of several entries in an `Overlay`, and then writes them to the store atomically. After
 each command, `overlay.close_revision` increments the revision if the command has changed keys.
 
+`apply_steps` does the same, but can pause anywhere, also within a command. During a pause, the machine shows readers
+the keys and the permissions from before the batch. Leases, sessions, alarms and members may already be newer.
+
 Reads go through a `Reader`. The *sweep* deletes compacted data from the store in the background. The *rolling hash* is
 chained over all applied changes, and replicas compare it to detect divergence.
 
@@ -26,8 +29,9 @@ Invariants (see also docs/invariants.md):
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import islice
 
 from google.protobuf.message import DecodeError
 
@@ -54,7 +58,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state import hashing, txn
+from raftkv.state import hashing, leases, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
@@ -90,16 +94,29 @@ from raftkv.state.keys import (
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.leases import LeaseEvent, LeaseRecord, Leases
 from raftkv.state.listing_cache import ListingCache
-from raftkv.state.mvcc import Reader
-from raftkv.state.overlay import Overlay
+from raftkv.state.mvcc import ReadableStore, Reader
+from raftkv.state.overlay import SPILL_CHANGES, Overlay
 from raftkv.state.plain_puts import apply_plain_puts
 from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.range_counts import RangeCounts
 from raftkv.state.ranges import read_range
-from raftkv.state.results import Done, HashKVResult, PutDone, Refusal, RefusalCode, Result
+from raftkv.state.responses import Filler, keys_in
+from raftkv.state.results import (
+    Done,
+    HashKVResult,
+    Outline,
+    PutDone,
+    ReadResponse,
+    Refusal,
+    RefusalCode,
+    Result,
+    Withheld,
+)
 from raftkv.state.rights import ALL_RIGHTS, KeyRanges, Rights
-from raftkv.state.sessions import SessionEvent, Sessions
+from raftkv.state.sessions import ANSWERS_BYTES_MAX, SessionEvent, Sessions
 from raftkv.state.size import KeySpaceSize
-from raftkv.state.store import KeyValueStore, KeyValueView
+from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
+from raftkv.state.store import BorrowedView, KeyValueStore, KeyValueView, write_all
 
 _PUT = int(CommandKind.PUT)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
@@ -127,6 +144,16 @@ The tags and length prefixes of the key and value take at least 4 bytes. Any oth
 A plain put with a long key or value may exceed the limit. `txn.apply_put` then applies it, with the same result.
 """
 
+RESULT_BYTES_MAX = 16 << 20
+"""The results of one batch hold at most about this many bytes of keys and values. Further ones are outlines."""
+BOOKKEEPING_BYTES = 128
+"""What a session or a lease adds to the size of the state."""
+
+Results = list[list[list[Result]]]
+"""For each entry, for each group, the results of its commands in their order."""
+
+_Position = tuple[int, int, int, int, int, int, bytes | None]  # what a batch changes that readers must not see early
+
 REPLICA_DIFFERS = 3
 """An `AlarmRequest` action that only nodes propose. It activates CORRUPT for a single replica that has diverged.
 
@@ -145,7 +172,26 @@ class StateMachine:
         Raises:
             StateDamaged: the state's header is not in a format that this code can read.
         """
+        unfinished.undo(store)
         self.store = store
+        """Read it through `visible` or `view`, because it may hold a part of a batch."""
+        self.answers_for: tuple[int, int] | None = None
+        """The (origin, incarnation) of the groups whose callers this node answers. None stands for all groups."""
+        self.is_applying = False
+        """Whether `apply_steps` has paused."""
+        self.step_cost = STEP_COST
+        self.spill_changes = SPILL_CHANGES
+        """The simulator lowers these two, so that small commands pause and spill too."""
+        self.spilled_batches = 0
+        """How many batches were too large for one write. `write_observers` are not told about these."""
+        self.deleted_keys = 0
+        """How many keys this object has deleted."""
+        self._before_spill: KeyValueView | None = None  # what readers see while the store has a part of a batch
+        self._entry_hash = hashing.EntryHash(0, 0, 0)
+        self._result_bytes_left = 0  # for the rest of the batch
+        self._is_answered = True  # whether this node answers the command that is being applied
+        self._outlines: list[Outline] = []  # of this batch, for callers of this node
+        self._counts = RangeCounts()
         self.applied_index = 0
         self.applied_term = 0
         self.revision = 1  # an empty store has revision 1, as in etcd
@@ -204,10 +250,8 @@ class StateMachine:
         """Apply one committed entry: see `apply_many`."""
         return self.apply_many(((entry_index, entry_term, groups),))[0]
 
-    def apply_many(
-        self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None = None
-    ) -> list[list[list[Result]]]:
-        """Apply committed entries in log order, in one write. Each entry is an (index, term, groups) tuple.
+    def apply_many(self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None = None) -> Results:
+        """Apply committed entries in log order, atomically. Each entry is an (index, term, groups) tuple.
 
         An entry without commands, such as a new leader's first entry, has no groups. Pass such entries too, so that the
         applied index advances.
@@ -215,65 +259,142 @@ class StateMachine:
         Args:
             conf: the membership after these entries, if they change it. A change of membership takes effect when its
                 entry is applied, so the new membership is written together with the applied index.
-        Returns:
-            For each entry, for each group, the results of its commands in their order.
         """
-        overlay = Overlay(self.store, self.revision, self._listings, self._lease_keys)
-        hash_input = overlay.hash_input  # what the commands of one entry add to the rolling hash
-        results: list[list[list[Result]]] = []
+        return finish(self._apply_batch(entries, conf))
+
+    def apply_steps(
+        self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None, must_pause: Callable[[], bool]
+    ) -> Generator[None, None, Results]:
+        """Like `apply_many`, but yield whenever `must_pause` says so after a step.
+
+        If the generator is closed before its end, this object must not be used any more.
+        """
+        visible, auth_revision = self._position(), self.auth.revision
+        visible_auth = self.auth
+        steps, cost = self._apply_batch(entries, conf), 0
+        try:
+            while True:
+                if (cost := cost + next(steps)) < self.step_cost:
+                    continue
+                cost = 0
+                if must_pause():
+                    if visible_auth.revision != auth_revision:
+                        visible_auth = AuthState(self.visible)  # or new permissions would apply to old keys
+                    current, current_auth = self._position(), self.auth
+                    self._set_position(visible, visible_auth, is_applying=True)
+                    yield
+                    self._set_position(current, current_auth, is_applying=False)
+        except StopIteration as stop:
+            results: Results = stop.value
+            return results
+        finally:
+            self._before_spill = None
+
+    def _position(self) -> _Position:
+        return (
+            self.applied_index,
+            self.applied_term,
+            self.revision,
+            self.compact_revision,
+            self.jump_revision,
+            self.rolling_hash,
+            self._sweep_position,
+        )
+
+    def _set_position(self, position: _Position, auth: AuthState, *, is_applying: bool) -> None:
+        (
+            self.applied_index,
+            self.applied_term,
+            self.revision,
+            self.compact_revision,
+            self.jump_revision,
+            self.rolling_hash,
+            self._sweep_position,
+        ) = position
+        self.auth, self.is_applying = auth, is_applying
+
+    def _apply_batch(self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None) -> Steps[Results]:
+        overlay = Overlay(self.store, self.revision, self._listings, self._lease_keys, self._counts)
+        overlay.spill_changes = self.spill_changes
+        overlay.write_spilled = partial(self._write_spilled, overlay.hash_input)
+        self._result_bytes_left = RESULT_BYTES_MAX
+        results: Results = []
         for index, term, groups in entries:
             assert index > self.applied_index, f"entry {index} is already applied"
             self._entry_index, self._entry_term = index, term
-            results.append([self._apply_group(overlay, group) for group in groups])
+            self._entry_hash = hashing.EntryHash(self.rolling_hash, index, term)
+            results.append([])
+            for group in groups:
+                results[-1].append((yield from self._apply_group(overlay, group)))
             if self.quotas.prefixes:  # the key prefixes that have a quota
                 # The existing keys under a new quota are counted in steps, one step per entry.
-                self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
+                yield self.quotas.count_step(overlay, overlay.reader(self.compact_revision))
             self.revision = overlay.revision
-            self.rolling_hash = hashing.next_rolling_hash(self.rolling_hash, index, term, hash_input)
+            self.rolling_hash = self._entry_hash.take(overlay.hash_input)
             self.hashes.add((index, self.rolling_hash))
-            hash_input.clear()
             self.applied_index = index
             self.applied_term = term
         self._sessions.flush(overlay)
         pending = overlay.pending  # the buffered writes: store key -> value, or None for a deletion
         pending[STATE_KEY] = self._encode_header()
         self.size.bytes += overlay.added_bytes
+        self.deleted_keys += overlay.deleted_keys
         pending[SIZE_KEY] = self.size.encode(self.applied_index)
         if conf is not None:
             self.conf = conf
             pending[CONF_KEY] = conf
-        puts = [(key, value) for key, value in pending.items() if value is not None]
-        deletes = [] if len(puts) == len(pending) else [key for key, value in pending.items() if value is None]
-        self.store.write(puts, deletes)
-        for observer in self.write_observers:
-            observer(pending, overlay.lease_store_keys)
+        write_all(self.store, pending)
+        self._before_spill = None
+        if self._outlines:
+            reader = self.reader(self.store.view())  # taken before a sweep can remove what the outlines refer to
+            while self._outlines:
+                self._outlines.pop().reader = reader
+        if overlay.has_spilled:
+            self.spilled_batches += 1
+        else:
+            for observer in self.write_observers:
+                observer(pending, overlay.lease_store_keys)
         return results
 
-    def _apply_group(self, overlay: Overlay, group: Group) -> list[Result]:
+    def _write_spilled(self, hash_input: list[bytes], writes: dict[bytes, bytes | None]) -> None:
+        self._entry_hash.take(hash_input)
+        if self._before_spill is None:
+            self._before_spill = self.store.view()
+            header = self.store.get(STATE_KEY) or StateHeader(0, 0, 1, -1, 0).encode()
+            writes[STATE_KEY] = unfinished.flagged(header)
+        write_all(self.store, writes)
+
+    def _apply_group(self, overlay: Overlay, group: Group) -> Steps[list[Result]]:
         results: list[Result] = []
         commands = iter(group.commands)
+        self._is_answered = self.answers_for is None or self.answers_for == (group.origin, group.incarnation)
         while True:
             if self.alarms and any(alarm_type != LOST_WRITES for _, alarm_type in self.alarms):
                 command = next(commands, None)
             else:  # Fast path for plain puts. It returns the first command that it cannot handle.
                 command = apply_plain_puts(commands, overlay, self._sessions, results, self.auth, self.quotas)
             if command is None:
+                yield len(results)
                 return results
             _, kind, payload = command  # the first field matters only to the node that proposed the command
             revision_before = overlay.revision
             try:
-                result = self._apply_with_rights(overlay, kind, payload)
+                result = yield from self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
             overlay.close_revision()
             if self.quotas.prefixes and kind != CommandKind.REVISION_JUMP:  # it would visit each skipped revision
-                self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
+                yield from self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
                 # A refused command has added nothing to the hash, but replicas must agree on the refusal, too.
                 overlay.hash_input.append(b"refused" + bytes((result.code,)))
+            elif type(result) is Outline and self._is_answered:
+                self._outlines.append(result)
             results.append(result)
+            overlay.spill_if_full()
+            yield 4 + len(payload) // BYTES_PER_COST
 
-    def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
+    def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Steps[Result]:
         """Apply a command with the rights of its user.
 
         A missing or invalid login is refused before the session sees the call. The session therefore does not store
@@ -288,8 +409,14 @@ class StateMachine:
         if rights is None:
             return self._to_result(overlay, RefusalCode.INVALID_AUTH_TOKEN)
         if kind == _SESSION_CALL:
-            return self._apply_session_call(overlay, payload, rights)
-        return self._apply_command(overlay, kind, payload, rights)
+            return (yield from self._apply_session_call(overlay, payload, rights))
+        filler = Filler(ANSWERS_BYTES_MAX if self._has_room_for_result() else 0)
+        result = yield from self._apply_command(overlay, kind, payload, rights, filler)
+        self._result_bytes_left -= filler.output.bytes
+        return result
+
+    def _has_room_for_result(self) -> bool:
+        return self._is_answered and self._result_bytes_left > 0
 
     def _is_allowed(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> bool:
         """Return whether the `rights` of a non-root user permit this command."""
@@ -305,35 +432,56 @@ class StateMachine:
             return lease_is_within(LeaseRevokeRequest.FromString(payload).ID, rights.write)
         return kind in (CommandKind.LEASE_GRANT, CommandKind.SESSION_OPEN, CommandKind.SESSION_EXPIRE)
 
-    def _apply_command(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> Result:
+    def _apply_command(
+        self, overlay: Overlay, kind: int, payload: bytes, rights: Rights, filler: Filler
+    ) -> Steps[Result]:
         """Apply a command, or the command in a SESSION_CALL. The caller must then call `overlay.close_revision`.
 
         Raises:
             DecodeError: the payload does not match the kind. Nothing has changed.
         """
+        compact_revision, lease_exists, quotas = self.compact_revision, self._lease_exists, self.quotas
         if not rights.is_root and not self._is_allowed(overlay, kind, payload, rights):
             return self._to_result(overlay, RefusalCode.PERMISSION_DENIED)
         if self.alarms and (code := self._alarm_refusal(kind, payload)):
-            return Refusal(code, overlay.revision, self.compact_revision)
+            return Refusal(code, overlay.revision, compact_revision)
+        steps: Steps[Result | RefusalCode | None]
         if kind == _PUT:
-            return self._put(overlay, payload)
-        return self._apply_other(overlay, kind, payload, rights.user_id)
+            put = _parse_put(payload)
+            key, value = put.key, put.value
+            # An empty value is not encoded at all, so the overhead identifies a plain put only if there is a value.
+            if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not quotas.prefixes:
+                overlay.put(key, value, lease=0)
+                return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
+            steps = txn.apply_put(overlay, put, compact_revision, lease_exists, quotas, filler)
+        elif kind == CommandKind.TXN:
+            steps = txn.apply_txn(
+                overlay, TxnRequest.FromString(payload), compact_revision, lease_exists, quotas, filler
+            )
+        elif kind == CommandKind.DELETE_RANGE:
+            steps = txn.apply_delete(overlay, DeleteRangeRequest.FromString(payload), compact_revision, filler)
+        elif kind == CommandKind.LEASE_REVOKE:
+            steps = self._leases.revoke(overlay, LeaseRevokeRequest.FromString(payload))
+        elif kind == CommandKind.LEASE_EXPIRE:
+            steps = self._leases.expire(overlay, LeaseExpire.FromString(payload), self._entry_term)
+        elif kind == CommandKind.SESSION_EXPIRE:
+            steps = self._expire_sessions(overlay, SessionExpire.FromString(payload), rights.user_id)
+        else:
+            return self._apply_other(overlay, kind, payload, rights.user_id)
+        result = self._to_result(overlay, (yield from steps))
+        return result if filler.is_complete else _outline(filler, result)
 
-    def _put(self, overlay: Overlay, payload: bytes) -> Result:
-        request = _parse_put(payload)
-        key, value = request.key, request.value
-        # An empty value is not encoded at all, so the overhead identifies a plain put only if there is a value.
-        if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not self.quotas.prefixes:
-            overlay.put(key, value, lease=0)
-            return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
-        return txn.apply_put(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
+    def _expire_sessions(self, overlay: Overlay, request: SessionExpire, user_id: int) -> Steps[RefusalCode | None]:
+        for first in range(0, len(request.sessions) or 1, STEP_COST):
+            part = SessionExpire(
+                proposer_term=request.proposer_term, sessions=request.sessions[first : first + STEP_COST]
+            )
+            if code := self._sessions.expire(overlay, part, self._entry_term, user_id):
+                return code
+            yield len(part.sessions)
+        return None
 
     def _apply_other(self, overlay: Overlay, kind: int, payload: bytes, user_id: int) -> Result:
-        if kind == CommandKind.TXN:
-            request = TxnRequest.FromString(payload)
-            return txn.apply_txn(overlay, request, self.compact_revision, self._lease_exists, self.quotas)
-        if kind == CommandKind.DELETE_RANGE:
-            return txn.apply_delete(overlay, DeleteRangeRequest.FromString(payload), self.compact_revision)
         if kind == CommandKind.COMPACT:
             return self._compact(overlay, CompactionRequest.FromString(payload))
         if kind == CommandKind.REVISION_JUMP:
@@ -344,16 +492,16 @@ class StateMachine:
             return self._remove_member(overlay, payload)
         if kind == CommandKind.ALARM:
             return self._set_alarm(overlay, AlarmRequest.FromString(payload))
-        if CommandKind.LEASE_GRANT <= kind <= CommandKind.LEASE_CHECKPOINT:
-            return self._apply_lease(overlay, kind, payload)
+        if kind == CommandKind.LEASE_GRANT:
+            return self._to_result(overlay, self._leases.grant(overlay, LeaseGrantRequest.FromString(payload)))
+        if kind == CommandKind.LEASE_CHECKPOINT:
+            checkpoints = LeaseCheckpoints.FromString(payload)
+            return self._to_result(overlay, self._leases.checkpoint(overlay, checkpoints, self._entry_term))
         if kind == CommandKind.SESSION_OPEN:
             open_result = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
             if isinstance(open_result, SessionOpened):
                 self._sessions.claim_for_user(overlay, open_result.session, user_id)
             return self._to_result(overlay, open_result)
-        if kind == CommandKind.SESSION_EXPIRE:
-            refusal_code = self._sessions.expire(overlay, SessionExpire.FromString(payload), self._entry_term, user_id)
-            return self._to_result(overlay, refusal_code)
         return self._to_result(overlay, self._apply_auth_or_quota(overlay, kind, payload))
 
     def _apply_auth_or_quota(self, overlay: Overlay, kind: int, payload: bytes) -> Result | RefusalCode | None:
@@ -374,33 +522,40 @@ class StateMachine:
             self._format = max(self._format, RESTRICTED_FORMAT)
         return result
 
-    def _apply_lease(self, overlay: Overlay, kind: int, payload: bytes) -> Result:
-        leases = self._leases
-        result: Result | RefusalCode | None
-        if kind == CommandKind.LEASE_GRANT:
-            result = leases.grant(overlay, LeaseGrantRequest.FromString(payload))
-        elif kind == CommandKind.LEASE_REVOKE:
-            result = leases.revoke(overlay, LeaseRevokeRequest.FromString(payload))
-        elif kind == CommandKind.LEASE_EXPIRE:
-            result = leases.expire(overlay, LeaseExpire.FromString(payload), self._entry_term)
-        else:
-            result = leases.checkpoint(overlay, LeaseCheckpoints.FromString(payload), self._entry_term)
-        return self._to_result(overlay, result)
-
-    def _apply_session_call(self, overlay: Overlay, call: bytes, rights: Rights) -> Result:
+    def _apply_session_call(self, overlay: Overlay, call: bytes, rights: Rights) -> Steps[Result]:
         # The client has received the answers to all calls with a `seq` below `first_incomplete`.
         session, seq, first_incomplete, kind, payload = decode_session_call(call)
         if not self._sessions.claim_for_user(overlay, session, rights.user_id):  # another user owns the session
             return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
         early_answer = self._sessions.check_call(overlay, session, seq, first_incomplete, kind)
+        if isinstance(early_answer, ReadResponse):
+            return (yield from self._repeat_answer(overlay, early_answer, rights))
         if early_answer is not None:  # the stored result of a retried call, or a refusal
             return self._to_result(overlay, early_answer)
+        filler = Filler(ANSWERS_BYTES_MAX)  # every replica stores the result, unless it is larger
         try:
-            result = self._apply_command(overlay, kind, payload, rights)
+            result = yield from self._apply_command(overlay, kind, payload, rights, filler)
         except DecodeError:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         self._sessions.store_answer(overlay, session, seq, result, self.compact_revision)
+        if filler.output.bytes > BYTES_PER_COST and filler.is_complete:
+            if not self._has_room_for_result():
+                return _outline(filler, result)
+            self._result_bytes_left -= filler.output.bytes
         return result
+
+    def _repeat_answer(self, overlay: Overlay, answer: ReadResponse, rights: Rights) -> Steps[Result]:
+        """Return the stored result of a retried call, if the user may read it and the batch has room for it."""
+        size = answer.ByteSize()
+        yield 1 + size // BYTES_PER_COST
+        if size > BYTES_PER_COST:
+            if not self._has_room_for_result():
+                return Withheld(overlay.revision, is_forbidden=False)
+            self._result_bytes_left -= size
+        if not rights.is_root and not all(map(rights.read.covers, keys_in(answer))):
+            return Withheld(overlay.revision, is_forbidden=True)
+        assert not isinstance(answer, RangeResponse), "a command never returns a RangeResponse"
+        return answer
 
     def _to_result(self, overlay: Overlay, result: Result | RefusalCode | None) -> Result:
         """Turn None (a success without a response) into `Done`, and a refusal code into a `Refusal`."""
@@ -549,25 +704,39 @@ class StateMachine:
         prefix = _lost_writes_prefix(member)
         return [LostWrites.FromString(value) for _, value in self.store.iterate(prefix, prefix_end(prefix)) if value]
 
+    @property
+    def visible(self) -> ReadableStore:
+        """The store as of the applied index. It is valid only until the next step of an apply, or the next sweep."""
+        return self.store if self._before_spill is None else self._before_spill
+
+    def view(self) -> KeyValueView:
+        """Return a view of the store as of the applied index."""
+        return self.store.view() if self._before_spill is None else BorrowedView(self._before_spill)
+
     def reader(self, view: KeyValueView | None = None) -> Reader:
         """Return a reader of the current key space.
 
         Args:
-            view: `store.view()`, taken after the last apply. With a view, the reader may be used in any thread while
-                entries are applied. Without a view, the reader is valid only until the next apply or sweep.
+            view: the result of `view`, taken just now. With a view, the reader may be used in any thread while entries
+                are applied. Without a view, the reader is valid only as long as `visible`.
         """
-        is_sweep_done = self._sweep_position is None
-        if view is not None:
-            return Reader(view, self.revision, self.compact_revision, swept=is_sweep_done, count=view.count)
-        return Reader(self.store, self.revision, self.compact_revision, swept=is_sweep_done, listings=self._listings)
+        return Reader(
+            self.visible if view is None else view,
+            self.revision,
+            self.compact_revision,
+            swept=self._sweep_position is None,
+            listings=self._listings if view is None and not self.is_applying else None,
+            count=None if view is None else view.count,
+            counts=self._counts,
+        )
 
-    def range(self, request: RangeRequest, range_keys_max: int | None = None) -> RangeResponse:
-        """Serve a range read. Raise RangeTooLong if the range has more than `range_keys_max` keys."""
-        return read_range(self.reader(), request, range_keys_max=range_keys_max)
+    def range(self, request: RangeRequest, cost_max: float = float("inf")) -> RangeResponse:
+        """Serve a range read: see `read_range`."""
+        return read_range(self.reader(), request, cost_max)
 
-    def read_txn(self, request: TxnRequest) -> TxnResponse:
-        """Run a read-only transaction: see `txn.read_txn`."""
-        return txn.read_txn(self.reader(), request)
+    def read_txn(self, request: TxnRequest, cost_max: float = float("inf")) -> TxnResponse:
+        """Run a read-only transaction: see `txn.read_txn`. Raise TooMuchWork if it costs more than `cost_max`."""
+        return finish(txn.read_txn(self.reader(), request, Filler(float("inf"))), cost_max)
 
     def changes(self, from_revision: int, limit: int, *, prev_kv: bool = False) -> Iterator[tuple[int, list[Event]]]:
         """Yield the changes from a revision on: see `Reader.changes`."""
@@ -580,13 +749,14 @@ class StateMachine:
         """All leases by id, as of the applied index. A live view: it changes with the next apply."""
         return self._leases.records
 
-    def lease_keys(self, lease: int) -> list[bytes]:
-        """Return the sorted keys attached to a lease, or an empty list if there is no such lease."""
-        return self._leases.keys_of(self.store, lease)
+    def lease_keys(self, lease: int, limit: int | None = None) -> list[bytes]:
+        """Return the first keys attached to a lease, in order, or an empty list if there is no such lease."""
+        keys_of = leases.keys_of if self.is_applying else self._leases.keys_of
+        return list(islice(keys_of(self.visible, lease), limit))
 
     def lease_is_within(self, lease: int, ranges: KeyRanges) -> bool:
         """Return whether all keys attached to a lease are in `ranges`."""
-        return self._leases.is_within(self.store, lease, ranges)
+        return (leases.is_within if self.is_applying else self._leases.is_within)(self.visible, lease, ranges)
 
     def take_lease_events(self) -> list[LeaseEvent]:
         """Return and clear the lease events since the last call, in order.
@@ -600,6 +770,31 @@ class StateMachine:
     def sessions(self) -> Mapping[int, int]:
         """The time to live in milliseconds of all sessions, by id. A live view: it changes with the next apply."""
         return self._sessions.ttls
+
+    @property
+    def session_owners(self) -> Mapping[int, int]:
+        """The user id of each session that has an owner. A live view."""
+        return self._sessions.owners
+
+    @property
+    def session_counts(self) -> Mapping[int, int]:
+        """How many sessions each user id owns; 0 for any other id. A live view."""
+        return self._sessions.counts
+
+    @property
+    def session_sizes(self) -> Mapping[int, int]:
+        """The size of each session's stored results. A live view."""
+        return self._sessions.sizes
+
+    @property
+    def stored_result_bytes(self) -> int:
+        """The sum of `session_sizes`."""
+        return self._sessions.answer_bytes
+
+    @property
+    def bookkeeping_bytes(self) -> int:
+        """The size of the sessions and leases themselves. Like `stored_result_bytes`, it is not part of `size`."""
+        return BOOKKEEPING_BYTES * (len(self._sessions.ttls) + len(self._leases.records))
 
     def take_session_events(self) -> list[SessionEvent]:
         """Return and clear the session events since the last call, in order. Use this like `take_lease_events`."""
@@ -616,9 +811,9 @@ class StateMachine:
         """Examine up to `budget` stored changes, and remove their compacted data in one small write.
 
         Returns:
-            Whether there is more to remove.
+            Whether there is more to remove. Nothing is removed while `is_applying`.
         """
-        if self._sweep_position is not None:
+        if self._sweep_position is not None and not self.is_applying:
             step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
             self.size.bytes -= step.bytes  # the bytes that this step frees
             puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], step.deletes
@@ -678,6 +873,11 @@ def alarm_matches(request: AlarmRequest, member: int, alarm_type: int) -> bool:
     """
     is_any_type = request.alarm == NONE and (request.all_types or alarm_type != LOST_WRITES)
     return request.memberID in (0, member) and (is_any_type or request.alarm == alarm_type)
+
+
+def _outline(filler: Filler, result: Result) -> Outline:
+    assert isinstance(result, ReadResponse), "only a command that was executed has read keys"
+    return filler.outline(result)
 
 
 def _lost_writes_prefix(member: int) -> bytes:

@@ -11,13 +11,13 @@ entries, which `raftkv.state.keys` describes in detail:
 
 Invariant: `Reader.compact_revision` <= the revision being read <= `Reader.revision`.
 
-A range [start, stop) has no upper bound if `stop` is None.
+A range [start, stop) has no upper bound if `stop` is None. A *cutoff* is a change id that names a moment: a read at a
+cutoff sees the changes before it. So a read can also see a transaction's first writes without its later ones.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
 from typing import Protocol
 
 from raftkv._pb.common_pb2 import Event, KeyValue
@@ -39,9 +39,15 @@ from raftkv.state.keys import (
     key_from_history_prefix,
     live_key_bound,
 )
-from raftkv.state.listing_cache import LISTING_KEYS_MAX, ListingCache
+from raftkv.state.listing_cache import KEY_BYTES_MAX, LISTING_KEYS_MAX, ListingCache
+from raftkv.state.range_counts import RangeCounts
 from raftkv.state.results import Refusal, RefusalCode, Refused
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork
 from raftkv.state.store import StateDamaged
+
+Pair = tuple[bytes, bytes]
+"""A key and its metadata."""
+_UNCHANGED = b""  # in place of metadata: the key has a history, but no change after the cutoff
 
 _SKIPS_BEFORE_SEEK = 8
 """After skipping this many history entries of one key, seek instead of iterating further. A seek costs about as much as
@@ -63,7 +69,7 @@ class Reader:
     `key_meta` is a key's packed metadata: (id of the change that set the key, create revision, version, lease).
     """
 
-    __slots__ = ("_count", "_listings", "compact_revision", "get", "iterate", "revision", "swept")
+    __slots__ = ("_count", "_counts", "compact_revision", "get", "iterate", "listings", "now", "revision", "swept")
 
     def __init__(
         self,
@@ -74,6 +80,8 @@ class Reader:
         swept: bool = False,
         listings: ListingCache | None = None,
         count: Callable[[bytes, bytes | None], int] | None = None,
+        counts: RangeCounts | None = None,
+        now: bytes = b"",
     ) -> None:
         self.get = source.get
         self.iterate = source.iterate
@@ -83,7 +91,10 @@ class Reader:
         """Whether all compacted data has been deleted from the store, which happens gradually after a compaction.
         If some remains, `records` has to filter it out."""
         self._count = count  # quickly counts the entries in [start, stop); only a view provides it
-        self._listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
+        self._counts = counts
+        self.listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
+        self.now = now or CHANGE_ID.pack(revision + 1, 0)
+        """The cutoff of the latest state. It lies within `revision` while a command is still writing that revision."""
 
     def refusal(self, code: RefusalCode) -> Refusal:
         """Describe why a request is refused: `code`, plus this reader's current and compact revisions."""
@@ -105,42 +116,61 @@ class Reader:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
         return revision
 
-    def find_key_meta(self, key: bytes, revision: int) -> bytes | None:
-        """Return the metadata of `key` at `revision`, or None if it did not exist.
+    def cutoff(self, revision: int) -> bytes:
+        """Return the cutoff at the end of `revision`, which must have passed `check_revision`."""
+        return self.now if revision == self.revision else CHANGE_ID.pack(revision + 1, 0)
 
-        `revision` must have passed `check_revision`.
-        """
+    def find_key_meta(self, key: bytes, revision: int) -> bytes | None:
+        """Return the metadata of `key` at `revision`, or None if it did not exist."""
+        return self.key_meta_at(key, self.cutoff(revision))
+
+    def key_meta_at(self, key: bytes, cutoff: bytes) -> bytes | None:
+        """Return the metadata of `key` at a cutoff, or None if it did not exist."""
         current_meta = self.get(b"c" + key)
-        if revision == self.revision:
-            return current_meta
-        cutoff_id = CHANGE_ID.pack(revision + 1, 0)  # the id of the first change after `revision`
-        if current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff_id:
+        if cutoff == self.now or (current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff):
             return current_meta
         prefix = history_prefix(key)
-        # The key's first history entry after `revision` holds the wanted metadata. But if that metadata is itself newer
-        # than `revision`, the key did not exist at `revision`.
-        for _, key_meta in self.iterate(prefix + cutoff_id, history_prefix_end(prefix)):
-            return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
+        # The key's first history entry after the cutoff holds the wanted metadata. But if that metadata is itself newer
+        # than the cutoff, the key did not exist then.
+        for _, key_meta in self.iterate(prefix + cutoff, history_prefix_end(prefix)):
+            return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff else None
         return None
 
-    def walk(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[tuple[bytes, bytes]]:
+    def walk(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[Pair]:
         """Yield (key, metadata) in key order for [start, stop). `revision` must have passed `check_revision`."""
+        return (pair for pairs, _ in self.scan(start, stop, self.cutoff(revision)) for pair in pairs)
+
+    def scan(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[list[Pair], int]]:
+        """Like `walk`, but in steps: yield the pairs that each step has found, which may be none, and its cost.
+
+        Only the last step costs less than `STEP_COST`.
+        """
         if stop is not None and start >= stop:
             return iter(())
-        if revision == self.revision:
-            if (
-                self._listings is not None
-                and (listing := self._cached_listing(self._listings, start, stop)) is not None
-            ):
-                return iter(listing)
-            return ((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, live_key_bound(stop)))
-        return self._walk_at(start, stop, CHANGE_ID.pack(revision + 1, 0))
+        if cutoff != self.now:
+            return _in_steps(self._walk_at(start, stop, cutoff))
+        if self.listings is not None and (listing := self._cached_listing(self.listings, start, stop)) is not None:
+            return iter(((listing, 1 + len(listing) // 2),))
+        return _in_steps((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, live_key_bound(stop)))
 
-    def count(self, start: bytes, stop: bytes | None, revision: int) -> int:
-        """Return how many keys `walk` would yield."""
-        if self._count is not None and revision == self.revision and (stop is None or start < stop):
-            return self._count(b"c" + start, live_key_bound(stop))
-        return sum(1 for _ in self.walk(start, stop, revision))
+    def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
+        """Return how many keys `scan` would yield."""
+        count = None if self._counts is None else (yield from self._counts.derive(self, start, stop, cutoff))
+        if count is None and self._count is not None and cutoff == self.now and (stop is None or start < stop):
+            count = self._count(b"c" + start, live_key_bound(stop))
+            yield SEEK_COST + count
+        if count is None:
+            count = 0
+            for pairs, cost in self.scan(start, stop, cutoff):
+                count += len(pairs)
+                yield cost
+        self.remember_count(start, stop, cutoff, count)
+        return count
+
+    def remember_count(self, start: bytes, stop: bytes | None, cutoff: bytes, count: int) -> None:
+        """Note how many keys a range has, so that `count` need not find out."""
+        if self._counts is not None:
+            self._counts.remember(start, stop, cutoff, count)
 
     def _cached_listing(
         self, listings: ListingCache, start: bytes, stop: bytes | None
@@ -154,66 +184,65 @@ class Reader:
         if listing is None and (parent := listings.parent_to_list(start, stop)) is not None:
             parent_start, parent_stop = parent
             entries = self.iterate(b"c" + parent_start, b"c" + parent_stop)
-            pairs = [(key[1:], key_meta) for key, key_meta in islice(entries, LISTING_KEYS_MAX + 1)]
-            if len(pairs) > LISTING_KEYS_MAX:
-                listings.mark_large(parent_start)
-            else:
-                listings.add_listing(parent_start, parent_stop, pairs)
-                listing = listings.listing(start, stop)
+            pairs: list[Pair] = []
+            for key, key_meta in entries:
+                if len(pairs) == LISTING_KEYS_MAX or len(key) > KEY_BYTES_MAX:
+                    listings.mark_large(parent_start)
+                    return None
+                pairs.append((key[1:], key_meta))
+            listings.add_listing(parent_start, parent_stop, pairs)
+            listing = listings.listing(start, stop)
         return listing
 
-    def cache_listing(self, start: bytes, stop: bytes | None, revision: int, pairs: list[tuple[bytes, bytes]]) -> None:
-        """Cache `pairs`, which must be the complete output of `walk` for [start, stop)."""
-        if self._listings is not None and revision == self.revision:
-            self._listings.add_listing(start, stop, pairs)
-
-    def _walk_at(self, start: bytes, stop: bytes | None, cutoff_id: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Walk the keys of a past revision. `cutoff_id` is the id of the first change after that revision."""
-        # Merge two sorted streams. `history` yields (key, old metadata) for each key that was replaced or deleted after
-        # the revision. Every other live key is either unchanged or was created later.
-        history = self._history(start, stop, cutoff_id)
-        old_pair = next(history, None)  # (key, metadata); the metadata is None if the key did not exist yet
+    def _walk_at(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield each key that the store knows, with its metadata at a past cutoff; None if it did not exist then."""
+        # Merge two sorted streams. `history` yields the old metadata of each key that was replaced or deleted after the
+        # cutoff. Every other live key is either unchanged or was created later.
+        history = self._history(start, stop, cutoff)
+        old_pair = next(history, None)
         for store_key, current_meta in self.iterate(b"c" + start, live_key_bound(stop)):
             key = store_key[1:]
             while old_pair is not None and old_pair[0] < key:
-                if old_pair[1] is not None:
-                    yield old_pair[0], old_pair[1]
+                yield old_pair[0], old_pair[1] or None
                 old_pair = next(history, None)
+            old_meta: bytes | None = _UNCHANGED
             if old_pair is not None and old_pair[0] == key:
-                if old_pair[1] is not None:
-                    yield key, old_pair[1]
+                old_meta = old_pair[1]
                 old_pair = next(history, None)
-            elif current_meta[:CHANGE_ID_BYTES] < cutoff_id:
-                yield key, current_meta
+            if old_meta == _UNCHANGED:
+                old_meta = current_meta if current_meta[:CHANGE_ID_BYTES] < cutoff else None
+            yield key, old_meta
         while old_pair is not None:
-            if old_pair[1] is not None:
-                yield old_pair[0], old_pair[1]
+            yield old_pair[0], old_pair[1] or None
             old_pair = next(history, None)
 
-    def _history(self, start: bytes, stop: bytes | None, cutoff_id: bytes) -> Iterator[tuple[bytes, bytes | None]]:
-        """Yield (key, metadata as of a past revision) for each key that was replaced or deleted after that revision.
+    def _history(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield each key that has a history, with its metadata at `cutoff`.
 
-        The metadata is None if the key did not exist. For `cutoff_id`, see `_walk_at`.
+        The metadata is None if the key did not exist, and `_UNCHANGED` if it has not changed since. Leaving out the
+        unchanged keys would make a read of one page look through the rest of the range for the next changed key.
         """
         end = history_bound(stop)  # the position of `stop` among the `h` entries
         entries = self.iterate(history_bound(start), end)
         prefix = b""  # `history_prefix` of the key whose entries are being read
-        was_yielded = False  # whether the result for this key was yielded
+        was_yielded = True  # whether the result for this key was yielded
         skip_count = 0
         while (entry := next(entries, None)) is not None:
             store_key, key_meta = entry
             if store_key[:-CHANGE_ID_BYTES] != prefix:
+                if not was_yielded:
+                    yield key_from_history_prefix(prefix), _UNCHANGED
                 prefix = store_key[:-CHANGE_ID_BYTES]
                 was_yielded = False
                 skip_count = 0
-            if not was_yielded and store_key[-CHANGE_ID_BYTES:] >= cutoff_id:
+            if not was_yielded and store_key[-CHANGE_ID_BYTES:] >= cutoff:
                 was_yielded = True
                 skip_count = 0
-                yield key_from_history_prefix(prefix), key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff_id else None
+                yield key_from_history_prefix(prefix), key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff else None
                 continue
             skip_count += 1
             if skip_count == _SKIPS_BEFORE_SEEK:
-                entries = self.iterate(history_prefix_end(prefix) if was_yielded else prefix + cutoff_id, end)
+                entries = self.iterate(history_prefix_end(prefix) if was_yielded else prefix + cutoff, end)
                 skip_count = 0
 
     def record(self, change_id: bytes) -> bytes:
@@ -232,17 +261,11 @@ class Reader:
         """Return the value that `key` had with this metadata."""
         return self.record(key_meta[:CHANGE_ID_BYTES])[RECORD_HEAD_BYTES + len(key) :]
 
-    def values(self, pairs: Sequence[tuple[bytes, bytes]]) -> list[bytes]:
-        """Return the values for pairs of key and metadata, in the order of the pairs.
-
-        The records are read oldest first, because records written together share a disk block. This is ten times as
-        fast as key order if the store exceeds its cache. Metadata starts with the change id, so it sorts by age.
-        """
-        values = [b""] * len(pairs)
-        for index in sorted(range(len(pairs)), key=lambda index: pairs[index][1]):
-            key, key_meta = pairs[index]
-            values[index] = self.value(key, key_meta)
-        return values
+    def key(self, key_meta: bytes) -> bytes:
+        """Return the key that had this metadata."""
+        record = self.record(key_meta[:CHANGE_ID_BYTES])
+        (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
+        return record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
 
     def fill_key_value(self, kv: KeyValue, key: bytes, key_meta: bytes, value: bytes) -> None:
         """Set all fields of `kv` from a key, its metadata and its value."""
@@ -281,6 +304,7 @@ class Reader:
         *,
         prev_kv: bool = False,
         key_filter: Callable[[bytes], object] | None = None,
+        cost_max: float = float("inf"),
     ) -> Iterator[tuple[int, list[Event]]]:
         """Yield the revisions from `from_revision` on, in order, each with all its events.
 
@@ -292,13 +316,19 @@ class Reader:
                 yielded with an empty list.
         Raises:
             Refused: COMPACTED, before iteration starts. A future revision is not refused; it yields nothing.
+            TooMuchWork: during the iteration, once it has cost more than `cost_max`.
         """
         if from_revision < self.compact_revision:
             raise Refused(self.refusal(RefusalCode.COMPACTED))
-        return self._changes(from_revision, limit, prev_kv, key_filter)
+        return self._changes(from_revision, limit, prev_kv, key_filter, cost_max)
 
     def _changes(
-        self, from_revision: int, limit: int, prev_kv: bool, key_filter: Callable[[bytes], object] | None
+        self,
+        from_revision: int,
+        limit: int,
+        prev_kv: bool,
+        key_filter: Callable[[bytes], object] | None,
+        cost_left: float,
     ) -> Iterator[tuple[int, list[Event]]]:
         events: list[Event] = []
         revision = 0
@@ -316,11 +346,22 @@ class Reader:
             (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
             if key_filter is None or key_filter(key):
-                events.append(self._event(mod_revision, position, record, key, prev_kv))
+                events.append(event := self.event(mod_revision, position, record, key, prev_kv))
+                cost_left -= 2 + event.prev_kv.ByteSize() // BYTES_PER_COST if prev_kv else 1
+            if (cost_left := cost_left - 1 - len(record) // BYTES_PER_COST) < 0:
+                raise TooMuchWork
         if revision:
             yield revision, events
 
-    def _event(self, mod_revision: int, position: int, record: bytes, key: bytes, prev_kv: bool) -> Event:
+    def changed_keys(self, first_revision: int, last_revision: int) -> Iterator[tuple[bytes, bytes, bytes]]:
+        """Yield (change id, record, key) for each change of these revisions that the store still has."""
+        first, end = CHANGE_ID.pack(first_revision, 0), CHANGE_ID.pack(last_revision + 1, 0)
+        for store_key, record in self.iterate(RECORD_PREFIX + first, RECORD_PREFIX + end):
+            (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
+            yield store_key[1:], record, record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
+
+    def event(self, mod_revision: int, position: int, record: bytes, key: bytes, prev_kv: bool) -> Event:
+        """Return the watch event for the record of a change."""
         flags, replaced_id, create_revision, version, lease, key_length, _ = RECORD_HEAD.unpack_from(record)
         event = Event()
         event.kv.key = key
@@ -342,3 +383,16 @@ class Reader:
             if key_meta is not None:
                 self.fill_key_value(event.prev_kv, key, key_meta, self.value(key, key_meta))
         return event
+
+
+def _in_steps(found: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[list[Pair], int]]:
+    pairs: list[Pair] = []
+    cost = SEEK_COST
+    for key, key_meta in found:
+        if key_meta is not None:
+            pairs.append((key, key_meta))
+        cost += 1 + len(key) // BYTES_PER_COST
+        if cost >= STEP_COST:
+            yield pairs, cost
+            pairs, cost = [], 0
+    yield pairs, cost

@@ -4,10 +4,11 @@ The overlay lies over the *store*, the state machine's database. A *store entry*
 and its key is a *store key*. One client key is represented by several store entries.
 
 Later commands of the batch read the changes of earlier commands through the overlay. At the end of the batch, the state
-machine stores all changes in one write.
+machine stores all changes in one write. A very large batch *spills* into the store before that; see
+`raftkv.state.unfinished`.
 
 A put or delete *opens* a new revision, unless one is open already. All further changes belong to that revision until
-`close_revision` or `rollback` is called. A *change id* consists of the revision and the change's position within it.
+`close_revision` is called. A *change id* consists of the revision and the change's position within it.
 
 The prefix of a store key says what the store entry holds (see `raftkv.state.keys`):
 
@@ -20,7 +21,7 @@ The prefix of a store key says what the store entry holds (see `raftkv.state.key
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 
 from raftkv.state.keys import (
@@ -30,29 +31,45 @@ from raftkv.state.keys import (
     KEY_META_BYTES,
     KEY_META_WITHOUT_ID,
     KEYS_BY_LEASE_PREFIX,
+    LARGE_ANSWER_PREFIX,
     LEASE_ID,
     NO_CHANGE_ID,
     NO_LEASE,
     RECORD_HEAD,
+    SPILLED_PREFIX,
     TOMBSTONE,
     history_prefix,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.listing_cache import ListingCache
-from raftkv.state.mvcc import Reader
+from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.range_counts import RangeCounts
 from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
+from raftkv.state.steps import STEP_COST, Steps
 from raftkv.state.store import KeyValueStore
 
 NOT_PENDING = b"\xff absent"
 """A sentinel for a key that is not in `Overlay.pending`. None cannot be used, because it marks a deleted key."""
+SPILL_CHANGES = 4096
+"""An overlay spills when it holds this many changes, not counting plain puts, whose size is that of their entry."""
+BYTES_PER_CHANGE = 2048
+"""This many bytes count as one more change."""
+_SPILLED_PREFIXES = (b"c", b"h", b"r", KEYS_BY_LEASE_PREFIX)
 
 
 class Overlay:
     """A readable and writable layer over a store. `get` and `iterate` work as in `KeyValueStore`."""
 
-    def __init__(self, store: KeyValueStore, revision: int, listings: ListingCache, lease_keys: LeaseKeyCache) -> None:
+    def __init__(
+        self,
+        store: KeyValueStore,
+        revision: int,
+        listings: ListingCache,
+        lease_keys: LeaseKeyCache,
+        counts: RangeCounts | None = None,
+    ) -> None:
         self.pending: dict[bytes, bytes | None] = {}
-        """Store keys with their new values; None means deleted. The dict only grows, until `rollback` replaces it."""
+        """Store keys with their new values; None means deleted. The dict only grows, until a spill replaces it."""
         self.lease_store_keys: list[bytes] = []
         """The keys in `pending` that describe leases or attachments. Searching `pending` for them would be slow."""
         self.revision = revision
@@ -64,7 +81,13 @@ class Overlay:
         """
         self.added_bytes = 0
         """The growth of the key space in bytes, including the open revision; see `raftkv.state.size`."""
-        self._added_bytes_at_savepoint = 0
+        self.unspilled_changes = 0
+        self.spill_changes = SPILL_CHANGES
+        self.write_spilled: Callable[[dict[bytes, bytes | None]], None] | None = None
+        """Writes a piece of the batch to the store. Without it, the overlay never spills."""
+        self.has_spilled = False
+        self.deleted_keys = 0
+        self._counts = counts
         self._store = store
         self.listings = listings
         """A cache of the live keys under recently listed prefixes. Every put and delete must update it."""
@@ -128,7 +151,12 @@ class Overlay:
 
     def reader(self, compact_revision: int) -> Reader:
         """Return a reader of the key space with all changes so far, including those of the open revision."""
-        return Reader(self, self.read_revision, compact_revision, listings=self.listings)
+        return Reader(
+            self, self.read_revision, compact_revision, listings=self.listings, counts=self._counts, now=self._now()
+        )
+
+    def _now(self) -> bytes:
+        return CHANGE_ID.pack(self.revision + 1, self._open_change_count)
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease."""
@@ -164,6 +192,7 @@ class Overlay:
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
         pending[b"r" + change_id] = record
         self.added_bytes += len(record) + RECORD_STORE_KEY_BYTES  # the record and its store key
+        self.unspilled_changes += 1 + len(record) // BYTES_PER_CHANGE
         self.hash_input.append(change_id)
         self.hash_input.append(record)
 
@@ -200,11 +229,34 @@ class Overlay:
         self.added_bytes += (
             len(history_key) + KEY_META_BYTES - len(key) - LIVE_KEY_OVERHEAD + len(record) + RECORD_STORE_KEY_BYTES
         )
+        self.unspilled_changes += 1 + len(key) // BYTES_PER_CHANGE
+        self.deleted_keys += 1
         if key_meta[-8:] != NO_LEASE:  # the last eight bytes are the id of the lease
             self.set_lease_entry(KEYS_BY_LEASE_PREFIX + key_meta[-8:] + key, None)
             self._lease_keys.detach(LEASE_ID.unpack(key_meta[-8:])[0], key)
         self.hash_input.append(change_id)
         self.hash_input.append(record)
+
+    def delete_range(self, start: bytes, stop: bytes | None) -> Steps[int]:
+        """Delete the keys in [start, stop) in the open revision, and return their number."""
+        deleted = 0
+        while True:
+            found: list[tuple[list[Pair], int]] = []
+            cost_left = SPILL_CHANGES + 2 * STEP_COST  # enough for a spill
+            for step in self.reader(compact_revision=-1).scan(start, stop, self._now()):
+                found.append(step)
+                yield step[1]
+                if (cost_left := cost_left - step[1]) <= 0:
+                    break
+            for pairs, cost in found:
+                for key, key_meta in pairs:
+                    self.delete(key, key_meta)
+                if pairs:
+                    deleted, start = deleted + len(pairs), pairs[-1][0] + b"\0"
+                yield cost
+            self.spill_if_full()
+            if cost_left > 0:
+                return deleted
 
     def set_internal_entry(self, store_key: bytes, value: bytes | None) -> None:
         """Set an internal store entry, such as an access-control role, and hash the change. None deletes the entry."""
@@ -218,23 +270,21 @@ class Overlay:
             self.revision += 1
         return self.revision
 
-    def savepoint(self) -> dict[bytes, bytes | None]:
-        """Return a copy of `pending` for `rollback` to restore. Call this while no revision is open."""
-        assert self._open_change_count == 0, "cannot take a savepoint while a revision is open"
-        self._added_bytes_at_savepoint = self.added_bytes
-        return dict(self.pending)
+    def spill_if_full(self) -> None:
+        """Move the changes of keys and the new large answers into the store, if there are many.
 
-    def rollback(self, savepoint: dict[bytes, bytes | None]) -> None:
-        """Undo the changes of the open revision.
-
-        Use each savepoint only once: the dict itself becomes the new `pending`, so later writes modify it.
+        No iteration over the overlay may be under way.
         """
-        if self._open_change_count:
-            # Each change appended two items: its id and its record.
-            del self.hash_input[-2 * self._open_change_count :]
-        self._open_change_count = 0
-        self.added_bytes = self._added_bytes_at_savepoint
-        self.listings.clear()
-        self._lease_keys.clear()
-        self.pending = savepoint
+        if self.unspilled_changes < self.spill_changes or self.write_spilled is None:
+            return
+        spilled = self.pending
+        self.pending = {key: spilled.pop(key) for key in list(spilled) if not key.startswith(_SPILLED_PREFIXES)}
+        for key, value in list(self.pending.items()):
+            if value is not None and key.startswith(LARGE_ANSWER_PREFIX):  # such a key is written only once
+                spilled[key], spilled[SPILLED_PREFIX + key] = self.pending.pop(key), b""
+                self.pending[SPILLED_PREFIX + key] = None
+        self.unspilled_changes = 0
+        self.lease_store_keys = []
         self._sorted_keys_cache = []
+        self.write_spilled(spilled)
+        self.has_spilled = True

@@ -53,6 +53,8 @@ from raftkv.state.keys import (
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
+from raftkv.state.rights import KeyRanges, Span
+from raftkv.state.steps import BYTES_PER_COST, Steps
 from raftkv.state.store import KeyValueStore
 
 QUOTAS_MAX = 1_000
@@ -112,18 +114,22 @@ class PrefixQuotas:
             overlay.set_internal_entry(QUOTA_PREFIX + prefix, None)  # None deletes the store key
         return QuotaDeleteResponse(deleted=deleted)
 
-    def check_writes(self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]) -> RefusalCode | None:
+    def check_writes(
+        self, reader: Reader, writes: Iterable[PutRequest | DeleteRangeRequest]
+    ) -> Steps[RefusalCode | None]:
         """Return the error code if the writes of one command together exceed a quota, and None otherwise."""
         writes = list(writes)
         if not any(isinstance(write, PutRequest) and write.key.startswith(self.prefixes) for write in writes):
             return None
         added_keys, added_bytes = Counter[bytes](), Counter[bytes]()  # by prefix
-        for key, size in _sizes_after(reader, writes).items():
-            for stored in self._quotas_of(key):
-                key_meta = reader.get(LIVE_KEY_PREFIX + key)
-                old_size = 0 if key_meta is None else _record_size(reader, key_meta)
+        for key, size in _sizes_after(reader, writes):
+            quotas = self._quotas_of(key) if key else ()
+            key_meta = reader.get(LIVE_KEY_PREFIX + key) if quotas else None
+            old_size = 0 if key_meta is None else _record_size(reader, key_meta)
+            for stored in quotas:
                 added_keys[stored.quota.prefix] += bool(size) - bool(old_size)  # size 0: the key does not exist
                 added_bytes[stored.quota.prefix] += size - old_size
+            yield (1 + len(quotas) + old_size // BYTES_PER_COST) if key else size
         for prefix in added_keys:
             if code := _exceeded_limit(self.by_prefix[prefix].quota, added_keys[prefix], added_bytes[prefix]):
                 return code
@@ -172,27 +178,28 @@ class PrefixQuotas:
             hash_input.append(store_key + encoded)
         return hash_input
 
-    def update_usage(self, overlay: Overlay, reader: Reader, after_revision: int) -> None:
-        """Add the changes made after `after_revision` to the usage. `overlay` must hold all these changes."""
+    def update_usage(self, overlay: Overlay, reader: Reader, after_revision: int) -> Steps[None]:
+        """Add the changes made after `after_revision` to the usage."""
         changed: dict[bytes, StoredQuota] = {}
         for record in _records_after(overlay, after_revision):
             flags, replaced_id, _, _, _, key_length, value_length = RECORD_HEAD.unpack_from(record)
             key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
-            for stored in self._quotas_of(key):
-                if stored.uncounted and key >= stored.uncounted:
-                    continue  # `count_step` will count this key later
-                size = 0 if flags & TOMBSTONE else key_length + value_length
-                old_size = 0 if replaced_id == NO_CHANGE_ID else _record_size(reader, replaced_id)
+            # `count_step` will count the keys from `uncounted` on.
+            quotas = [stored for stored in self._quotas_of(key) if not stored.uncounted or key < stored.uncounted]
+            size = 0 if flags & TOMBSTONE else key_length + value_length
+            old_size = _record_size(reader, replaced_id) if quotas and replaced_id != NO_CHANGE_ID else 0
+            for stored in quotas:
                 stored.quota.used_keys += bool(size) - bool(old_size)
                 stored.quota.used_bytes += size - old_size
                 changed[stored.quota.prefix] = stored
+            yield 1 + len(quotas) + (len(record) + old_size) // BYTES_PER_COST
         for stored in changed.values():
             _save_quota(overlay, stored)
 
-    def count_step(self, overlay: Overlay, reader: Reader) -> None:
-        """Count the next keys of the first quota that has uncounted keys."""
+    def count_step(self, overlay: Overlay, reader: Reader) -> int:
+        """Count the next keys of the first quota that has uncounted keys, and return what that has cost."""
         if not self._incomplete_quotas:
-            return
+            return 0
         stored = self._incomplete_quotas[0]
         start, stop = key_interval(stored.uncounted, prefix_end(stored.quota.prefix))
         key_count = size = 0
@@ -208,6 +215,7 @@ class PrefixQuotas:
         stored.quota.used_keys += key_count
         stored.quota.used_bytes += size
         _save_quota(overlay, stored)
+        return key_count + size // BYTES_PER_COST
 
     def _quotas_of(self, key: bytes) -> list[StoredQuota]:
         candidates = [self.by_prefix.get(key[:length]) for length in self._prefix_lengths if length <= len(key)]
@@ -223,23 +231,48 @@ def _exceeded_limit(quota: PrefixQuota, added_keys: int, added_bytes: int) -> Re
     return None
 
 
-def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) -> dict[bytes, int]:
-    """Return the new size (key plus value) of each key that the writes would change. A deleted key has size 0."""
-    sizes: dict[bytes, int] = {}
+def _sizes_after(reader: Reader, writes: list[PutRequest | DeleteRangeRequest]) -> Iterator[tuple[bytes, int]]:
+    """Yield each key that the writes would change, with its new size (key plus value), or 0 if they delete it.
+
+    The keys come in the order of their first write, which decides the error if several quotas are exceeded. An item
+    with an empty key only reports the cost of a step.
+    """
+    put_sizes: dict[bytes, int] = {}
     for write in writes:
         if isinstance(write, DeleteRangeRequest):
             start, stop = key_interval(write.key, write.range_end)
-            sizes.update([(key, 0) for key in sizes if start <= key and (stop is None or key < stop)])
-            sizes.update((key, 0) for key, _ in reader.walk(start, stop, reader.revision))
+            put_sizes.update([(key, 0) for key in put_sizes if start <= key and (stop is None or key < stop)])
+            yield b"", 1 + len(put_sizes) // 16
         elif not write.ignore_value:
-            sizes[write.key] = len(write.key) + len(write.value)
-    return sizes
+            put_sizes[write.key] = len(write.key) + len(write.value)
+    yielded_puts: set[bytes] = set()
+    deleted_spans: list[Span] = []
+    for write in writes:
+        if isinstance(write, PutRequest):
+            if not write.ignore_value and write.key not in yielded_puts:
+                yielded_puts.add(write.key)
+                yield write.key, put_sizes[write.key]
+            continue
+        already_deleted = KeyRanges(deleted_spans)
+        start, stop = key_interval(write.key, write.range_end)
+        for gap_start, gap_stop in already_deleted.gaps(start, stop):
+            for pairs, cost in reader.scan(gap_start, gap_stop, reader.now):
+                yield b"", cost
+                for key, _ in pairs:
+                    if key not in yielded_puts:
+                        if key in put_sizes:
+                            yielded_puts.add(key)
+                        yield key, put_sizes.get(key, 0)
+        if stop is None or start < stop:
+            deleted_spans.append((start, stop))
+        yield b"", 1 + len(deleted_spans) // 4
 
 
 def _records_after(overlay: Overlay, after_revision: int) -> Iterator[bytes]:
     for revision in range(after_revision + 1, overlay.revision + 1):
         for position in count():
-            record = overlay.pending.get(RECORD_PREFIX + CHANGE_ID.pack(revision, position))
+            store_key = RECORD_PREFIX + CHANGE_ID.pack(revision, position)
+            record = overlay.get(store_key) if overlay.has_spilled else overlay.pending.get(store_key)
             if record is None:
                 break
             yield record

@@ -1,105 +1,322 @@
-"""Serves range reads.
+"""Serves range reads, in steps and within a limit on the size of the response.
 
-The steps follow etcd's order: find the keys at the revision, apply the revision filters, sort, and truncate to the
-limit. `count` is the number of keys before filtering and truncating, so even a read with a small limit visits all keys
-in the range. Values are only read for the returned keys, unless the request sorts by value.
+The result is etcd's: find the keys at the revision, apply the revision filters, sort, and truncate to the limit.
+`count` is the number of keys before filtering and truncating. Values are only read for the returned keys, unless the
+request sorts by value.
 
-A `Reader` reads the key space. `Reader.walk` yields (key, `key_meta`) *pairs* in key order. `key_meta` holds the key's
-revisions, version and lease, packed by the struct `KEY_META`.
+`Reader.scan` yields (key, `key_meta`) *pairs* in key order. `key_meta` holds the key's revisions, version and lease,
+packed by the struct `KEY_META`.
 """
 
 from __future__ import annotations
 
 import heapq
-import operator
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
-from raftkv.state.keys import KEY_META, key_interval
-from raftkv.state.mvcc import Reader
+from raftkv.state import creation_order
+from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, RECORD_HEAD_BYTES, key_interval
+from raftkv.state.listing_cache import LISTING_KEYS_MAX, is_directory
+from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
 
-T = TypeVar("T")
-
-_FIRST_ITEM = operator.itemgetter(0)
-_HEAP_SELECT_MAX = 1000
-"""If a request's `limit` is at most this, selecting the first keys with a heap is faster than a full sort."""
+KEY_VALUE_BYTES_MIN = 10
+"""The least that an encoded `KeyValue` needs besides its key and value. Replicas agree on which results a session
+keeps only as long as this is a lower bound."""
+VALUES_AT_ONCE = 2048
+"""The values of this many keys are read together; see `Output.add`."""
 _LIMIT_MAX = 1 << 62
-"""A `limit` this large is treated as no limit. No range has that many keys, and a much larger number would overflow in
-`islice`.
-"""
+_VALUE_START_BYTES = 64
 _SORT_FIELD = {RangeRequest.VERSION: 3, RangeRequest.CREATE: 2, RangeRequest.MOD: 0}
 """For each sort target, the index of its field in the result of KEY_META.unpack."""
 
 
-class RangeTooLong(Exception):
-    """The range has more keys than the caller allows. The caller should retry the read in a worker thread."""
+class TooLarge(Exception):
+    """A response is larger than its `Output` allows."""
 
 
-def read_range(
-    reader: Reader, request: RangeRequest, response: RangeResponse | None = None, *, range_keys_max: int | None = None
-) -> RangeResponse:
-    """Serve a range read.
+class Output:
+    """Takes the keys that the reads of one request have found, and adds them to its response."""
 
-    Args:
-        response: an empty response to fill in place, such as a part of a `TxnResponse`. None creates a new response.
-        range_keys_max: the most keys that the range may have, or None. It is checked before any value is read.
-    Returns:
-        The response. Its header has only `revision`, which is the latest revision even for a historical read.
+    __slots__ = ("bytes", "bytes_max", "keeps_values")
+    sorted_key_bytes = KEY_VALUE_BYTES_MIN
+    """How much of `bytes_max` a key uses up while it is being sorted."""
+
+    def __init__(self, bytes_max: float = float("inf")) -> None:
+        self.bytes = 0
+        self.bytes_max = bytes_max
+        self.keeps_values = True
+
+    def charge(self, size: int) -> None:
+        """Count the key and the value of one more `KeyValue`.
+
+        Raises:
+            TooLarge: the response exceeds the limit.
+        """
+        self.bytes += size + KEY_VALUE_BYTES_MIN
+        if self.bytes > self.bytes_max:
+            raise TooLarge
+
+    def add(
+        self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
+    ) -> Steps[None]:
+        """Read the values of `pairs`, and add the keys to `target`.
+
+        The records are read oldest first, because records written together share a disk block. This is ten times as
+        fast as key order if the store exceeds its cache. Metadata starts with the change id, so it sorts by age.
+        """
+        values = [b""] * len(pairs)
+        cost = 0
+        for index in sorted(range(len(pairs)), key=lambda index: pairs[index][1]):
+            key, key_meta = pairs[index]
+            value = b"" if keys_only else reader.value(key, key_meta)
+            self.charge(len(key) + len(value))
+            if self.keeps_values:
+                values[index] = value
+            cost += 1 + len(value) // BYTES_PER_COST
+            if cost >= STEP_COST:
+                yield cost
+                cost = 0
+        yield cost
+        self.store(reader, pairs, values, target)
+
+    def store(
+        self, reader: Reader, pairs: list[Pair], values: list[bytes], target: RepeatedCompositeFieldContainer[KeyValue]
+    ) -> None:
+        """Add keys whose values have been read and counted."""
+        for (key, key_meta), value in zip(pairs, values, strict=True):
+            reader.fill_key_value(target.add(), key, key_meta, value)
+
+
+def read_range(reader: Reader, request: RangeRequest, cost_max: float = float("inf")) -> RangeResponse:
+    """Serve a range read at once. The header has only `revision`, which is the latest even for a historical read.
+
     Raises:
         Refused: the requested revision is too new (FUTURE_REVISION) or too old (COMPACTED).
-        RangeTooLong: the range has more than `range_keys_max` keys.
-
-    The response is the same as from etcd v3 `Range`.
+        TooMuchWork: the read costs more than `cost_max`. A read of one key never does.
     """
-    revision = reader.check_revision(request.revision)
-    if response is None:
-        response = RangeResponse()
+    response = RangeResponse()
     response.header.revision = reader.revision
-    key = request.key
-    if not request.range_end:
-        key_meta = reader.find_key_meta(key, revision)
-        if key_meta is None:
-            return response
-        response.count = 1
-        if not request.count_only and (not _has_filters(request) or _passes_filters(request, key_meta)):
-            reader.fill_key_value(
-                response.kvs.add(), key, key_meta, b"" if request.keys_only else reader.value(key, key_meta)
-            )
-        return response
-
-    start, stop = key_interval(key, request.range_end)  # stop is exclusive, or None if unbounded
-    if request.count_only:
-        if range_keys_max is None:
-            response.count = reader.count(start, stop, revision)
-        else:
-            response.count = _count(reader.walk(start, stop, revision), range_keys_max)
-        return response
-    walk = reader.walk(start, stop, revision)
-    collect_max = _keys_to_collect(request)
-    if collect_max and range_keys_max is None:
-        pairs = list(islice(walk, collect_max))
-        response.count = len(pairs)
-        if response.count == collect_max:
-            last_key, _ = pairs[-1]
-            response.count += reader.count(last_key + b"\0", stop, revision)  # the keys after `last_key`
-    else:
-        pairs, response.count = _collect(walk, collect_max, range_keys_max)
-    if len(pairs) == response.count:
-        reader.cache_listing(start, stop, revision, pairs)  # `pairs` is the whole range, so later reads can reuse it
-    if _has_filters(request):
-        pairs = [(key, key_meta) for key, key_meta in pairs if _passes_filters(request, key_meta)]
-    limit = request.limit
-    response.more = 0 < limit < len(pairs)
-    pairs = _sort_pairs(reader, request, pairs)
-    if response.more:
-        del pairs[limit:]
-    add_kv = response.kvs.add
-    values = [b""] * len(pairs) if request.keys_only else reader.values(pairs)
-    for (key, key_meta), value in zip(pairs, values, strict=True):
-        reader.fill_key_value(add_kv(), key, key_meta, value)
+    cutoff = reader.cutoff(reader.check_revision(request.revision))
+    if request.range_end:
+        finish(fill_range(reader, request, cutoff, response, Output()), cost_max)
+    elif (key_meta := _find_key(reader, request, cutoff, response)) is not None:
+        key = request.key
+        value = b"" if request.keys_only else reader.value(key, key_meta)
+        reader.fill_key_value(response.kvs.add(), key, key_meta, value)
     return response
+
+
+def fill_range(
+    reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
+) -> Steps[None]:
+    """Read a range as of `cutoff`, and fill in all of `response` but its header.
+
+    Raises:
+        TooLarge: see `Output`.
+    """
+    if not request.range_end:
+        if (key_meta := _find_key(reader, request, cutoff, response)) is not None:
+            yield from output.add(reader, [(request.key, key_meta)], request.keys_only, response.kvs)
+        return
+    start, stop = key_interval(request.key, request.range_end)  # stop is exclusive, or None if unbounded
+    if request.count_only:
+        response.count = yield from reader.count(start, stop, cutoff)
+    elif (
+        request.sort_order == RangeRequest.DESCEND
+        or request.sort_target in _SORT_FIELD
+        or request.sort_target == RangeRequest.VALUE
+    ):
+        yield from _fill_sorted(reader, request, cutoff, response, output)
+    else:
+        yield from _fill_in_key_order(reader, request, cutoff, response, output)
+
+
+def _find_key(reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse) -> bytes | None:
+    """Count the one key of a request. Return its metadata if the key belongs in the response."""
+    key_meta = reader.key_meta_at(request.key, cutoff)
+    if key_meta is None:
+        return None
+    response.count = 1
+    is_wanted = not request.count_only and (not _has_filters(request) or _passes_filters(request, key_meta))
+    return key_meta if is_wanted else None
+
+
+def _limit_of(request: RangeRequest) -> int:
+    return request.limit if 0 < request.limit < _LIMIT_MAX else _LIMIT_MAX
+
+
+def _fill_in_key_order(
+    reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
+) -> Steps[None]:
+    start, stop = key_interval(request.key, request.range_end)
+    room, has_filters = _limit_of(request), _has_filters(request)
+    selected: list[Pair] = []
+    selected_cost = count = 0
+    for found, cost in reader.scan(start, stop, cutoff):
+        yield cost
+        pairs = [pair for pair in found if _passes_filters(request, pair[1])] if has_filters else found
+        if len(pairs) > room:
+            response.more = True
+            selected += pairs[:room]
+            is_last_step = cost < STEP_COST
+            count = count + len(found) if is_last_step else (yield from reader.count(start, stop, cutoff))
+            break
+        count, room = count + len(found), room - len(pairs)
+        selected += pairs
+        selected_cost += cost
+        if selected_cost >= VALUES_AT_ONCE:
+            yield from output.add(reader, selected, request.keys_only, response.kvs)
+            selected, selected_cost = [], 0
+    response.count = count
+    if response.more and selected and not has_filters:  # this is where the next page begins
+        reader.remember_count(selected[-1][0] + b"\0", stop, cutoff, count - request.limit)
+    elif len(selected) == count and reader.listings is not None and cutoff == reader.now:
+        reader.listings.add_listing(start, stop, selected)
+    yield from output.add(reader, selected, request.keys_only, response.kvs)
+
+
+def _fill_sorted(
+    reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
+) -> Steps[None]:
+    start, stop = key_interval(request.key, request.range_end)
+    limit, has_filters = _limit_of(request), _has_filters(request)
+    listings = reader.listings if cutoff == reader.now and is_directory(start, stop) else None
+    asks_for_line = (
+        request.sort_target == RangeRequest.CREATE
+        and request.sort_order != RangeRequest.NONE
+        and limit <= VALUES_AT_ONCE
+        and not (request.min_mod_revision or request.max_mod_revision)
+    )
+    if listings is not None and asks_for_line and (line := listings.by_creation.lines.get(start)) is not None:
+        in_order = line.between(
+            request.min_create_revision,
+            request.max_create_revision or _LIMIT_MAX,
+            descending=request.sort_order == RangeRequest.DESCEND,
+        )
+        pairs = list(islice(in_order, limit + 1))
+        response.count, response.more = len(line.order), len(pairs) > limit
+        yield from output.add(reader, pairs[:limit], request.keys_only, response.kvs)
+        return
+    # As in etcd, a sort target without a sort order sorts only the first `limit + 1` keys.
+    candidates_max = limit + 1 if request.sort_order == RangeRequest.NONE and not has_filters else _LIMIT_MAX
+    best = _Best(reader, request, limit)
+    all_pairs: list[Pair] | None = None if listings is None else []
+    count = 0
+    for found, cost in reader.scan(start, stop, cutoff):
+        yield cost
+        count += len(found)
+        if all_pairs is not None:
+            all_pairs += found
+            is_short = all(len(key) <= creation_order.KEY_BYTES_MAX for key, _ in found)
+            if not is_short or count > (creation_order.KEYS_MAX if asks_for_line else LISTING_KEYS_MAX):
+                all_pairs = None
+        pairs = [pair for pair in found if _passes_filters(request, pair[1])] if has_filters else found
+        yield from best.offer(pairs[: candidates_max - best.offered])
+        if output.bytes + len(best.heap) * output.sorted_key_bytes > output.bytes_max:
+            raise TooLarge
+    if listings is not None and all_pairs is not None:
+        if count > LISTING_KEYS_MAX:
+            listings.by_creation.add(start, all_pairs)
+        else:
+            listings.add_listing(start, stop, all_pairs)
+    response.count, response.more = count, best.offered > limit
+    for pairs in _in_batches(reader, (yield from best.take())):
+        yield from output.add(reader, pairs, request.keys_only, response.kvs)
+
+
+def _in_batches(reader: Reader, found: list[tuple[bytes | None, bytes]]) -> Iterator[list[Pair]]:
+    pairs: list[Pair] = []
+    cost = 0
+    for short_key, key_meta in found:
+        key = short_key or reader.key(key_meta)
+        pairs.append((key, key_meta))
+        cost += 1 + len(key) // BYTES_PER_COST
+        if cost >= VALUES_AT_ONCE:
+            yield pairs
+            pairs, cost = [], 0
+    yield pairs
+
+
+class _Best:
+    """The first `limit` keys in a request's sort order. Ties are in key order, even in a descending sort.
+
+    A heap sorts a little at a time, which `sorted` cannot. Long keys and values are not kept, but read again.
+    """
+
+    def __init__(self, reader: Reader, request: RangeRequest, limit: int) -> None:
+        self.heap: list[tuple[Any, int, bytes | None, bytes]] = []  # (rank, -position, key, metadata); the worst first
+        self.offered = 0
+        self.reader = reader
+        self.sign = 1 if request.sort_order == RangeRequest.DESCEND else -1
+        self.cost = 0  # of the current step
+        self._target = request.sort_target
+        self._limit = limit
+
+    def offer(self, pairs: list[Pair]) -> Steps[None]:
+        """Consider the next keys in key order."""
+        heap, field = self.heap, _SORT_FIELD.get(self._target)
+        rank: Any
+        for key, key_meta in pairs:
+            self.offered += 1
+            if field is not None:
+                rank = self.sign * KEY_META.unpack(key_meta)[field]
+            else:
+                rank = _ValueRank(self, len(key), key_meta) if self._target == RangeRequest.VALUE else self.offered
+            item = (rank, -self.offered, key if len(key) <= 128 else None, key_meta)
+            (heapq.heappush if len(heap) < self._limit else heapq.heappushpop)(heap, item)
+            if self.cost >= STEP_COST:
+                yield self._take_cost()
+
+    def take(self) -> Steps[list[tuple[bytes | None, bytes]]]:
+        """Return (key, metadata) in the requested order. The key is None if it is long."""
+        found = []
+        while self.heap:
+            found.append(heapq.heappop(self.heap)[2:])
+            self.cost += 1
+            if self.cost >= STEP_COST:
+                yield self._take_cost()
+        found.reverse()
+        return found
+
+    def read_value(self, key_length: int, key_meta: bytes) -> bytes:
+        record = self.reader.record(key_meta[:CHANGE_ID_BYTES])
+        self.cost += 1 + len(record) // BYTES_PER_COST
+        return record[RECORD_HEAD_BYTES + key_length :]
+
+    def _take_cost(self) -> int:
+        cost, self.cost = self.cost, 0
+        return cost
+
+
+class _ValueRank:
+    """Compares keys by their values, of which it keeps only the start."""
+
+    __slots__ = ("_best", "_key_length", "_key_meta", "_start")
+
+    def __init__(self, best: _Best, key_length: int, key_meta: bytes) -> None:
+        self._best, self._key_length, self._key_meta = best, key_length, key_meta
+        self._start = self._value()[:_VALUE_START_BYTES]
+
+    def _value(self) -> bytes:
+        return self._best.read_value(self._key_length, self._key_meta)
+
+    def _compare(self, other: Any) -> int:
+        ours, theirs = self._start, other._start
+        if ours == theirs and len(ours) == _VALUE_START_BYTES:
+            ours, theirs = self._value(), other._value()
+        return self._best.sign * int((ours > theirs) - (ours < theirs))
+
+    def __eq__(self, other: object) -> bool:
+        return not self._compare(other)
+
+    def __lt__(self, other: _ValueRank) -> bool:
+        return self._compare(other) < 0
 
 
 def _has_filters(request: RangeRequest) -> bool:
@@ -119,71 +336,3 @@ def _passes_filters(request: RangeRequest, key_meta: bytes) -> bool:
         or (request.max_create_revision and create_revision > request.max_create_revision)
         or (request.min_create_revision and create_revision < request.min_create_revision)
     )
-
-
-def _keys_to_collect(request: RangeRequest) -> int:
-    """Return how many keys to collect, or 0 for all. One key beyond `limit` is collected to determine `response.more`.
-
-    A request may have a sort_target although its sort_order is NONE. As in etcd, only the first `limit + 1` keys (in
-    key order) are then collected and sorted.
-    """
-    limit = request.limit
-    if not 0 < limit < _LIMIT_MAX or request.sort_order != RangeRequest.NONE or _has_filters(request):
-        return 0
-    return limit + 1
-
-
-def _collect(
-    walk: Iterator[tuple[bytes, bytes]], collect_max: int, range_keys_max: int | None
-) -> tuple[list[tuple[bytes, bytes]], int]:
-    """Return the first `collect_max` pairs of `walk` (all if 0) and the total number of pairs.
-
-    If `range_keys_max` is None, `collect_max` must be 0. May raise RangeTooLong.
-    """
-    if range_keys_max is None:
-        pairs = list(walk)
-        return pairs, len(pairs)
-    pairs = []
-    for pair in walk:
-        pairs.append(pair)
-        if len(pairs) == collect_max:
-            break
-        if len(pairs) > range_keys_max:
-            raise RangeTooLong
-    return pairs, len(pairs) + _count(walk, range_keys_max - len(pairs))
-
-
-def _count(walk: Iterator[tuple[bytes, bytes]], range_keys_max: int) -> int:
-    count = 0
-    for _ in walk:
-        count += 1
-        if count > range_keys_max:
-            raise RangeTooLong
-    return count
-
-
-def _sort_pairs(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-    """Sort `pairs` in the requested order. Pairs beyond `request.limit` may be omitted.
-
-    Ties stay in ascending key order, even in a descending sort.
-    """
-    target = request.sort_target
-    descending = request.sort_order == RangeRequest.DESCEND
-    if target == RangeRequest.VALUE:
-        with_values = _sort_up_to_limit(zip(reader.values(pairs), pairs, strict=True), _FIRST_ITEM, request)
-        return [pair for _, pair in with_values]
-    field = _SORT_FIELD.get(target)
-    if field is not None:
-        return _sort_up_to_limit(pairs, lambda pair: KEY_META.unpack(pair[1])[field], request)
-    if descending:
-        pairs.reverse()
-    return pairs
-
-
-def _sort_up_to_limit(items: Iterable[T], key: Callable[[T], Any], request: RangeRequest) -> list[T]:
-    # Prefer a heap where possible, because its loop is Python code and lets other threads run. `sorted` holds the GIL
-    # while it compares, so sorting a million keys would block all other threads.
-    descending = request.sort_order == RangeRequest.DESCEND
-    if 0 < request.limit <= _HEAP_SELECT_MAX:
-        return (heapq.nlargest if descending else heapq.nsmallest)(request.limit, items, key=key)
-    return sorted(items, key=key, reverse=descending)

@@ -121,7 +121,7 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
         )
     hash_input = b"restored" + revision.to_bytes(8, "big")
     # Replicas compare the rolling hash to detect differing states. The restore counts as one more change.
-    rolling_hash = hashing.next_rolling_hash(old.rolling_hash, index, term, [hash_input])
+    rolling_hash = hashing.EntryHash(old.rolling_hash, index, term).take([hash_input])
     new = StateHeader(
         index, term, revision, compact_revision=revision, rolling_hash=rolling_hash, state_format=old.state_format
     )

@@ -11,12 +11,22 @@ from __future__ import annotations
 import enum
 import struct
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from raftkv._pb.kv_pb2 import CompactionResponse, DeleteRangeResponse, PutResponse, TxnResponse
+from raftkv._pb.kv_pb2 import (
+    CompactionResponse,
+    DeleteRangeResponse,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    TxnResponse,
+)
 from raftkv._pb.lease_pb2 import LeaseGrantResponse, LeaseRevokeResponse
 from raftkv._pb.quota_pb2 import QuotaDeleteResponse
 from raftkv._pb.state_pb2 import SessionOpened
+
+if TYPE_CHECKING:
+    from raftkv.state.mvcc import Reader
 
 
 class RefusalCode(enum.IntEnum):
@@ -128,8 +138,41 @@ class HashKVResult:
     hash_revision: int  # the revision that was hashed
 
 
+ReadResponse = PutResponse | DeleteRangeResponse | RangeResponse | TxnResponse
+"""The responses that can contain keys and values."""
+
+
+class Read(NamedTuple):
+    """A read within a request. It sees the changes before the change id `cutoff`."""
+
+    request: RangeRequest
+    cutoff: bytes
+
+
+@dataclass(slots=True)
+class Outline:
+    """The result of a command that was executed, but whose keys are still to be read; see `raftkv.state.responses`."""
+
+    response: ReadResponse
+    reads: list[Read | None]
+    """One item for each put, delete and range of `response`, in order. None if that operation returns no keys."""
+    reader: Reader | None = None
+    """A view of the state from just after the command. It is set only on the node that answers."""
+
+
+@dataclass(frozen=True, slots=True)
+class Withheld:
+    """The result of a retried call whose stored result this node does not hand out. Replicas need not agree on it."""
+
+    revision: int
+    is_forbidden: bool
+    """True: the result has keys that the user may not read. False: there is no room for it now."""
+
+
 Result = (
     PutDone
+    | Outline
+    | Withheld
     | PutResponse
     | DeleteRangeResponse
     | TxnResponse

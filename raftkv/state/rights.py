@@ -14,7 +14,7 @@ transaction                     the rights for both branches, including nested t
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -54,6 +54,18 @@ class KeyRanges:
             return None
         _, stop = key_range = self._spans[index - 1]
         return key_range if stop is None or key < stop else None
+
+    def gaps(self, start: bytes, stop: bytes | None) -> Iterator[Span]:
+        """Yield the parts of [start, stop) that are not in the set."""
+        for span_start, span_stop in self._spans:
+            if stop is not None and span_start >= stop:
+                break
+            if start < span_start:
+                yield start, span_start
+            if span_stop is None:
+                return
+            start = max(start, span_stop)
+        yield start, stop
 
     def covers_span(self, start: bytes, stop: bytes | None) -> bool:
         """Return whether all keys in [start, stop) are in the set."""

@@ -34,6 +34,7 @@ from __future__ import annotations
 
 import enum
 import struct
+from collections import Counter
 
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.state.commands import CommandKind
@@ -49,11 +50,13 @@ from raftkv.state.keys import (
     SESSION_PREFIX,
     SESSION_TTL,
     USER_ID,
+    prefix_end,
 )
-from raftkv.state.overlay import Overlay
+from raftkv.state.overlay import BYTES_PER_CHANGE, Overlay
 from raftkv.state.results import (
     PUT_DONE_BYTES,
     PUT_DONE_TAG,
+    Outline,
     PutDone,
     Refusal,
     RefusalCode,
@@ -214,6 +217,15 @@ class Sessions:
         """Session id -> id of the owning user. A session has no owner until it is used while
         authentication is on.
         """
+        self.counts = Counter(self.owners.values())
+        """How many sessions each user owns."""
+        self.sizes: dict[int, int] = {}
+        """The size of each session's stored answers. A session that has never had any is missing."""
+        self.answer_bytes = 0
+        """The sum of `sizes`."""
+        for key, value in store.iterate(SESSION_ANSWERS_PREFIX, prefix_end(SESSION_ANSWERS_PREFIX)):
+            (session,) = SESSION_ID.unpack_from(key, len(SESSION_ANSWERS_PREFIX))
+            self._set_size(session, SessionAnswers.decode(session, value).bytes)
         self.unwritten_answers: dict[int, SessionAnswers] = {}
         """The answers that `flush` has to write, by session. Code that changes answers must add them here."""
         self._answers: dict[int, SessionAnswers] = {}  # a cache by session id, including unwritten changes
@@ -269,6 +281,7 @@ class Sessions:
             return True
         if session in self.ttls and session not in self.owners:
             self.owners[session] = user_id
+            self.counts[user_id] += 1
             overlay.set_internal_entry(SESSION_OWNER_PREFIX + SESSION_ID.pack(session), USER_ID.pack(user_id))
         return self.owners.get(session) == user_id
 
@@ -283,7 +296,8 @@ class Sessions:
         for session in request.sessions:
             if session not in self.ttls or not self.claim_for_user(overlay, session, user_id):
                 continue
-            if self.owners.pop(session, 0):
+            if owner := self.owners.pop(session, 0):
+                self.counts[owner] -= 1
                 overlay.pending[SESSION_OWNER_PREFIX + SESSION_ID.pack(session)] = None
             answers = self._answers_of(overlay, session)
             for seq in answers.large:
@@ -291,6 +305,7 @@ class Sessions:
             overlay.pending[SESSION_PREFIX + answers.packed_session_id] = None
             overlay.pending[SESSION_ANSWERS_PREFIX + answers.packed_session_id] = None
             overlay.hash_input.append(b"session ended" + answers.packed_session_id)
+            self.answer_bytes -= self.sizes.pop(session, 0)
             del self.ttls[session]
             del self._answers[session]
             self.unwritten_answers.pop(session, None)
@@ -365,8 +380,8 @@ class Sessions:
             answers.bytes += PUT_DONE_BYTES
             overlay.hash_input += (answers.packed_session_id, item)
             return
-        encoded = encode_result(result)
-        if len(encoded) > ANSWERS_BYTES_MAX:
+        encoded = None if type(result) is Outline else encode_result(result)  # an outline's keys exceed the limit
+        if encoded is None or len(encoded) > ANSWERS_BYTES_MAX:
             latest_revision = overlay.close_revision()
             encoded = encode_result(Refusal(RefusalCode.RESULT_NOT_KEPT, latest_revision, compact_revision))
         item = answers.keep(seq, encoded)
@@ -374,14 +389,20 @@ class Sessions:
         if seq in answers.large:
             overlay.pending[LARGE_ANSWER_PREFIX + LARGE_ANSWER_ID.pack(session, seq)] = encoded
             overlay.hash_input.append(encoded)
+            overlay.unspilled_changes += len(encoded) // BYTES_PER_CHANGE
 
     def flush(self, overlay: Overlay) -> None:
         """Add all changed answers to the write batch."""
-        for answers in self.unwritten_answers.values():
+        for session, answers in self.unwritten_answers.items():
             overlay.pending[SESSION_ANSWERS_PREFIX + answers.packed_session_id] = answers.encode()
+            self._set_size(session, answers.bytes)
         self.unwritten_answers.clear()
         if len(self._answers) > _CACHED_SESSIONS_MAX:
             self._answers.clear()
+
+    def _set_size(self, session: int, size: int) -> None:
+        self.answer_bytes += size - self.sizes.get(session, 0)
+        self.sizes[session] = size
 
     def _record_use(self, session: int) -> None:
         self._last_used_session = session

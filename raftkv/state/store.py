@@ -12,7 +12,7 @@ store then shows which entries have to be applied again. To simulate a crash, th
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
 
@@ -42,7 +42,7 @@ class KeyValueView(Protocol):
         ...
 
     def close(self) -> None:
-        """Release the resources of the view, which must not be used afterwards."""
+        """Release the resources of the view, which must not be used afterwards. Dropping it does the same."""
         ...
 
 
@@ -70,6 +70,31 @@ class KeyValueStore(Protocol):
     def view(self) -> KeyValueView:
         """Return a consistent view of the current content, which may be read in another thread during writes."""
         ...
+
+
+def write_all(store: KeyValueStore, writes: Mapping[bytes, bytes | None]) -> None:
+    """Write one atomic batch, in which None deletes a key."""
+    puts = [(key, value) for key, value in writes.items() if value is not None]
+    store.write(puts, [] if len(puts) == len(writes) else [key for key, value in writes.items() if value is None])
+
+
+class BorrowedView:
+    """One of several users of a view. The view is released when nothing refers to it any more."""
+
+    def __init__(self, view: KeyValueView) -> None:
+        self._view = view
+
+    def get(self, key: bytes) -> bytes | None:
+        return self._view.get(key)
+
+    def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        return self._view.iterate(start, stop, reverse=reverse)
+
+    def count(self, start: bytes, stop: bytes | None) -> int:
+        return self._view.count(start, stop)
+
+    def close(self) -> None:
+        self._view = MemoryView({}, [])
 
 
 class MemoryStore:

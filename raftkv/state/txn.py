@@ -5,7 +5,8 @@ As in etcd, a transaction has three phases:
 2. Check whether any operation in the chosen branches must be refused. Puts are checked before range reads.
 3. Run the operations. Each operation sees the writes of earlier operations.
 
-A refused transaction has no effect: in the rare case of a refusal in phase 3, its writes are rolled back.
+Nothing is refused in phase 3, so a refused transaction has no effect. The work is done in steps (`raftkv.state.steps`),
+and a `Filler` adds the keys that the operations read to the response.
 A `Refusal` is a result that says why a request was refused. `Refused` is the exception that carries one.
 
 Writes go to an `Overlay`, which buffers changes to the store. All writes of a request belong to one *open* revision,
@@ -32,6 +33,8 @@ from raftkv._pb.kv_pb2 import (
     Guard,
     PutRequest,
     PutResponse,
+    RangeRequest,
+    RangeResponse,
     RequestOp,
     TxnRequest,
     TxnResponse,
@@ -40,8 +43,9 @@ from raftkv.state.keys import KEY_META, LIVE_KEY_PREFIX, key_interval
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
-from raftkv.state.ranges import read_range
+from raftkv.state.responses import Filler
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Refused
+from raftkv.state.steps import BYTES_PER_COST, Steps
 
 LeaseExists = Callable[[int], bool]
 """A function that returns whether a lease with the given id exists."""
@@ -104,8 +108,13 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
 
 
 def apply_put(
-    overlay: Overlay, request: PutRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
-) -> PutDone | PutResponse | Refusal:
+    overlay: Overlay,
+    request: PutRequest,
+    compact_revision: int,
+    lease_exists: LeaseExists,
+    quotas: PrefixQuotas,
+    filler: Filler,
+) -> Steps[PutDone | PutResponse | Refusal]:
     """Apply a put outside of a transaction. The caller must then call `overlay.close_revision`.
 
     A successful put without `prev_kv` returns `PutDone`, which holds only the revision and is cheaper to create.
@@ -114,54 +123,61 @@ def apply_put(
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     if request.lease and not lease_exists(request.lease):
         return Refusal(RefusalCode.LEASE_NOT_FOUND, overlay.revision, compact_revision)
-    if quotas.prefixes and (code := quotas.check_writes(overlay.reader(compact_revision), (request,))):
+    if quotas.prefixes and (code := (yield from quotas.check_writes(overlay.reader(compact_revision), (request,)))):
         return Refusal(code, overlay.revision, compact_revision)
+    if _requires_key(request) and overlay.get(LIVE_KEY_PREFIX + request.key) is None:
+        return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision, compact_revision)
+    if not request.prev_kv:
+        yield _put(overlay, request, compact_revision)
+        return PutDone(overlay.revision + 1)
     response = PutResponse()
-    refusal = _put(overlay, request, compact_revision, response)
-    if refusal is not None:
-        return refusal
-    return response if request.prev_kv else PutDone(response.header.revision)
+    yield from filler.read(overlay.reader(compact_revision), request, response)
+    yield _put(overlay, request, compact_revision)
+    response.header.revision = overlay.revision + 1
+    return response
 
 
-def apply_delete(overlay: Overlay, request: DeleteRangeRequest, compact_revision: int) -> DeleteRangeResponse | Refusal:
+def apply_delete(
+    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, filler: Filler
+) -> Steps[DeleteRangeResponse | Refusal]:
     """Apply a delete outside of a transaction. The caller must then call `overlay.close_revision`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
     response = DeleteRangeResponse()
-    _delete(overlay, request, compact_revision, response)
+    yield from _delete(overlay, request, compact_revision, response, filler)
     return response
 
 
 def apply_txn(
-    overlay: Overlay, request: TxnRequest, compact_revision: int, lease_exists: LeaseExists, quotas: PrefixQuotas
-) -> TxnResponse | Refusal:
+    overlay: Overlay,
+    request: TxnRequest,
+    compact_revision: int,
+    lease_exists: LeaseExists,
+    quotas: PrefixQuotas,
+    filler: Filler,
+) -> Steps[TxnResponse | Refusal]:
     """Apply a transaction. The caller must then call `overlay.close_revision`."""
     reader = overlay.reader(compact_revision)
     if request.guards and not guards_hold(reader, request.guards):
         return reader.refusal(RefusalCode.GUARD_FAILED)
-    branch = _choose_branch(reader, request)
-    refusal, may_need_rollback = _check_puts(reader, branch, lease_exists)
+    branch = yield from _choose_branch(reader, request)
+    refusal, requires_keys = _check_puts(reader, branch, lease_exists)
     if refusal is None:
         refusal = _check_ranges(reader, branch)
     if refusal is not None:
         return refusal
-    if quotas.prefixes and (code := quotas.check_writes(reader, _writes(branch))):
+    if quotas.prefixes and (code := (yield from quotas.check_writes(reader, _writes(branch)))):
         return reader.refusal(code)
-    savepoint = overlay.savepoint() if may_need_rollback else None
+    if requires_keys and (yield from _deletes_required_key(branch)):
+        # Sessions store this refusal. Older versions notice it after the delete, so they name that delete's revision.
+        return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision + 1, compact_revision)
     response = TxnResponse()
-    try:
-        _run_branch(overlay, branch, compact_revision, response)
-    except Refused as refused:
-        # The transaction deleted a key, and then put it with `ignore_value` or `ignore_lease`, which need the key to
-        # exist. Request validation rejects most such transactions, but not all. Roll back to stay atomic.
-        assert savepoint is not None, "a partly applied transaction was refused, but has no savepoint"
-        overlay.rollback(savepoint)
-        return refused.refusal
+    yield from _run_branch(overlay, branch, compact_revision, response, filler)
     response.header.revision = overlay.read_revision  # this revision includes the transaction's writes
     return response
 
 
-def read_txn(reader: Reader, request: TxnRequest) -> TxnResponse:
+def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnResponse]:
     """Run a read-only transaction.
 
     Raises:
@@ -172,42 +188,72 @@ def read_txn(reader: Reader, request: TxnRequest) -> TxnResponse:
         raise ValueError("expected a read-only transaction, but it contains writes")
     if request.guards and not guards_hold(reader, request.guards):
         raise Refused(reader.refusal(RefusalCode.GUARD_FAILED))
-    branch = _choose_branch(reader, request)
+    branch = yield from _choose_branch(reader, request)
     refusal = _check_ranges(reader, branch)
     if refusal is not None:
         raise Refused(refusal)
     response = TxnResponse()
-    _run_reads(reader, branch, response)
+    yield from _run_reads(reader, branch, response, filler)
     response.header.revision = reader.revision
     return response
 
 
-def _choose_branch(reader: Reader, request: TxnRequest) -> Branch:
-    succeeded = all(_evaluate_compare(reader, compare) for compare in request.compare)
-    ops = request.success if succeeded else request.failure
-    return Branch(
-        succeeded,
-        [(op, _choose_branch(reader, op.request_txn) if op.HasField("request_txn") else None) for op in ops],
-    )
+def ranges_read(request: TxnRequest) -> Iterator[Compare | RangeRequest]:
+    """Yield the compares and reads that cover a range, in both branches and at any depth."""
+    yield from (compare for compare in request.compare if compare.range_end)
+    for op in (*request.success, *request.failure):
+        if op.HasField("request_txn"):
+            yield from ranges_read(op.request_txn)
+        elif op.request_range.range_end:
+            yield op.request_range
 
 
-def _evaluate_compare(reader: Reader, compare: Compare) -> bool:
+def rehearse(reader: Reader, ranges: Iterable[Compare | RangeRequest]) -> Steps[None]:
+    """Do at least the work that these compares and reads can cause, apart from reading what they return."""
+    for each in ranges:
+        reads_values = (
+            each.target == Compare.VALUE if isinstance(each, Compare) else each.sort_target == RangeRequest.VALUE
+        )
+        for pairs, cost in reader.scan(*key_interval(each.key, each.range_end), reader.now):
+            yield cost
+            if reads_values:
+                for key, key_meta in pairs:
+                    yield 1 + len(reader.value(key, key_meta)) // BYTES_PER_COST
+
+
+def _choose_branch(reader: Reader, request: TxnRequest) -> Steps[Branch]:
+    succeeded = True
+    for compare in request.compare:
+        if not (succeeded := (yield from _evaluate_compare(reader, compare))):
+            break
+    ops: list[tuple[RequestOp, Branch | None]] = []
+    for op in request.success if succeeded else request.failure:
+        nested_branch = (yield from _choose_branch(reader, op.request_txn)) if op.HasField("request_txn") else None
+        ops.append((op, nested_branch))
+    return Branch(succeeded, ops)
+
+
+def _evaluate_compare(reader: Reader, compare: Compare) -> Steps[bool]:
     key = compare.key
+    found: Iterable[tuple[list[tuple[bytes, bytes]], int]]
     if compare.range_end:
-        start, stop = key_interval(key, compare.range_end)  # stop is exclusive, or None if unbounded
-        keys_with_meta = reader.walk(start, stop, reader.revision)
+        found = reader.scan(*key_interval(key, compare.range_end), reader.now)
     else:
-        key_meta = reader.find_key_meta(key, reader.revision)
-        keys_with_meta = iter(() if key_meta is None else ((key, key_meta),))
+        key_meta = reader.get(LIVE_KEY_PREFIX + key)
+        found = (([] if key_meta is None else [(key, key_meta)], 1),)
     is_range_empty = True
-    for key, key_meta in keys_with_meta:
-        is_range_empty = False
-        if compare.target == Compare.VALUE:
-            passed = _compare(compare, reader.value(key, key_meta), compare.value)
-        else:
-            passed = _compare_field(compare, KEY_META.unpack(key_meta))
-        if not passed:
-            return False
+    for pairs, cost in found:
+        yield cost
+        for key, key_meta in pairs:
+            is_range_empty = False
+            if compare.target == Compare.VALUE:
+                value = reader.value(key, key_meta)
+                yield 1 + len(value) // BYTES_PER_COST
+                passed = _compare(compare, value, compare.value)
+            else:
+                passed = _compare_field(compare, KEY_META.unpack(key_meta))
+            if not passed:
+                return False
     if is_range_empty:
         # A compare cannot express "no value", so a value compare always fails for a missing key.
         return compare.target != Compare.VALUE and _compare_field(compare, _MISSING_KEY)
@@ -264,21 +310,42 @@ def _writes(branch: Branch) -> Iterator[PutRequest | DeleteRangeRequest]:
 def _check_puts(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:
     """Check the puts of a branch. Return the refusal, if any, and whether any put requires its key to exist.
 
-    A put with `ignore_value` or `ignore_lease` requires its key to exist. Such a put can pass this check and still
-    fail, because an earlier operation in the transaction may delete the key.
+    Such a put can pass this check and still fail; see `_deletes_required_key`.
     """
     requires_key = False
     for op in _operations(branch):
         if not op.HasField("request_put"):
             continue
         request = op.request_put
-        if request.ignore_value or request.ignore_lease:
+        if _requires_key(request):
             requires_key = True
             if reader.find_key_meta(request.key, reader.revision) is None:
                 return reader.refusal(RefusalCode.KEY_NOT_FOUND), requires_key
         if request.lease and not lease_exists(request.lease):
             return reader.refusal(RefusalCode.LEASE_NOT_FOUND), requires_key
     return None, requires_key
+
+
+def _requires_key(request: PutRequest) -> bool:
+    return request.ignore_value or request.ignore_lease
+
+
+def _deletes_required_key(branch: Branch) -> Steps[bool]:
+    """Return whether the branch deletes a key and then needs it to exist. Validation rejects most of these, not all."""
+    deletes: list[tuple[bytes, bytes | None]] = []
+    deletes_before_put: dict[bytes, int] = {}  # by key: how many deletes came before its latest put
+    for write in _writes(branch):
+        key = write.key
+        if isinstance(write, DeleteRangeRequest):
+            deletes.append(key_interval(key, write.range_end))
+            continue
+        if _requires_key(write):
+            later_deletes = deletes[deletes_before_put.get(key, 0) :]
+            if any(start <= key and (stop is None or key < stop) for start, stop in later_deletes):
+                return True
+            yield 1 + len(later_deletes) // 16
+        deletes_before_put[key] = len(deletes)
+    return False
 
 
 def _check_ranges(reader: Reader, branch: Branch) -> Refusal | None:
@@ -291,71 +358,73 @@ def _check_ranges(reader: Reader, branch: Branch) -> Refusal | None:
     return None
 
 
-def _put(overlay: Overlay, request: PutRequest, compact_revision: int, response: PutResponse) -> Refusal | None:
-    key = request.key
-    value = request.value
-    lease = request.lease
-    if request.prev_kv or request.ignore_value or request.ignore_lease:
-        reader = overlay.reader(compact_revision)
-        key_meta = reader.find_key_meta(key, reader.revision)
-        if key_meta is None:
-            if request.ignore_value or request.ignore_lease:
-                return reader.refusal(RefusalCode.KEY_NOT_FOUND)
-        else:
-            if request.ignore_value:
-                value = reader.value(key, key_meta)
-            if request.ignore_lease:
-                lease = KEY_META.unpack(key_meta)[_META_FIELD[Compare.LEASE]]
-            if request.prev_kv:
-                reader.fill_key_value(response.prev_kv, key, key_meta, reader.value(key, key_meta))
+def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:
+    """Make a put that has passed all checks, and return its cost."""
+    key, value, lease = request.key, request.value, request.lease
+    if _requires_key(request):
+        key_meta = overlay.get(LIVE_KEY_PREFIX + key)
+        assert key_meta is not None, "a put requires a key that does not exist"
+        if request.ignore_value:
+            value = overlay.reader(compact_revision).value(key, key_meta)
+        if request.ignore_lease:
+            lease = KEY_META.unpack(key_meta)[_META_FIELD[Compare.LEASE]]
     overlay.put(key, value, lease)
-    response.header.revision = overlay.revision + 1
-    return None
+    overlay.spill_if_full()
+    return 2 + len(value) // BYTES_PER_COST
 
 
 def _delete(
-    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, response: DeleteRangeResponse
-) -> None:
-    reader = overlay.reader(compact_revision)
-    if request.range_end:
-        start, stop = key_interval(request.key, request.range_end)
-        keys_with_meta = list(reader.walk(start, stop, reader.revision))
-    else:
-        key_meta = reader.find_key_meta(request.key, reader.revision)
-        keys_with_meta = [] if key_meta is None else [(request.key, key_meta)]
+    overlay: Overlay, request: DeleteRangeRequest, compact_revision: int, response: DeleteRangeResponse, filler: Filler
+) -> Steps[None]:
     if request.prev_kv:
-        for (key, key_meta), value in zip(keys_with_meta, reader.values(keys_with_meta), strict=True):
-            reader.fill_key_value(response.prev_kvs.add(), key, key_meta, value)
-    for key, key_meta in keys_with_meta:
-        overlay.delete(key, key_meta)
-    response.deleted = len(keys_with_meta)
+        yield from filler.read(overlay.reader(compact_revision), request, response)
+    else:
+        filler.reads.append(None)
+    if request.range_end:
+        response.deleted = yield from overlay.delete_range(*key_interval(request.key, request.range_end))
+    elif (key_meta := overlay.get(LIVE_KEY_PREFIX + request.key)) is not None:
+        overlay.delete(request.key, key_meta)
+        response.deleted = 1
+        yield 2
     response.header.revision = overlay.read_revision
 
 
-def _run_branch(overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse) -> None:
+def _run_branch(
+    overlay: Overlay, branch: Branch, compact_revision: int, response: TxnResponse, filler: Filler
+) -> Steps[None]:
     response.succeeded = branch.succeeded
     for op, nested_branch in branch.ops:
         op_response = response.responses.add()
         kind = op.WhichOneof("request")
         if nested_branch is not None:
             op_response.response_txn.header.SetInParent()
-            _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn)
+            yield from _run_branch(overlay, nested_branch, compact_revision, op_response.response_txn, filler)
         elif kind == "request_put":
-            refusal = _put(overlay, op.request_put, compact_revision, op_response.response_put)
-            if refusal is not None:
-                raise Refused(refusal)
+            put, put_response = op.request_put, op_response.response_put
+            put_response.header.revision = overlay.revision + 1
+            if put.prev_kv:
+                yield from filler.read(overlay.reader(compact_revision), put, put_response)
+            else:
+                filler.reads.append(None)
+            yield _put(overlay, put, compact_revision)
         elif kind == "request_range":
-            read_range(overlay.reader(compact_revision), op.request_range, op_response.response_range)
+            yield from _read(overlay.reader(compact_revision), op.request_range, op_response.response_range, filler)
         elif kind == "request_delete_range":
-            _delete(overlay, op.request_delete_range, compact_revision, op_response.response_delete_range)
+            delete_response = op_response.response_delete_range
+            yield from _delete(overlay, op.request_delete_range, compact_revision, delete_response, filler)
 
 
-def _run_reads(reader: Reader, branch: Branch, response: TxnResponse) -> None:
+def _run_reads(reader: Reader, branch: Branch, response: TxnResponse, filler: Filler) -> Steps[None]:
     response.succeeded = branch.succeeded
     for op, nested_branch in branch.ops:
         op_response = response.responses.add()
         if nested_branch is not None:
             op_response.response_txn.header.SetInParent()
-            _run_reads(reader, nested_branch, op_response.response_txn)
+            yield from _run_reads(reader, nested_branch, op_response.response_txn, filler)
         elif op.HasField("request_range"):
-            read_range(reader, op.request_range, op_response.response_range)
+            yield from _read(reader, op.request_range, op_response.response_range, filler)
+
+
+def _read(reader: Reader, request: RangeRequest, response: RangeResponse, filler: Filler) -> Steps[None]:
+    response.header.revision = reader.revision
+    return filler.read(reader, request, response)

@@ -99,6 +99,9 @@ class InvalidRequest(Exception):
 
 
 DEFAULT_LIMITS = RequestLimits()
+NESTED_OPS_FACTOR = 64
+"""A transaction has at most this many times `txn_ops_max` compares and operations in all. By etcd's rule alone, nesting
+would allow so many that merely checking them delays heartbeats."""
 
 
 def check_size(request_bytes: int, limits: RequestLimits = DEFAULT_LIMITS) -> None:
@@ -162,7 +165,7 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
         InvalidRequest: TOO_MANY_OPS, KEY_NOT_FOUND (an operation is empty), DUPLICATE_KEY, GUARD_NESTED, or any error
             from checking the operations and guards.
     """
-    _check_txn(request, limits, ops_max=limits.txn_ops_max, depth=1)
+    _check_txn(request, limits, limits.txn_ops_max, depth=1, total_left=NESTED_OPS_FACTOR * limits.txn_ops_max)
     _check_duplicate_writes(request.success)
     _check_duplicate_writes(request.failure)
     if request.guards:
@@ -249,12 +252,16 @@ def _check_key(key: bytes, range_end: bytes, limits: RequestLimits, field: str =
         raise InvalidRequest(InvalidCode.KEY_TOO_LARGE, "range_end", limit=key_bytes_max + 1, actual=len(range_end))
 
 
-def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: int) -> None:
+def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: int, total_left: int) -> int:
+    """Return how many compares and operations the rest of the outermost transaction may have."""
     op_count = max(len(request.compare), len(request.success), len(request.failure))
     if depth > limits.txn_depth_max:
         raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=limits.txn_depth_max)
     if op_count > ops_max:
         raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=limits.txn_ops_max)
+    total_left -= len(request.compare) + len(request.success) + len(request.failure)
+    if total_left < 0:
+        raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=NESTED_OPS_FACTOR * limits.txn_ops_max)
     for compare in request.compare:
         _check_key(compare.key, compare.range_end, limits)
     for op in (*request.success, *request.failure):
@@ -269,9 +276,10 @@ def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: 
             _check_not_guarded(op.request_delete_range)
         elif kind == "request_txn":
             _check_not_guarded(op.request_txn)
-            _check_txn(op.request_txn, limits, ops_max - op_count, depth + 1)
+            total_left = _check_txn(op.request_txn, limits, ops_max - op_count, depth + 1, total_left)
         else:
             raise InvalidRequest(InvalidCode.KEY_NOT_FOUND, "request")
+    return total_left
 
 
 def _check_not_guarded(request: PutRequest | DeleteRangeRequest | TxnRequest) -> None:

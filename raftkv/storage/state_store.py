@@ -122,6 +122,8 @@ class StateView:
             self._snapshot.close()
             self._on_close()
 
+    __del__ = close  # several readers may share a view
+
 
 class HeldTables:
     """Tables that LevelDB must not remove yet, even after merging them."""
@@ -294,6 +296,15 @@ class StateStore:
                     return
                 self._sync()
                 self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
+
+    def compact_prefixes(self, prefixes: Iterable[bytes]) -> None:
+        """Drop the deleted keys that begin with one of `prefixes`. This blocks like `compact`."""
+        for prefix in prefixes:
+            with self._maintenance_lock:
+                if self._retired:
+                    return
+                self._sync()
+                self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
     def retire(self) -> threading.Thread:
         """Close and delete this state as soon as all of its views are closed. This is for a state that was replaced.

@@ -371,6 +371,11 @@ class Lessor:
         ttl_ms = round(timer.ttl_s * 1000)
         return LeaseTimeLeft(lease, ttl_ms, ttl_ms)
 
+    def is_running(self, lease: int) -> bool:
+        """Return whether a lease has a timer, so that it can be renewed."""
+        timer = self._timer_of(lease)
+        return timer is not None and not timer.expiring
+
     def checkpoint_to_clear(self, lease: int) -> int:
         """Return the number of the checkpoint to clear before acknowledging a renewal, or 0 if there is none."""
         timer = self._timers.get(lease)

@@ -15,19 +15,27 @@ A keepalive takes these steps:
 3. The `Lessor` renews the lease. If the lease has a checkpoint, the leader waits until the checkpoint is cleared.
 4. The leader sends a `LeaseReply`, and the client's node answers the client.
 
+In step 2 the leader also waits until it has applied all committed entries, unless a large command holds them up; see
+`revocations`.
+
 The leader handles the requests of its own clients in the same way. This code uses no sockets, tasks or real time. It
 reaches its node through the `LeaseHost` protocol.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, LeaseRemaining, SessionExpire
 from raftkv.raft.types import NodeId
-from raftkv.replica.leases.lessor import LeaseTimeLeft, Lessor
+from raftkv.replica.leases.lessor import EXPIRED_KEYS_MAX, LeaseTimeLeft, Lessor
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest, PendingLeaseRequests
+from raftkv.replica.leases.revocations import Revocations
+from raftkv.replica.leases.unwanted_sessions import UnwantedSessions
+from raftkv.replica.replica import Replica
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, Result
@@ -43,6 +51,18 @@ clients would cause hundreds of rounds per second, and each round involves every
 A round starts immediately in two cases:
 - A TTL query is waiting.
 - The previous round renewed only one lease. Batching would only slow down a lone client."""
+
+
+ROUNDS_MAX = 256
+"""How many unanswered rounds the leader remembers for `renew_while_applying`."""
+
+
+@dataclass(slots=True)
+class _Round:
+    """The requests that wait for one read barrier."""
+
+    requests: list[tuple[NodeId, LeaseRequest]]
+    read_round: int = 0  # any read round from this number on confirms the leadership for these requests
 
 
 class LeaseHost(Protocol):
@@ -97,7 +117,12 @@ class LeaseManager:
     """Handles leases and sessions for one node, in every role."""
 
     def __init__(
-        self, host: LeaseHost, clock: Callable[[], float], incarnation: int, is_abandoned: Callable[[object], bool]
+        self,
+        host: LeaseHost,
+        clock: Callable[[], float],
+        incarnation: int,
+        is_abandoned: Callable[[object], bool],
+        stored_results_max: int = 1 << 62,
     ) -> None:
         """
         Args:
@@ -105,8 +130,11 @@ class LeaseManager:
             clock: monotonic, in seconds. It may stand still while the computer is suspended.
             incarnation: a number that no earlier process of this node has used. Request ids start from this number.
             is_abandoned: takes a waiter (see `submit_request`) and returns whether its caller has stopped waiting.
+            stored_results_max: how many bytes of results all sessions together may keep.
         """
         self._host = host
+        self._unwanted_sessions = UnwantedSessions(stored_results_max)
+        self._is_ending_sessions = False  # whether their expiry has been proposed, and has no result yet
         self.lessor = Lessor(clock)  # `lessor.term` is the term in which this node leads; 0 while demoted
         self._requests = PendingLeaseRequests(incarnation, RETRY_TICKS, is_abandoned)
         self._machine: StateMachine | None = None  # the state machine at the last call of `applied`
@@ -115,6 +143,11 @@ class LeaseManager:
         self._batched_requests: list[tuple[NodeId, LeaseRequest]] = []
         self._round_tick = -BATCH_INTERVAL_TICKS  # the tick at which the last round began
         self._last_round_renewed_one_lease = False  # set when that round completes
+        self._rounds: deque[_Round] = deque(maxlen=ROUNDS_MAX)  # those that wait for their barrier, oldest first
+        self._revocations: Revocations | None = None  # while a batch is being applied in steps
+        self._is_due_work_postponed = False
+        self.next_read_round: Callable[[], int] = lambda: 0
+        """Returns `Replica.next_read_round`. The driver sets it."""
 
     # Requests of this node's clients.
 
@@ -139,6 +172,8 @@ class LeaseManager:
         if self.lessor.term and (host.leader != host.node_id or host.term != self.lessor.term):
             self.lessor.demote()
             self._batched_requests.clear()
+            self._rounds.clear()
+            self._unwanted_sessions.forget()
         if self._requests.idle:  # no caller is waiting
             return
         leader = host.leader
@@ -166,6 +201,25 @@ class LeaseManager:
         # Expiries and checkpoints from a reunion would commit after the jump that gives each lease its full TTL again.
         elif host.leader == host.node_id and machine.applied_term == host.term and not host.reunion:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
+        self._revocations = None
+        if self._is_due_work_postponed:
+            self.propose_due_work()
+
+    def renew_while_applying(self, replica: Replica) -> None:
+        """Acknowledge the renewals that wait only because a batch of entries takes long to apply."""
+        confirmed_round, read_index = replica.confirmed_read_round
+        if not self._rounds or self._rounds[0].read_round > confirmed_round or self._host.term != self.lessor.term:
+            return
+        revocations = self._revocations = self._revocations or Revocations(self._host.machine.applied_index)
+        if not revocations.read_up_to(replica.raft.log, read_index):
+            return
+        while self._rounds and self._rounds[0].read_round <= confirmed_round:
+            requests = self._rounds.popleft().requests
+            for position, (sender, request) in enumerate(requests):
+                safe = {lease for lease in request.renew if self.lessor.is_running(lease)} - revocations.leases
+                rest = tuple([lease for lease in request.renew if lease not in safe])
+                requests[position] = (sender, replace(request, renew=rest))
+                self._reply_to(sender, replace(request, renew=tuple(sorted(safe)), query=()))
 
     def connected(self, peer: NodeId) -> None:
         """Handle a new stream to `peer`. The old stream may have lost a request."""
@@ -183,10 +237,11 @@ class LeaseManager:
     def propose_due_work(self) -> None:
         """On the leader, propose the expiries and checkpoints that are due. Call this ten times per second."""
         term, host = self.lessor.term, self._host
-        if not term:
-            return
         machine = host.machine
-        due_work = self.lessor.take_due(count_keys=lambda lease: len(machine.lease_keys(lease)))
+        self._is_due_work_postponed = machine.is_applying  # the timers do not reflect the batch yet
+        if not term or machine.is_applying:
+            return
+        due_work = self.lessor.take_due(count_keys=lambda lease: len(machine.lease_keys(lease, EXPIRED_KEYS_MAX)))
         if due_work.expired_leases:
             leases = due_work.expired_leases
             payload = LeaseExpire(proposer_term=term, ids=leases).SerializeToString(deterministic=True)
@@ -205,6 +260,15 @@ class LeaseManager:
                 payload,
                 lambda result: self._on_expiry_result(term, result, leases=[], sessions=sessions),
             )
+        if not self._is_ending_sessions and (unwanted := self._unwanted_sessions.take(machine)):
+            self._is_ending_sessions = True
+            payload = SessionExpire(proposer_term=term, sessions=unwanted).SerializeToString(deterministic=True)
+            host.submit_as_leader(CommandKind.SESSION_EXPIRE, payload, self._on_sessions_ended)
+
+    def _on_sessions_ended(self, result: Result | None) -> None:
+        self._is_ending_sessions = False
+        if result is None or isinstance(result, Refusal):
+            self._unwanted_sessions.forget()
 
     # Peer messages. The leader also uses these methods for requests from its own clients.
 
@@ -238,7 +302,11 @@ class LeaseManager:
         self._round_tick = self._ticks
         self._last_round_renewed_one_lease = False
 
+        self._rounds.append(this_round := _Round(requests, self.next_read_round()))
+
         def reply_to_all() -> None:
+            while self._rounds and self._rounds[0].read_round <= this_round.read_round:
+                self._rounds.popleft()
             self._last_round_renewed_one_lease = sum(len(request.renew) for _, request in requests) == 1
             for sender, request in requests:
                 self._reply_to(sender, request)

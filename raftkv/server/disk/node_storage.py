@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,8 +28,7 @@ from raftkv.server.config import NodeConfig, address_of, founding_conf, has_port
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.state.keys import LIVE_KEY_PREFIX
-from raftkv.state.machine import StateMachine
-from raftkv.state.results import Result
+from raftkv.state.machine import Results, StateMachine
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
@@ -279,8 +278,10 @@ class NodeStorage:
         startup_name, _ = self._startup_members.get(node, ("", ""))
         return startup_name
 
-    def apply(self, applies: Sequence[Apply], conf: ConfState | None) -> Sequence[Sequence[Sequence[Result]]]:
-        """Apply entries in one write of the state.
+    def apply(
+        self, applies: Sequence[Apply], conf: ConfState | None, must_pause: Callable[[], bool]
+    ) -> Generator[None, None, Results]:
+        """Apply entries atomically; see `StateMachine.apply_steps`.
 
         Args:
             applies: the entries.
@@ -289,9 +290,10 @@ class NodeStorage:
             The results, indexed as [entry][group][command]. An entry holds groups of commands, and each group comes
             from one node.
         """
-        return self.machine.apply_many(
+        return self.machine.apply_steps(
             [(apply.entry.index, apply.entry.term, apply.groups) for apply in applies],
             None if conf is None else conf_to_wire(conf).SerializeToString(deterministic=True),
+            must_pause,
         )
 
     def switch_state(self) -> StateMachine:

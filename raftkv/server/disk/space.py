@@ -30,9 +30,11 @@ from raftkv._pb.kv_pb2 import CompactionRequest
 from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import RequestError
+from raftkv.server.limits import stored_results_max
 from raftkv.server.retention import AutoCompaction, parse_retention
-from raftkv.server.tasks import Spawn
+from raftkv.server.tasks import Spawn, to_thread_uncancellable
 from raftkv.state.commands import CommandKind
+from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, RefusalCode, Result
 from raftkv.state.size import count_steps
@@ -57,6 +59,10 @@ CHANGES_PER_SWEEP_STEP: Final = 100
 """The number of key changes that one sweep step processes. A step blocks the event loop."""
 MEASURE_PAUSE_S: Final = 0.002
 """The thread that measures the state pauses this long between steps, to let the event loop run."""
+
+
+TOMBSTONES_MAX = 20_000
+"""When this many keys are deleted at once, LevelDB compacts their tables."""
 
 
 class SpaceManager:
@@ -98,6 +104,7 @@ class SpaceManager:
         self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
         self._is_auto_compacting = self._is_rewriting = self._is_closing = False
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
+        self._deleted_keys = 0  # the state machine's count at the last `work`
         self.disk_is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
 
@@ -111,8 +118,14 @@ class SpaceManager:
 
     def used_bytes(self) -> int:
         """Return the size of the state without dead space. If that size is unknown, return the size on disk."""
-        size = self._storage.machine.size
-        return size.bytes if size.known else self._disk_bytes
+        machine = self._storage.machine
+        return (machine.size.bytes if machine.size.known else self._disk_bytes) + self._overhead_bytes()
+
+    def _overhead_bytes(self) -> int:
+        """Return what sessions, their stored results and leases add to the size of the keys."""
+        machine = self._storage.machine
+        # The leader soon ends sessions whose results exceed their share. Until then they must not raise the alarm.
+        return machine.bookkeeping_bytes + min(machine.stored_result_bytes, stored_results_max(self._quota_bytes))
 
     def work(self) -> None:
         """Start any compaction, measurement or check that is due. Call this about ten times a second."""
@@ -126,6 +139,9 @@ class SpaceManager:
             revision = self._auto_compaction.due_revision(now, machine.revision, is_leader=is_leader)
             if revision is not None:
                 self._start_auto_compaction(self._auto_compaction, revision)
+        if machine.deleted_keys - self._deleted_keys >= TOMBSTONES_MAX:
+            self._spawn(self._drop_tombstones(), "drop-tombstones")
+        self._deleted_keys = machine.deleted_keys
         size = machine.size
         if size.bytes < NEAR_QUOTA * self._quota_bytes:
             self._next_early_compaction_bytes = 0
@@ -160,7 +176,7 @@ class SpaceManager:
                     await asyncio.sleep(MEASURE_PAUSE_S * 10)
                     continue
                 revision = self._next_compaction_revision(machine, keep)
-                if machine.size.bytes < limit or revision <= max(machine.compact_revision, 0):
+                if self.used_bytes() < limit or revision <= max(machine.compact_revision, 0):
                     break
                 initial_bytes = initial_bytes or machine.size.bytes
                 request = CompactionRequest(revision=revision).SerializeToString()
@@ -192,7 +208,7 @@ class SpaceManager:
                 self._storage.machine.sweep(CHANGES_PER_SWEEP_STEP)
             except Exception as error:  # noqa: BLE001 - the state could not be written, or read
                 self._storage.exit_fatal(error)
-            await asyncio.sleep(0)
+            await asyncio.sleep(self._tick_s if self._storage.machine.is_applying else 0)
 
     async def _compact_early(self) -> None:
         step_bytes = int(self._quota_bytes * EARLY_COMPACTION_STEP)
@@ -223,7 +239,7 @@ class SpaceManager:
 
         A state normally records its own size, but older raftkv versions did not maintain that record.
         """
-        view = self._storage.state.view()  # a read-only snapshot of the database
+        view = machine.view()  # a read-only snapshot of the database
         # `set_counted_size` stores the result, plus any growth of the state since `view` was taken.
         set_counted_size = machine.size.begin_count()
 
@@ -277,6 +293,14 @@ class SpaceManager:
         if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
             self._is_rewriting = True
             self._spawn(self._rewrite_tables(), "rewrite-tables")
+
+    async def _drop_tombstones(self) -> None:
+        """Have LevelDB forget the keys of a large delete. Until then, every read next to them steps over all."""
+        state = self._storage.state
+        try:
+            await to_thread_uncancellable(state.compact_prefixes, (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX))
+        except Exception as error:  # noqa: BLE001 - the state could not be written
+            self._storage.exit_fatal(error)
 
     async def _rewrite_tables(self) -> None:
         storage = self._storage

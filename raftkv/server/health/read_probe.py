@@ -9,7 +9,7 @@ proves that neither problem exists. The probe repeats these steps:
 3. Wait until this node has applied the log up to that index.
 
 The node drives these steps by calling `ReadProbe.update` periodically. The probe does not count time during which this
-process was suspended or blocked.
+process was suspended or blocked, or was applying one large command.
 """
 
 from __future__ import annotations
@@ -64,20 +64,28 @@ class ReadProbe:
         # (leader, applied index). A change of either counts as progress. Until the leader has returned the read index,
         # applying entries does not advance the read, so -1 stands in for the applied index.
         self._progress: tuple[NodeId, Index] = (0, 0)
+        self._applied: Index = 0  # at the last update
+        self.is_excused = False
+        """Whether the node is still applying the same batch as at the last update. That time does not count."""
         self.reason = ""
         """The reason why requests are not completing, or "" if they are."""
 
-    def update(self, leader: NodeId, applied: Index, read_index: Index) -> None:
+    def update(self, leader: NodeId, applied: Index, read_index: Index, is_applying: bool = False) -> None:
         """Start a read if one is due, or set `reason` if the read in flight is taking too long.
 
         Args:
             leader: the leader that this node knows, or 0.
             applied: the index up to which this node has applied the log.
             read_index: the read index of the read in flight, or 0 if the leader has not returned it yet.
+            is_applying: whether the node is in the middle of a batch of entries.
         """
+        self.is_excused = is_applying and applied == self._applied
+        self._applied = applied
         now = time.monotonic()
         waited_s = min(now - self._updated_at, self._update_gap_max_s)
         self._updated_at = now
+        if self.is_excused and read_index:
+            return
         self._elapsed_s += waited_s
         self._stalled_s += waited_s
         if not self._is_reading:

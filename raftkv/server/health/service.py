@@ -23,6 +23,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftkv.rpc.methods import Context, MethodServer
+from raftkv.rpc.shares import Shares
 
 STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown
 LIVENESS = ""  # the service name that stands for the whole process
@@ -41,7 +42,8 @@ SERVICES_UP_UNTIL_SHUTDOWN = (
     *("raftkv.v1.Auth", "etcdserverpb.Auth"),
 )
 WATCHERS_MAX = 10_000
-"""The maximum number of concurrent watchers. Further ones are rejected."""
+"""The maximum number of concurrent watchers. They are shared by IP address."""
+SERVICE_NAME_MAX = 256
 
 
 class HealthService(health_pb2_grpc.HealthServicer):
@@ -50,7 +52,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
     def __init__(self) -> None:
         self._reasons: frozenset[str] = frozenset(("starting",))
         self._change_event = asyncio.Event()  # set at the next change, and then replaced by a new event
-        self._watcher_count = 0
+        self._watchers = Shares(WATCHERS_MAX)
 
     @property
     def reasons(self) -> frozenset[str]:
@@ -81,6 +83,7 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     async def Check(self, request: HealthCheckRequest, context: Context) -> HealthCheckResponse:
         """Return the current status of the requested service."""
+        await _check_name(request, context)
         status = self.status(request.service)
         if status is None:
             await context.abort(grpc.StatusCode.NOT_FOUND, f"raftkv: unknown service {request.service!r}")
@@ -88,11 +91,12 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     async def Watch(self, request: HealthCheckRequest, context: Context) -> AsyncGenerator[HealthCheckResponse, None]:
         """Yield the current status and then every change, until the node stops."""
-        if self._watcher_count >= WATCHERS_MAX:
+        await _check_name(request, context)
+        if not self._watchers.allows(context.peer_host):
             await context.abort(
                 grpc.StatusCode.RESOURCE_EXHAUSTED, f"raftkv: too many health watchers; the limit is {WATCHERS_MAX}"
             )
-        self._watcher_count += 1
+        self._watchers.add(context.peer_host)
         try:
             last_sent_status: int | None = None
             while True:
@@ -107,4 +111,9 @@ class HealthService(health_pb2_grpc.HealthServicer):
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: server stopped")
                 await change_event.wait()
         finally:
-            self._watcher_count -= 1
+            self._watchers.add(context.peer_host, -1)
+
+
+async def _check_name(request: HealthCheckRequest, context: Context) -> None:
+    if request.ByteSize() > SERVICE_NAME_MAX:
+        await context.abort(grpc.StatusCode.INVALID_ARGUMENT, f"raftkv: service: the limit is {SERVICE_NAME_MAX} bytes")

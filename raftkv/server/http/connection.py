@@ -17,6 +17,8 @@ from urllib.parse import unquote, urlsplit
 
 import h11
 
+from raftkv.rpc.buffers import Buffers
+from raftkv.rpc.call import FREE_STREAM_BYTES
 from raftkv.rpc.connection import LOG, WRITE_BUFFER_BYTES, address_text
 from raftkv.rpc.headers import HEADERS_BYTES_MAX
 from raftkv.rpc.tls import common_name_of
@@ -86,6 +88,8 @@ class HttpConnection(asyncio.Protocol):
         """Whether to abort the current request when the client closes its sending side. The server cannot tell such a
         half-close from a disconnect. Without this flag, an open-ended request such as a watch could keep running
         forever after its client has gone."""
+        self.buffers: Buffers | None = None
+        """If set, unsent output counts there."""
         self.extra_headers: Headers = ()
         """Headers to add to the response to the current request."""
         self._handler = handler
@@ -162,6 +166,8 @@ class HttpConnection(asyncio.Protocol):
         self._stop_serving()
         self._stop_timer()
         self._reset_write_timer(enabled=False)
+        self._count_unsent(0)
+        self.buffers = None
         self._on_lost(self)
 
     # Called by the server that owns the connection.
@@ -324,9 +330,14 @@ class HttpConnection(asyncio.Protocol):
         while self._send_buffer and not self.is_writing_paused and not transport.is_closing():
             transport.write(self._send_buffer[:WRITE_BUFFER_BYTES])
             del self._send_buffer[:WRITE_BUFFER_BYTES]
+        self._count_unsent(len(self._send_buffer))
         if self._close_when_flushed and not self._send_buffer and not transport.is_closing():
             self._reset_write_timer(enabled=True)
             transport.close()
+
+    def _count_unsent(self, size: int) -> None:
+        if self.buffers is not None:
+            self.buffers.outgoing.hold(self, size - FREE_STREAM_BYTES, self._on_write_timeout, has_moved=True)
 
     # Closing the connection.
 

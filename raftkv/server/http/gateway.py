@@ -21,6 +21,7 @@ import orjson
 from grpc import StatusCode
 
 from raftkv._pb.maintenance_pb2 import AlarmRequest
+from raftkv.rpc.buffers import Buffers, ConnectionRoom
 from raftkv.rpc.call import PREFIX_BYTES, Call, CallStatus
 from raftkv.rpc.headers import percent_encoded
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
@@ -34,6 +35,8 @@ SMALL_MESSAGE_BYTES: Final = 16 << 10
 convert, which would block the event loop."""
 BULK_RESPONSE_BYTES: Final = 256 << 10
 """Responses above this size are converted in a separate thread, so that they do not delay smaller responses."""
+RESPONSE_COST: Final = 8
+"""Converting a response to JSON takes about this many times its size in memory."""
 JSON_VALUES_MAX: Final = 20_000
 """The maximum number of JSON values in a request. `Gateway` allows more if the largest permitted transaction needs it.
 
@@ -78,6 +81,8 @@ class Gateway:
             txn_ops_max: the maximum number of operations in a transaction.
         """
         self._serve = serve
+        self.buffers: Buffers | None = None
+        """Those of the gRPC server, in which the gateway's calls count too."""
         self.message_bytes_max = message_bytes_max
         self._json_bytes_max = 2 * message_bytes_max
         self._free_buffer_bytes = max(buffered_bytes_max, self._json_bytes_max)
@@ -231,10 +236,13 @@ class _HttpCallTransport:
         "_response_finished",
         "_route",
         "_stream_started",
+        "buffers",
         "call",
         "common_name",
         "message_bytes_max",
         "peer_address",
+        "response_cost",
+        "room",
         "socket_read_count",
     )
 
@@ -242,6 +250,7 @@ class _HttpCallTransport:
         self, gateway: Gateway, connection: HttpConnection, route: GatewayRoute, metadata: Mapping[str, str]
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
+        self.buffers, self.room, self.response_cost = gateway.buffers, ConnectionRoom(), RESPONSE_COST
         self.socket_read_count = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
         # `common_name` comes from the client's TLS certificate, if there is one.
         self.peer_address, self.common_name = connection.peer_address, connection.common_name
@@ -299,10 +308,14 @@ class _HttpCallTransport:
         # Writing is paused while the connection's write buffer is full.
         while call.unsent and not (self._response_finished or self._connection.is_writing_paused):
             prefixed_length = PREFIX_BYTES + int.from_bytes(call.unsent[:PREFIX_BYTES])
+            call.refill(prefixed_length)
             if (text := self._render_next_message(prefixed_length)) is None:
-                return
+                break
             del call.unsent[:prefixed_length]
+            call.refill()
             self._write(text)
+        if call.unsent or call.counted_unsent:
+            call.count_unsent()
         if call.final_status is not None and not call.unsent and not self._response_finished:
             self._write_end(call.final_status)
 
@@ -324,6 +337,7 @@ class _HttpCallTransport:
         return future.result()
 
     def _write(self, text: bytes) -> None:
+        self._connection.buffers = self.buffers
         if not self._route.server_streaming:
             self._response_finished = True
             self._connection.respond(HTTPStatus.OK, text, JSON)
@@ -349,10 +363,13 @@ class _HttpCallTransport:
             self._connection.abort("the call was aborted")
         self.on_gone()
 
+    def evict(self, call: Call) -> None:
+        self.reset(call)
+
     def on_gone(self) -> None:
         """Cancel the call, because the client has disconnected or the request was aborted."""
         self._response_finished = True
-        self.call.unsent.clear()
+        self.call.drop_buffers()
         if self._render_future is not None:
             self._render_future.cancel()
         self._end_call(CallStatus(StatusCode.CANCELLED, "the call was cancelled by the client"))
@@ -361,6 +378,8 @@ class _HttpCallTransport:
         call = self.call
         if call.final_status is None:
             call.final_status = call_status.with_traceback(None)  # the traceback would keep the request body in memory
+            if call.counted_incoming:
+                call.count_incoming()
             call.wake()
             if call.on_end is not None:
                 call.on_end()

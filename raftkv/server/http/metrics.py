@@ -206,7 +206,7 @@ class Metrics:
         yield _counter(
             "raftkv_fence_refusals", "Writes rejected because the client had lost its lock.", lock_lost_count
         )
-        yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.requests)
+        yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.calls.total)
 
     def _process_metrics(self) -> Iterator[Metric]:
         runtime = self._runtime

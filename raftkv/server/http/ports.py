@@ -38,6 +38,7 @@ class HttpPorts:
         self._gateway = Gateway(
             client_server.serve, limits.message_bytes_max, config.inflight_bytes_max, config.max_txn_ops
         )
+        self._gateway.buffers = client_server.buffers
         # A *page* is a GET endpoint. The client port always serves the page /version, because clients of the JSON
         # gateway request that page before their first call.
         version_page: dict[str, Handler] = {"/version": probes.version}

@@ -109,11 +109,12 @@ class Probes:
     async def _linearizable_read(self) -> str:
         if reasons := self._node.not_serving_reasons:
             return ", ".join(sorted(reasons))
+        # A large command delays the read on every node. Failing then would take all of them out of a load balancer.
         try:
-            # Wait until this node has applied all committed entries, as a linearizable read does.
-            await self._node.read_barrier(asyncio.get_running_loop().time() + READ_TIMEOUT_S)
+            if not self._node.is_applying_long:
+                await self._node.read_barrier(asyncio.get_running_loop().time() + READ_TIMEOUT_S)
         except RequestError:
-            return "etcdserver: request timed out"
+            return "" if self._node.is_applying_long else "etcdserver: request timed out"
         return ""
 
     async def _non_learner(self) -> str:

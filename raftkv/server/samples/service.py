@@ -75,17 +75,24 @@ class SampleService:
     def _run_sampler(self, request: SampleRequest, caller: Caller) -> Generator[Sample | float, None, None]:
         """Hold a slot and a sampler, and yield each step of the stream: a sample to send, or seconds to sleep.
 
-        The generator finishes when a snapshot replaces the state, or when users or roles change.
+        The generator finishes when a snapshot replaces the state, when users or roles change, or after a batch that was
+        too large to observe.
         """
         if self._stream_count >= STREAMS_MAX:
             raise TooManyRequests("sample_streams", RETRY_AFTER_S)  # the string names the limit that was reached
         # `machine` is the state machine. Its `auth.revision` grows whenever users or roles change.
         machine, auth_revision = self._node.machine, self._node.machine.auth.revision
+        spilled_batches = machine.spilled_batches
         sampler = self._create_sampler(request, caller)
         machine.write_observers.append(sampler.observe)
         self._stream_count += 1
         try:
             while self._node.machine is machine and machine.auth.revision == auth_revision:
+                if machine.spilled_batches != spilled_batches:
+                    return
+                if machine.is_applying:  # the leases in memory and the store do not agree now
+                    yield INTERVAL_S / 10
+                    continue
                 # `is_diverged`: this node's state differs from the majority's.
                 # `corrupt`: a cluster-wide CORRUPT alarm is active.
                 if machine.is_diverged or (machine.alarms and machine.corrupt):

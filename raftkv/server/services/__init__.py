@@ -13,6 +13,7 @@ from typing import cast
 import grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
@@ -36,6 +37,8 @@ from raftkv.server.watch.hub import WatchHub
 
 HEALTH_NAME = "grpc.health.v1.Health"
 """gRPC's health service. It shares the server with these services, but is implemented in `raftkv.server.health`."""
+SMALL_RESPONSES_BYTES = 64 << 20
+"""The room that is left for other responses beside one of the largest size."""
 
 
 class Services:
@@ -45,13 +48,19 @@ class Services:
         admission = Admission(node.config)
         self.inflight = admission.inflight
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
-        self._background_reads = BackgroundReads(node)
+        config = node.config
+        self.buffers = server.buffers = Buffers(
+            config.inflight_bytes_max, config.max_response_bytes + SMALL_RESPONSES_BYTES
+        )
+        self._background_reads = BackgroundReads(node, self.buffers.outgoing)
         self.watches = WatchHub(
             lambda: node.machine,
             asyncio.get_running_loop(),
             self._background_reads.start_in_thread,
             node.exit_fatal,
             on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
+            revision_bytes_max=config.max_response_bytes,
+            make_room=self.buffers.outgoing.make_room,
         )
         access = self._access = Access(node)
         self._passwords = Passwords(node.config.bcrypt_cost)
@@ -64,12 +73,13 @@ class Services:
         quota = StorageQuota(node, self.inflight)
         kv = KVService(node, access, self._background_reads, quota)
         lease = LeaseService(node, access, quota, self._background_reads)
-        self._lock_queue = LockQueue(node, access, self._background_reads, quota, self.watches)
+        self._lock_queue = LockQueue(node, access, self._background_reads, quota, self.watches, lease.pool)
         self.waiters = self._lock_queue.waiters
         """Counts waiting Lock and Campaign calls, separately from `inflight`."""
         election = ElectionService(node, access, self._lock_queue)
         self.observers = election.observers
         """Counts open Observe streams, separately from `inflight`."""
+        self.watch_service = WatchService(node, access, self.watches, admission)
         cluster = ClusterService(node, access)
         all_services: tuple[Service, ...] = (
             kv.service(),
@@ -77,7 +87,7 @@ class Services:
             SessionService(node, access, kv, lease, self._background_reads, quota, admission, self.counts).service(),
             cluster.service(),
             MaintenanceService(node, access, self._background_reads).service(),
-            WatchService(node, access, self.watches, admission).service(),
+            self.watch_service.service(),
             LockService(node, access, self._lock_queue).service(),
             election.service(),
             AuthService(node, access, self._passwords).service(),

@@ -1,38 +1,48 @@
 """Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
-A short range is read directly on the event loop. If the range has too many keys (`RangeTooLong`), the read is
-restarted in a thread, on a *view*: a read-only snapshot of the database. The thread reads the view's keys through a
-`Reader`. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays only other long reads.
+A read begins on the event loop. If it costs too much (`TooMuchWork`), it is restarted in a thread, on a *view*: a
+read-only snapshot of the database. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays
+only other long reads. A thread stops at its next step when the caller has gone.
 
-With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_KEYS_MAX` keys block the loop for a third of
-a millisecond. Using a thread adds about 90 µs. Keys with larger values take longer to read, so the number of keys
-allowed on the loop adapts to the size of recent responses.
+With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_COST_MAX` blocks the loop for half a
+millisecond. Using a thread adds about 90 µs.
+
+A thread builds up to `UNRESERVED_BYTES_MAX` of a response right away. It only measures a larger one, which is built
+once the memory for it is reserved. So a response beyond `max_response_bytes` is refused without ever being in memory.
 """
 
 from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
+import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import TypeVar
 
-from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest
-from raftkv.server.errors import Stopping
+from raftkv.rpc.buffers import HeldBytes, Payload, payload_of
+from raftkv.rpc.methods import Context
+from raftkv.server.errors import InvalidField, RequestError, ResponseTooLarge, ResultWithheld, Stopping
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.state import hashing, txn
 from raftkv.state.keys import key_interval
+from raftkv.state.leases import keys_of
 from raftkv.state.mvcc import Reader
-from raftkv.state.ranges import RangeTooLong, read_range
-from raftkv.state.results import HashKVResult
+from raftkv.state.ranges import TooLarge
+from raftkv.state.responses import Encoder, Filler, field_header
+from raftkv.state.results import HashKVResult, Outline, Read
+from raftkv.state.steps import Steps, TooMuchWork, finish
 
 T = TypeVar("T")
 
-LOOP_KEYS_MAX = 100
-"""A range with more keys than this is never read on the event loop."""
-LOOP_BYTES_MAX = 256 * 1024
-"""A response above this size halves the key limit for reads on the event loop. Any other response raises the key limit
-by one, up to `LOOP_KEYS_MAX`."""
+LOOP_COST_MAX = 256
+"""A read that costs more is not finished on the event loop. This is about 100 keys with their values."""
+UNRESERVED_BYTES_MAX = 16 << 20
+FREE_RANGES = 4
+TXN_COST_MAX = 2_000_000
+"""If a transaction compares or reads more than `FREE_RANGES` ranges, they may hold about this many keys together.
+Otherwise a few kilobytes of request could keep every replica from applying anything else for hours."""
 
 THREADS = 2
 FIRST_CHUNK_KEYS = 10
@@ -44,49 +54,43 @@ CHUNK_BYTES = 512 * 1024
 class BackgroundReads:
     """Reads this node's state, in threads if necessary. Call `close` before the node's storage is closed."""
 
-    def __init__(self, node: NodeApi) -> None:
+    def __init__(self, node: NodeApi, outgoing: HeldBytes) -> None:
         self._node = node
+        self._outgoing = outgoing  # the responses that wait for their clients
         self._executor = concurrent.futures.ThreadPoolExecutor(THREADS, thread_name_prefix="raftkv-reads")
         self._closing = False
-        self._loop_key_limit = LOOP_KEYS_MAX  # the current key limit for reads on the event loop; at least 1
+        self._builders = asyncio.Semaphore(THREADS)  # so that a response is built only when it can be sent
 
     def close(self) -> None:
         """Refuse new reads and wait for running ones, because LevelDB must not be closed while a thread reads it."""
         self._closing = True
         self._executor.shutdown(wait=True, cancel_futures=True)
 
-    async def range(self, request: RangeRequest) -> bytes:
+    async def range(self, request: RangeRequest, context: Context | None = None) -> Payload:
         """Serve a range from the current state.
 
         A client sets `request.max_staleness_us` to the staleness that it accepts. Before this method is called,
         `KVService.parse_range` overwrites that field with an upper bound on the actual staleness of this node's state.
         The response reports this bound as `age_us`.
 
+        Args:
+            context: the call, if the response goes straight to its connection.
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
+            ResponseTooLarge: see `max_response_bytes`.
         """
         node = self._node
         try:
-            response = node.machine.range(request, range_keys_max=self._loop_key_limit)
-        except RangeTooLong:
-            header = ResponseHeader()
-            fill_header(node, header)  # the node must not be accessed from the thread
-
-            def read(reader: Reader) -> bytes:
-                response = read_range(reader, request)
-                response.age_us = request.max_staleness_us
-                response.header.MergeFrom(header)
-                return response.SerializeToString()
-
-            return await self.in_thread(read)
+            response = node.machine.range(request, LOOP_COST_MAX)
+        except TooMuchWork:
+            reader = self._snapshot()
+            response = RangeResponse(age_us=request.max_staleness_us)
+            response.header.revision = reader.revision
+            read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
+            return await self._build(Outline(response, [read], reader), context)
         fill_header(node, response.header)
         response.age_us = request.max_staleness_us
-        response_bytes = response.SerializeToString()
-        if len(response_bytes) > LOOP_BYTES_MAX:
-            self._loop_key_limit = max(1, self._loop_key_limit // 2)
-        elif self._loop_key_limit < LOOP_KEYS_MAX:
-            self._loop_key_limit += 1
-        return response_bytes
+        return response.SerializeToString()
 
     def single_key(self, request: RangeRequest) -> bytes:
         """Serve a request for a single key (no `range_end`) on the event loop.
@@ -100,26 +104,133 @@ class BackgroundReads:
         fill_header(node, response.header)
         return response.SerializeToString()
 
-    async def txn(self, request: TxnRequest) -> bytes:
+    async def txn(self, request: TxnRequest, context: Context | None = None) -> Payload:
         """Serve a transaction that only reads.
 
         Raises:
             Refused: one of its ranges gets FUTURE_REVISION or COMPACTED.
+            ResponseTooLarge, InvalidField: see `range` and `check_work`.
         """
         node = self._node
-        if not _has_ranges(request):
-            response = node.machine.read_txn(request)
-            fill_header(node, response.header)
-            return response.SerializeToString()
-        header = ResponseHeader()
-        fill_header(node, header)  # the node must not be accessed from the thread
+        try:
+            response = node.machine.read_txn(request, LOOP_COST_MAX)
+        except TooMuchWork:
+            reader, filler = self._snapshot(), Filler(0)
+            await self._check_work(request, reader)
+            outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
+            outline.reader = reader
+            return await self._build(outline, context)
+        fill_header(node, response.header)
+        return response.SerializeToString()
 
-        def read(reader: Reader) -> bytes:
-            response = txn.read_txn(reader, request)
-            response.header.MergeFrom(header)
-            return response.SerializeToString()
+    async def finish_write(self, outline: Outline, context: Context | None = None) -> Payload:
+        """Build the response of a write that has been applied. Every error says that it may have been."""
+        try:
+            return await self._build(outline, context)
+        except ResponseTooLarge as error:
+            raise ResultWithheld(f"the write was applied, but {error}", executed="unknown") from None
+        except RequestError as error:
+            error.executed = "unknown"
+            raise
 
-        return await self.in_thread(read)
+    def may_be_too_much_work(self, request: TxnRequest) -> bool:
+        """Return whether a transaction must pass `check_work` before it is proposed."""
+        ranges = list(txn.ranges_read(request))
+        with contextlib.suppress(TooMuchWork):
+            if len(ranges) > FREE_RANGES:
+                finish(txn.rehearse(self._node.machine.reader(), ranges), LOOP_COST_MAX)
+            return False
+        return True
+
+    async def check_work(self, request: TxnRequest) -> None:
+        """Raise InvalidField if the ranges of a transaction exceed `TXN_COST_MAX` in this node's state."""
+        await self._check_work(request, self._snapshot())
+
+    async def _check_work(self, request: TxnRequest, reader: Reader) -> None:
+        ranges = list(txn.ranges_read(request))
+        try:
+            if len(ranges) > FREE_RANGES:
+                await self._run(txn.rehearse(reader, ranges), TXN_COST_MAX)
+        except TooMuchWork:
+            problem = f"its {len(ranges)} ranges hold more than {TXN_COST_MAX} keys together; split the transaction"
+            raise InvalidField("txn", problem) from None
+
+    async def lease_keys(self, lease: int, field_number: int, context: Context | None) -> list[bytes]:
+        """Return the keys of a lease, encoded as a repeated field. Raise ResponseTooLarge if there are too many."""
+        reader = self._snapshot()
+
+        def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
+            parts, part, size = [], bytearray(), 0
+            for key in keys_of(reader, lease):
+                if (size := size + len(key) + 4) > bytes_max:
+                    raise TooLarge
+                if size <= kept_bytes_max:
+                    part += field_header(field_number, len(key)) + key
+                if len(part) > CHUNK_BYTES:
+                    parts.append(bytes(part))
+                    part.clear()
+                yield 1
+            return [*parts, bytes(part)] if size <= kept_bytes_max else None, size
+
+        return await self._within_budget(encode, context)
+
+    async def _build(self, outline: Outline, context: Context | None) -> Payload:
+        reader = outline.reader
+        assert reader is not None, "only the node that answers builds a response"
+        fill_header(self._node, outline.response.header)  # the node must not be accessed from the thread
+
+        def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
+            encoder = Encoder(bytes_max, kept_bytes_max)
+            return (yield from encoder.encode(reader, outline)), encoder.bytes
+
+        return payload_of(await self._within_budget(encode, context))
+
+    async def _within_budget(
+        self, encode: Callable[[int, int], Steps[tuple[list[bytes] | None, int]]], context: Context | None
+    ) -> list[bytes]:
+        """Run `encode(bytes_max, kept_bytes_max)`, which returns the pieces (None if not kept) and their size."""
+        cost = 1 if context is None else context.response_cost
+        bytes_max = self._node.config.max_response_bytes // cost
+        try:
+            while True:
+                async with self._builders:
+                    if context is None or not context.room.is_full:
+                        parts, size = await self._run(encode(bytes_max, UNRESERVED_BYTES_MAX // cost))
+                        break
+                await context.room.wait()
+            if parts is None:
+                async with self._outgoing.reserve(size * cost):
+                    parts, _ = await self._run(encode(bytes_max, size))
+        except TooLarge:
+            share = "" if cost == 1 else f"1/{cost} of "
+            limit = f"{bytes_max} bytes ({share}--max-response-bytes)"
+            raise ResponseTooLarge(f"the response would exceed {limit}; read the keys in pages") from None
+        assert parts is not None, "a view cannot change between two reads"
+        return parts
+
+    def _snapshot(self) -> Reader:
+        """Return a reader of the current state for any thread. Its view is released together with the reader."""
+        machine = self._node.machine
+        return machine.reader(machine.view())
+
+    async def _run(self, steps: Steps[T], cost_max: float = float("inf")) -> T:
+        """Run `steps` in a thread, until they are done or the caller is cancelled."""
+        is_cancelled = threading.Event()
+
+        def while_wanted() -> Steps[T]:
+            with contextlib.closing(steps):
+                while not (self._closing or is_cancelled.is_set()):
+                    try:
+                        yield next(steps)
+                    except StopIteration as stop:
+                        result: T = stop.value
+                        return result
+            raise Stopping
+
+        try:
+            return await asyncio.wrap_future(self._submit(lambda: finish(while_wanted(), cost_max)))
+        finally:
+            is_cancelled.set()
 
     async def hash_kv(self, revision: int) -> HashKVResult:
         """Return the checksum of the keys at a revision.
@@ -148,7 +259,7 @@ class BackgroundReads:
         """
         node = self._node
         machine = node.machine
-        view = machine.store.view()
+        view = machine.view()
         chunks = _chunks(machine.reader(view), request)
         next_chunk: concurrent.futures.Future[RangeResponse | None] | None = None
 
@@ -184,7 +295,7 @@ class BackgroundReads:
                 cancelled or fails with `Stopping` instead.
         """
         machine = self._node.machine
-        view = machine.store.view()  # taken on the event loop, so it never contains a half-applied entry
+        view = machine.view()
         reader = machine.reader(view)
         try:
             future = self._submit(lambda: read(reader))
@@ -209,47 +320,26 @@ class BackgroundReads:
             raise Stopping
 
 
-def _has_ranges(request: TxnRequest) -> bool:
-    """Return whether any part of the transaction reads a range of keys."""
-    if any(compare.range_end for compare in request.compare):
-        return True
-    for op in (*request.success, *request.failure):
-        if op.request_range.range_end or (op.HasField("request_txn") and _has_ranges(op.request_txn)):
-            return True
-    return False
-
-
 def _chunks(reader: Reader, request: RangeRequest) -> Generator[RangeResponse, None, None]:
     """Yield a range in chunks, in key order. Only the last chunk sets `header.revision`, `count` and `more`."""
     revision = reader.check_revision(request.revision)
     limit = max(0, request.limit)
     count = 0
-    keys_per_chunk = FIRST_CHUNK_KEYS
-    pairs: list[tuple[bytes, bytes]] = []  # (key, encoded key metadata)
-    for pair in _keys_in_range(reader, request, revision):
+    chunk, chunk_bytes, keys_max = RangeResponse(), 0, float(FIRST_CHUNK_KEYS)
+    for key, key_meta in _keys_in_range(reader, request, revision):
         count += 1
         if request.count_only or (limit and count > limit):
             continue
-        if len(pairs) == keys_per_chunk:
-            chunk = _chunk(reader, request, pairs)
-            # Aim for CHUNK_BYTES, assuming similar value sizes, but at most quadruple the number of keys.
-            keys_per_chunk = max(1, min(CHUNK_BYTES * len(pairs) // chunk.ByteSize(), 4 * keys_per_chunk))
-            pairs = []
+        if len(chunk.kvs) >= keys_max or chunk_bytes >= CHUNK_BYTES:
             yield chunk
-        pairs.append(pair)
-    chunk = _chunk(reader, request, pairs)
+            chunk, chunk_bytes, keys_max = RangeResponse(), 0, 4 * keys_max
+        value = b"" if request.keys_only else reader.value(key, key_meta)
+        reader.fill_key_value(chunk.kvs.add(), key, key_meta, value)
+        chunk_bytes += len(key) + len(value) + 32
     chunk.header.revision = reader.revision
     chunk.count = count
     chunk.more = bool(limit and count > limit and not request.count_only)
     yield chunk
-
-
-def _chunk(reader: Reader, request: RangeRequest, pairs: list[tuple[bytes, bytes]]) -> RangeResponse:
-    chunk = RangeResponse()
-    values = [b""] * len(pairs) if request.keys_only else reader.values(pairs)
-    for (key, key_meta), value in zip(pairs, values, strict=True):
-        reader.fill_key_value(chunk.kvs.add(), key, key_meta, value)
-    return chunk
 
 
 def _keys_in_range(reader: Reader, request: RangeRequest, revision: int) -> Iterator[tuple[bytes, bytes]]:

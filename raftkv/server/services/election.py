@@ -26,8 +26,8 @@ from raftkv._pb.election_pb2 import (
 )
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import LeaderNotGiven, NobodyElected, NotElected
-from raftkv.server.limits import Inflight
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.pools import CallPool
 from raftkv.server.services.lock_queue import KeyGone, LockQueue, queue_key_range
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.watch.buffers import HistoryGone
@@ -47,8 +47,7 @@ class ElectionService:
         self._node = node
         self._access = access
         self._queue = queue  # candidates queue for a name just as waiters queue for a lock
-        # Counts the open `Observe` streams and enforces their limits. The string names those limits in errors.
-        self.observers = Inflight(OBSERVERS_MAX, OBSERVER_BYTES_MAX, "election_observers")
+        self.observers = CallPool("election_observers", OBSERVERS_MAX, OBSERVER_BYTES_MAX)
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -82,7 +81,7 @@ class ElectionService:
         request = CampaignRequest.FromString(raw)
         caller = self._access.caller(context)
         try:
-            with self._queue.waiters.count_request(len(raw)):  # enforces the limits on waiting calls
+            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):  # enforces the limits on waiting calls
                 held_key = await self._queue.acquire(
                     caller, request.name, request.lease, request.value, deadline_of(context)
                 )
@@ -136,7 +135,7 @@ class ElectionService:
         """Send the leader's key and value now, and again after every proclamation or leader change."""
         request = LeaderRequest.FromString(raw)
         caller = self._access.caller(context)
-        with self.observers.count_request(len(raw)):
+        with self.observers.hold(caller.rate_limit_key, len(raw)):
             async with contextlib.aclosing(self._observe(caller, request.name, deadline_of(context))) as leaders:
                 async for response in leaders:
                     yield response

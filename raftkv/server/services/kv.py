@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
+from functools import partial
 
 from raftkv._pb.kv_pb2 import (
     CompactionRequest,
@@ -25,15 +26,23 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.errors import InvalidField, NotSupported, RequestTimeout, TimeoutKind
+from raftkv.server.errors import (
+    InvalidField,
+    NotSupported,
+    RequestTimeout,
+    ResultWithheld,
+    TimeoutKind,
+    TooManyRequests,
+)
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
-from raftkv.state.results import PutDone, Refusal, Refused, Result
+from raftkv.state.results import Outline, PutDone, Refusal, Refused, Result, Withheld
 from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_delete, check_put, check_range, check_size, check_txn
 
@@ -74,11 +83,11 @@ class KVService:
             ),
         )
 
-    async def range(self, raw: bytes, context: Context) -> bytes:
+    async def range(self, raw: bytes, context: Context) -> Payload:
         """Read keys, linearizably unless the request is `serializable`."""
         request = self.parse_range(raw)
         await self._wait_until_readable(request, context)
-        return await self._reads.range(request)
+        return await self._reads.range(request, context)
 
     async def _wait_until_readable(self, request: RangeRequest, context: Context) -> None:
         caller = self._access.caller(context)
@@ -87,6 +96,8 @@ class KVService:
         else:
             # Ask the leader to announce each commit to this node at once, so that such local reads stay fresh.
             self._node.local_readers.on_read()
+        if context.room.is_full:
+            await context.room.wait()
         caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
@@ -103,30 +114,32 @@ class KVService:
         async for chunk in self._reads.stream(request):
             yield chunk
 
-    async def put(self, raw: bytes, context: Context) -> bytes:
+    async def put(self, raw: bytes, context: Context) -> Payload:
         """Write one key."""
         self.validate_put(raw)
         await self._quota.check_space(len(raw))
-        return self.encode_result(
-            await self._access.caller(context).propose(CommandKind.PUT, raw, deadline_of(context))
-        )
+        return await self._write(CommandKind.PUT, raw, context)
 
-    async def delete_range(self, raw: bytes, context: Context) -> bytes:
+    async def delete_range(self, raw: bytes, context: Context) -> Payload:
         """Delete keys."""
         self.validate_delete(raw)
-        return self.encode_result(
-            await self._access.caller(context).propose(CommandKind.DELETE_RANGE, raw, deadline_of(context))
-        )
+        return await self._write(CommandKind.DELETE_RANGE, raw, context)
 
-    async def txn(self, raw: bytes, context: Context) -> bytes:
+    async def txn(self, raw: bytes, context: Context) -> Payload:
         """Evaluate the comparisons, then run the success or the failure operations."""
         request = self.parse_txn(raw)
         if is_read_only(request):
-            return await self.read_txn(self._access.caller(context), request, deadline_of(context))
+            return await self.read_txn(self._access.caller(context), request, deadline_of(context), context)
+        if self._reads.may_be_too_much_work(request):
+            await self.check_work(self._access.caller(context), request, deadline_of(context))
         if needs_space(request):
             await self._quota.check_space(len(raw))
-        return self.encode_result(
-            await self._access.caller(context).propose(CommandKind.TXN, raw, deadline_of(context))
+        return await self._write(CommandKind.TXN, raw, context)
+
+    async def _write(self, kind: CommandKind, raw: bytes, context: Context) -> Payload:
+        result = await self._access.caller(context).propose(kind, raw, deadline_of(context))
+        return (
+            await self._reads.finish_write(result, context) if type(result) is Outline else self.encode_result(result)
         )
 
     async def compact(self, raw: bytes, context: Context) -> bytes:
@@ -200,14 +213,23 @@ class KVService:
         check_size(len(raw), self._limits)
         self._quota.check_not_corrupt()
 
-    async def read_txn(self, caller: Caller, request: TxnRequest, deadline: float | None) -> bytes:
+    async def read_txn(
+        self, caller: Caller, request: TxnRequest, deadline: float | None, context: Context | None = None
+    ) -> Payload:
         """Run a transaction that only reads."""
         if not is_serializable(request):
             await self._node.read_barrier(deadline)
         else:
             self._node.local_readers.on_read()
+        if context is not None and context.room.is_full:
+            await context.room.wait()
         caller.check_txn(request)
-        return await self._reads.txn(request)
+        return await self._reads.txn(request, context)
+
+    async def check_work(self, caller: Caller, request: TxnRequest, deadline: float | None) -> None:
+        """Refuse a transaction that would keep the replicas busy for too long; see `BackgroundReads.check_work`."""
+        await caller.check_with_catch_up(partial(caller.check_txn, request), deadline)  # the error tells about the keys
+        await self._reads.check_work(request)
 
     async def finish_compact(self, raw: bytes, result: Result, deadline: float | None) -> bytes:
         """Return the response to an applied compaction. With `physical`, first wait for the removal from disk."""
@@ -230,6 +252,14 @@ class KVService:
             header.revision = result.revision
             fill_header(self._node, header)
             return response.SerializeToString()
+        if isinstance(result, Withheld):
+            if result.is_forbidden:
+                raise ResultWithheld(
+                    "the request was already executed, but this user may not read its response", executed="unknown"
+                )
+            error = TooManyRequests("repeated_results")
+            error.executed = "unknown"
+            raise error
         assert isinstance(result, _RESPONSES), "expected the result of a KV command"
         fill_header(self._node, result.header)
         return result.SerializeToString()

@@ -17,9 +17,11 @@ In the messages, `TTL` is etcd's field in whole seconds, and `ttl_ms` is raftkv'
 from __future__ import annotations
 
 import asyncio
+import heapq
 import secrets
 from collections import deque
 from functools import partial
+from itertools import islice
 
 from raftkv._pb.lease_pb2 import (
     LeaseGrantRequest,
@@ -35,16 +37,17 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from raftkv.replica.leases.lessor import LeaseTimeLeft
+from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import WrongVersion
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.pools import ReplicatedPool
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, Stream, deadline_of
 from raftkv.server.services.quota import StorageQuota
 from raftkv.state.commands import CommandKind
-from raftkv.state.leases import TTL_MS_MIN, granted_ttl_ms, keys_of
-from raftkv.state.mvcc import Reader
+from raftkv.state.leases import TTL_MS_MIN, granted_ttl_ms
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.validate import check_lease_grant, check_size
 
@@ -52,6 +55,8 @@ MIN_TTL_IN_ELECTION_TIMEOUTS = 3
 """A TTL is at least this many election timeouts, so that a failover alone never makes a lease expire."""
 NEGATIVE_IDS_FEATURE_LEVEL = 2
 """The first feature level (version of the log entry format) that allows negative lease ids."""
+LEASES_MAX = 1_000_000
+"""The limit on the leases of the cluster. Every node keeps all of them in memory."""
 PENDING_KEEP_ALIVES_MAX = 4_096
 """The node stops reading from a stream while that stream has this many keepalives in flight."""
 
@@ -66,6 +71,8 @@ class LeaseService:
         self._reads = reads  # reads this node's state, in a thread if necessary
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
+        self._listing = asyncio.Lock()  # one copy of all lease ids at a time
+        self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases)
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -83,14 +90,15 @@ class LeaseService:
     async def grant(self, raw: bytes, context: Context) -> bytes:
         """Create a lease."""
         deadline = deadline_of(context)
-        payload = self.build_grant_command(raw)
+        caller = self._access.caller(context)
+        payload = self.build_grant_command(caller, raw)
         await self._quota.check_space(len(raw))
         while True:
-            result = await self._access.caller(context).propose(CommandKind.LEASE_GRANT, payload, deadline)
+            result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             id_exists = isinstance(result, Refusal) and result.code is RefusalCode.LEASE_EXISTS
             if not id_exists or LeaseGrantRequest.FromString(raw).ID:  # an id chosen by the client is never replaced
                 return self.encode_result(result)
-            payload = self.build_grant_command(raw)  # the random id is already in use, so retry with a new one
+            payload = self.build_grant_command(caller, raw)  # the random id is in use, so retry with a new one
 
     async def revoke(self, raw: bytes, context: Context) -> bytes:
         """Revoke a lease and delete its keys."""
@@ -140,11 +148,13 @@ class LeaseService:
             for future in pending_renewals:
                 node.abandon(future)  # the leader's answer is no longer needed
 
-    async def time_to_live(self, raw: bytes, context: Context) -> bytes:
+    async def time_to_live(self, raw: bytes, context: Context) -> Payload:
         """Return a lease's remaining time and, if requested, its keys."""
-        return await self.read_time_to_live(self._access.caller(context), raw, deadline_of(context))
+        return await self.read_time_to_live(self._access.caller(context), raw, deadline_of(context), context)
 
-    async def read_time_to_live(self, caller: Caller, raw: bytes, deadline: float | None) -> bytes:
+    async def read_time_to_live(
+        self, caller: Caller, raw: bytes, deadline: float | None, context: Context | None = None
+    ) -> Payload:
         """Implement `time_to_live` without a gRPC context, so that the Session service can use it too."""
         request = LeaseTimeToLiveRequest.FromString(raw)
         node = self._node
@@ -168,9 +178,8 @@ class LeaseService:
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         if time_left.granted_ms and request.keys:
-            return response.SerializeToString() + await self._reads.in_thread(
-                lambda reader: _encode_keys(reader, request.ID)
-            )
+            keys = await self._reads.lease_keys(request.ID, LeaseTimeToLiveResponse.KEYS_FIELD_NUMBER, context)
+            return payload_of([response.SerializeToString(), *keys])
         return response.SerializeToString()
 
     async def leases(self, raw: bytes, context: Context) -> bytes:
@@ -178,15 +187,17 @@ class LeaseService:
         LeaseLeasesRequest.FromString(raw)  # only to reject a malformed request
         node = self._node
         await node.read_barrier(deadline_of(context))
+        await context.room.wait()
         response = LeaseLeasesResponse()
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
-        lease_ids = list(node.machine.leases)  # a copy for the thread; 100,000 ids block the event loop for only 2 ms
-        return response.SerializeToString() + await self._reads.in_thread(lambda reader: _encode_statuses(lease_ids))
+        async with self._listing:
+            ids = list(node.machine.leases)  # a copy for the thread; 100,000 ids block the event loop for only 2 ms
+            return response.SerializeToString() + await self._reads.in_thread(lambda reader: _encode_statuses(ids))
 
     # The methods below are shared with the Session service.
 
-    def build_grant_command(self, raw: bytes) -> bytes:
+    def build_grant_command(self, caller: Caller, raw: bytes) -> bytes:
         """Validate a grant request, and return the command to propose.
 
         A missing id is replaced with a random one, and a TTL below the minimum is raised to the minimum.
@@ -194,6 +205,7 @@ class LeaseService:
         Raises:
             InvalidRequest: the request or the time to live is too large.
             WrongVersion: the id is negative, and an older node in the cluster would refuse it.
+            TooManyRequests: the cluster has too many leases.
         """
         check_size(len(raw), self._limits)
         request = LeaseGrantRequest.FromString(raw)
@@ -203,9 +215,12 @@ class LeaseService:
             raise WrongVersion(
                 "a member runs an older version of raftkv: upgrade all nodes before using negative lease ids"
             )
+        lease = request.ID or secrets.randbelow((1 << 63) - 1) + 1
+        if lease not in self._node.machine.leases:
+            self.pool.claim(caller.rate_limit_key, lease, self._node.config.request_timeout_s)
         # Build a new message, so that unknown fields from the client do not end up in the Raft log.
         return LeaseGrantRequest(
-            ID=request.ID or secrets.randbelow((1 << 63) - 1) + 1,
+            ID=lease,
             TTL=request.TTL,
             ttl_ms=granted_ttl_ms(request, self._ttl_ms_min),
         ).SerializeToString(deterministic=True)
@@ -248,13 +263,10 @@ class LeaseService:
         return result.SerializeToString()
 
 
-# These functions run in a thread, because the lists may be long. Their result is appended to the rest of the
-# serialized response. Protobuf parses the concatenation as one message.
-
-
-def _encode_keys(reader: Reader, lease: int) -> bytes:
-    return LeaseTimeToLiveResponse(keys=keys_of(reader, lease)).SerializeToString()
-
-
 def _encode_statuses(lease_ids: list[int]) -> bytes:
-    return LeaseLeasesResponse(leases=[LeaseStatus(ID=lease) for lease in sorted(lease_ids)]).SerializeToString()
+    """Encode the list of a `LeaseLeasesResponse`. This runs in a thread, in parts that each hold the GIL briefly."""
+    runs = [sorted(lease_ids[first : first + 10_000]) for first in range(0, len(lease_ids), 10_000)]
+    in_order, parts = heapq.merge(*runs), []
+    while statuses := [LeaseStatus(ID=lease) for lease in islice(in_order, 1000)]:
+        parts.append(LeaseLeasesResponse(leases=statuses).SerializeToString())
+    return b"".join(parts)

@@ -57,7 +57,7 @@ class LockService:
             raise InvalidField("lease", "must not be 0 when fence is set")
         name, lease, deadline = request.name, request.lease, deadline_of(context)
         try:
-            with self._queue.waiters.count_request(len(raw)):  # enforces the limits on waiting calls
+            with self._queue.waiters.hold(caller.rate_limit_key, len(raw)):  # enforces the limits on waiting calls
                 if request.fence:
                     held_key = await self._queue.wait_for_existing_key(caller, name, lease, request.fence, deadline)
                 else:

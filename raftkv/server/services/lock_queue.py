@@ -58,16 +58,17 @@ from raftkv._pb.kv_pb2 import (
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
-from raftkv.server.limits import Inflight, request_limits
+from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi
-from raftkv.server.services.background_reads import LOOP_KEYS_MAX, BackgroundReads
+from raftkv.server.pools import CallPool, ReplicatedPool
+from raftkv.server.services.background_reads import LOOP_COST_MAX, BackgroundReads
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import prefix_end
-from raftkv.state.ranges import RangeTooLong
-from raftkv.state.results import Refusal, RefusalCode, Refused
+from raftkv.state.results import Outline, Refusal, RefusalCode, Refused
+from raftkv.state.steps import TooMuchWork
 from raftkv.state.validate import check_size, check_txn
 
 LEASE_ID_MAX = (1 << 63) - 1
@@ -134,19 +135,26 @@ class LockQueue:
     """Performs the queue operations for all lock and election calls on one node."""
 
     def __init__(
-        self, node: NodeApi, access: Access, reads: BackgroundReads, quota: StorageQuota, hub: WatchHub
+        self,
+        node: NodeApi,
+        access: Access,
+        reads: BackgroundReads,
+        quota: StorageQuota,
+        hub: WatchHub,
+        leases: ReplicatedPool,
     ) -> None:
         self._node = node
         self._access = access  # notifies waiting calls when permissions change
         self._reads = reads  # runs large reads in a thread
         self._quota = quota  # rejects requests while a NOSPACE or CORRUPT alarm is active
         self._hub = hub  # notifies waiting calls when keys are deleted
+        self._leases = leases  # limits the leases that are granted for calls without one
         self._limits = request_limits(node.config)
         self._calls_by_key: dict[bytes, _KeyCalls] = {}
         self._withdrawal_tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
         self._listeners: set[Listener] = set()  # of the calls that are waiting for a change
-        self.waiters = Inflight(WAITERS_MAX, WAITER_BYTES_MAX, kind="lock_waiters")  # errors name the limits by `kind`
+        self.waiters = CallPool("lock_waiters", WAITERS_MAX, WAITER_BYTES_MAX)
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
     async def acquire(
@@ -324,6 +332,7 @@ class LockQueue:
     async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
             lease = secrets.randbelow(LEASE_ID_MAX) + 1
+            self._leases.claim(caller.rate_limit_key, lease, self._node.config.request_timeout_s)
             payload = LeaseGrantRequest(ID=lease, TTL=IMPLICIT_LEASE_TTL_S).SerializeToString()
             result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)
             if not isinstance(result, Refusal):
@@ -474,20 +483,17 @@ class LockQueue:
 
     async def _read_local(self, request: TxnRequest) -> TxnResponse:
         """Execute the ranges in `request` on the local state at a single revision. Large reads run in a thread."""
-        machine = self._node.machine
-        response = TxnResponse()
         try:
-            for op in request.success:
-                response.responses.add(response_range=machine.range(op.request_range, LOOP_KEYS_MAX))
-        except RangeTooLong:  # more than LOOP_KEYS_MAX keys, too many to read on the event loop
-            return TxnResponse.FromString(await self._reads.txn(request))
-        response.header.revision = machine.revision
-        return response
+            return self._node.machine.read_txn(request, LOOP_COST_MAX)
+        except TooMuchWork:
+            return TxnResponse.FromString(bytes(await self._reads.txn(request)))
 
     async def _propose(self, caller: Caller, request: TxnRequest, deadline: float | None) -> TxnResponse:
         result = await caller.propose(CommandKind.TXN, request.SerializeToString(), deadline)
         if isinstance(result, Refusal):
             raise Refused(result)
+        if isinstance(result, Outline):
+            return TxnResponse.FromString(bytes(await self._reads.finish_write(result)))
         assert isinstance(result, TxnResponse)
         return result
 

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 
 import grpc
 
+from raftkv.rpc.buffers import Payload
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
 from raftkv.rpc.server import OverloadCheck
@@ -93,7 +94,7 @@ class ServiceMethod:
     """
 
     name: str
-    call: Callable[[bytes, Context], Awaitable[bytes]] | None = None
+    call: Callable[[bytes, Context], Awaitable[Payload]] | None = None
     stream: Callable[[bytes, Context], AsyncGenerator[bytes, None]] | None = None
     bidi: Callable[[Stream], Awaitable[None]] | None = None
     endless: bool = False
@@ -177,7 +178,7 @@ class MethodRegistry:
 
         return check
 
-    def _handler(self, service: Service, method: ServiceMethod) -> grpc.RpcMethodHandler[bytes, bytes]:
+    def _handler(self, service: Service, method: ServiceMethod) -> grpc.RpcMethodHandler[bytes, Payload]:
         kind = "unary" if method.call else "bidi_stream" if method.bidi else "server_stream"
         counts = self.counts[f"{service.names[0]}/{method.name}"] = MethodCounts((kind, service.names[-1], method.name))
         # The handlers get no (de)serializers, because a request's bytes are proposed to Raft unchanged.
@@ -189,18 +190,18 @@ class MethodRegistry:
         return grpc.unary_stream_rpc_method_handler(self._stream(method, method.stream, counts))
 
     def _unary(
-        self, method: ServiceMethod, call: Callable[[bytes, Context], Awaitable[bytes]], counts: MethodCounts
-    ) -> Callable[[bytes, Context], Awaitable[bytes]]:
+        self, method: ServiceMethod, call: Callable[[bytes, Context], Awaitable[Payload]], counts: MethodCounts
+    ) -> Callable[[bytes, Context], Awaitable[Payload]]:
         node, inflight, rate_limiter = self._node, self._inflight_limit_for(method), self._rate_limiter_for(method)
         # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
         budget = self._admission.write_budget if method.mutates else self._admission.read_budget
         uses_budget = method.inflight_limited or method.waits_for_others
 
-        def dispatch(request: bytes, context: Context) -> Awaitable[bytes]:
+        def dispatch(request: bytes, context: Context) -> Awaitable[Payload]:
             traceparent = context.header("traceparent")
             return handle_traced(request, context, traceparent) if traceparent else handle(request, context)
 
-        async def handle_traced(request: bytes, context: Context, traceparent: str) -> bytes:
+        async def handle_traced(request: bytes, context: Context, traceparent: str) -> Payload:
             trace = RequestTrace(traceparent, method.name, node.config.name)
             try:
                 with trace:
@@ -211,7 +212,7 @@ class MethodRegistry:
                 if not trace.is_finished:
                     trace.finish("CANCELLED")
 
-        async def handle(request: bytes, context: Context) -> bytes:
+        async def handle(request: bytes, context: Context) -> Payload:
             counts.started += 1
             started_at = time.monotonic()
             size = len(request)

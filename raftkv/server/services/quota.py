@@ -14,7 +14,7 @@ import asyncio
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
-from raftkv.server.limits import Inflight
+from raftkv.server.limits import Inflight, stored_results_max
 from raftkv.server.node_api import NodeApi
 from raftkv.state.commands import CommandKind
 
@@ -23,6 +23,8 @@ OVERHEAD_BYTES = 128
 IGNORED_INFLIGHT_BYTES = 64 << 10
 """`_fits` ignores this many bytes of in-flight requests. These bytes may belong to long-running calls that write
 nothing, and a write should not wait for such calls to finish."""
+BOOKKEEPING_BYTES_MAX = 256 << 20
+"""More than the records of the largest number of sessions and leases."""
 APPLIED_POLL_S = 0.005
 """How often `_fits` checks whether earlier writes have been applied."""
 
@@ -34,6 +36,8 @@ class StorageQuota:
         self._node = node
         self._inflight = inflight  # the number and total size of this node's in-flight requests
         self._limit_bytes = node.config.quota_backend_bytes
+        # Keys of this size leave room for the most that sessions and leases can take, which saves adding that up.
+        self._surely_fits_bytes = self._limit_bytes - stored_results_max(self._limit_bytes) - BOOKKEEPING_BYTES_MAX
         self._waiting_writes = 0  # the number of writes in `wait_for_space`
         self._waiting_bytes = 0  # their total size, which is also included in `inflight.bytes`
         self._queue_lock = asyncio.Lock()  # serves the waiting writes one at a time
@@ -89,10 +93,9 @@ class StorageQuota:
         machine = node.machine
         if machine.alarms or machine.is_diverged:
             self._check_alarms()
-        state_size = machine.size
-        # Until the size of the state has been measured, use the size on disk as an estimate.
-        used_bytes = state_size.bytes if state_size.known else node.used_bytes()
-        used_bytes += inflight.bytes + inflight.requests * OVERHEAD_BYTES
+        used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
+        if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:
+            used_bytes += node.used_bytes()
         return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.disk_is_full
 
     def _check_alarms(self) -> None:

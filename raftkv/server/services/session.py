@@ -11,15 +11,18 @@ result for such retries.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cached_property
+from functools import cached_property, partial
 
 from raftkv._pb import session_pb2 as pb
+from raftkv._pb.kv_pb2 import TxnRequest
 from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
-from raftkv.server.auth.access import Access, RequiredLogin
-from raftkv.server.errors import NoSpace
+from raftkv.rpc.buffers import Payload
+from raftkv.server.auth.access import Access, RequiredLogin, refusal_error
+from raftkv.server.errors import InvalidField, NoSpace
 from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
+from raftkv.server.pools import UNKNOWN_OUTCOME_S, ReplicatedPool
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
@@ -28,9 +31,15 @@ from raftkv.server.services.methods import MethodCounts, Service, ServiceMethod,
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
-from raftkv.state.results import Done, Refusal, Refused, Result
+from raftkv.state.results import Done, Outline, Refusal, RefusalCode, Refused, Result
 from raftkv.state.txn import is_read_only, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
+
+SESSIONS_MAX = 50_000
+"""Beyond this many sessions, only callers who hold few get more. The state machine's own limit is twice as high,
+because several nodes may admit requests at the same time."""
+CLOSED_SESSIONS_MAX = 1_000
+"""How many sessions one request may close."""
 
 
 class SessionService:
@@ -63,6 +72,7 @@ class SessionService:
         self._quota = quota
         self._admission = admission
         self._counts = counts
+        self._pool = ReplicatedPool("sessions_max", SESSIONS_MAX, lambda: node.machine.sessions)
         for name in ("Open", "Close"):
             # The metric labels are the call type, the service and the method.
             counts[f"raftkv.v1.Session/{name}"] = MethodCounts(labels=("unary", "raftkv.v1.Session", name))
@@ -127,16 +137,25 @@ class SessionService:
     def _txn(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         txn = self._kv.parse_txn(payload)
         if is_read_only(txn):
-            request.stream.respond_in_task(request, self._kv.read_txn(request.stream.caller, txn, request.deadline))
-        else:
-            self._mutate(
-                request, message, CommandKind.TXN, payload, self._kv.encode_result, uses_space=needs_space(txn)
-            )
+            stream = request.stream
+            stream.respond_in_task(request, self._kv.read_txn(stream.caller, txn, request.deadline, stream.context))
+            return
+        unchecked = txn if self._reads.may_be_too_much_work(txn) else None
+        self._mutate(
+            request,
+            message,
+            CommandKind.TXN,
+            payload,
+            self._kv.encode_result,
+            uses_space=needs_space(txn),
+            unchecked=unchecked,
+        )
 
     def _compact(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         deadline = request.deadline
         self._kv.validate_compact(payload)
         kind, command = _session_command(message, CommandKind.COMPACT, payload)
+        self._check_has_owner(message.session)
 
         async def compact() -> bytes:
             result = await request.stream.caller.propose(kind, command, deadline)
@@ -151,7 +170,7 @@ class SessionService:
     def _lease_grant(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         # If the request has no lease id, `build_grant_command` picks a random one. Should that id be in use already,
         # the grant is refused.
-        command = self._lease.build_grant_command(payload)
+        command = self._lease.build_grant_command(request.stream.caller, payload)
         self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.encode_result, uses_space=True)
 
     def _lease_revoke(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
@@ -167,22 +186,40 @@ class SessionService:
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         request.stream.respond_in_task(
-            request, self._lease.read_time_to_live(request.stream.caller, payload, request.deadline)
+            request,
+            self._lease.read_time_to_live(request.stream.caller, payload, request.deadline, request.stream.context),
         )
 
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))
-        request.encode_result = _encode_open_response
-        kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_OPEN, payload)
+        caller = request.stream.caller
+        kind, command = caller.wrap_with_identity(CommandKind.SESSION_OPEN, payload)
+        holder = caller.rate_limit_key
+        owned = self._node.machine.session_counts[holder] if isinstance(holder, int) else 0
+        resolve = partial(self._pool.resolve, self._pool.claim(holder, None, UNKNOWN_OUTCOME_S, owned))
+
+        def encode(result: Result) -> bytes:
+            resolve(result.session if isinstance(result, SessionOpened) else 0)
+            return _encode_open_response(result)
+
+        request.encode_result, request.on_not_executed = encode, partial(resolve, 0)
         self._node.submit_with_waiter(request, kind, command, request.deadline)
 
     def _close(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         close_request = SessionExpire.FromString(payload)
+        if len(close_request.sessions) > CLOSED_SESSIONS_MAX:
+            raise InvalidField("sessions", f"one request can close at most {CLOSED_SESSIONS_MAX}")
         # Copy only `sessions`. A client must not set `proposer_term`, which marks an expiry proposed by the leader.
         command = SessionExpire(sessions=close_request.sessions).SerializeToString(deterministic=True)
         request.encode_result = _encode_close_response
         kind, command = request.stream.caller.wrap_with_identity(CommandKind.SESSION_EXPIRE, command)
         self._node.submit_with_waiter(request, kind, command, request.deadline)
+
+    def _check_has_owner(self, session: int) -> None:
+        """Refuse a session from before authentication was enabled. Its first caller would become its owner."""
+        machine = self._node.machine
+        if machine.auth.enabled and session not in machine.session_owners and session in machine.sessions:
+            raise refusal_error(self._node, RefusalCode.SESSION_EXPIRED)
 
     def _mutate(
         self,
@@ -193,6 +230,7 @@ class SessionService:
         encode_result: Callable[[Result], bytes],
         *,
         uses_space: bool = False,
+        unchecked: TxnRequest | None = None,
     ) -> None:
         """Submit a command, and respond with its result.
 
@@ -204,6 +242,7 @@ class SessionService:
         Args:
             encode_result: encodes the result as the response.
             uses_space: whether the command needs space in the store.
+            unchecked: the transaction, if it has yet to pass `KVService.check_work`.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
@@ -213,38 +252,35 @@ class SessionService:
         # a client's identity is attached even while authentication is disabled.
         if auth.enabled or (auth.users and request.stream.caller.common_name):
             kind, payload = request.stream.caller.wrap_with_identity(kind, payload)
-        if uses_space:
+            self._check_has_owner(message.session)
+        perhaps_done = may_lack_space = False
+        if uses_space or unchecked is not None:
             perhaps_done = message.perhaps_done and message.session > 0
             try:
-                may_lack_space = self._quota.may_lack_space()  # raises NoSpace if the alarm is already active
+                may_lack_space = uses_space and self._quota.may_lack_space()  # NoSpace: the alarm is already active
             except NoSpace:
                 if not perhaps_done:
                     raise
-                may_lack_space = False
-            if may_lack_space:
-                proposal = self._wait_for_space_and_propose(
-                    request, kind, payload, encode_result, perhaps_done=perhaps_done
-                )
-                request.stream.respond_in_task(request, proposal)
-                return
-        request.encode_result = encode_result
-        self._node.submit_with_waiter(request, kind, payload, request.deadline)
+        if not may_lack_space and unchecked is None:
+            request.encode_result = encode_result
+            self._node.submit_with_waiter(request, kind, payload, request.deadline)
+            return
 
-    async def _wait_for_space_and_propose(
-        self,
-        request: StreamRequest,
-        kind: CommandKind,
-        payload: bytes,
-        encode_result: Callable[[Result], bytes],
-        *,
-        perhaps_done: bool,
-    ) -> bytes:
-        try:
-            await self._quota.wait_for_space(request.size)
-        except NoSpace:
-            if not perhaps_done:
-                raise
-        return encode_result(await self._node.propose(kind, payload, request.deadline))
+        async def wait_and_propose() -> Payload:
+            try:
+                if unchecked is not None:
+                    await self._kv.check_work(request.stream.caller, unchecked, request.deadline)
+                if may_lack_space:
+                    await self._quota.wait_for_space(request.size)
+            except NoSpace:
+                if not perhaps_done:
+                    raise
+            result = await self._node.propose(kind, payload, request.deadline)
+            if isinstance(result, Outline):
+                return await self._reads.finish_write(result, request.stream.context)
+            return encode_result(result)
+
+        request.stream.respond_in_task(request, wait_and_propose())
 
 
 def _session_command(message: pb.SessionRequest, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:

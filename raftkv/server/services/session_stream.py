@@ -33,8 +33,18 @@ import grpc
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.rpc.budget import Budget
+from raftkv.rpc.buffers import Payload, Pieces
+from raftkv.rpc.call import FREE_STREAM_BYTES
 from raftkv.server.auth.access import Caller
-from raftkv.server.errors import DeadlineExceeded, InvalidField, NotSupported, OutOfService, Stopping, TooManyRequests
+from raftkv.server.errors import (
+    DeadlineExceeded,
+    InvalidField,
+    NotSupported,
+    OutOfService,
+    RequestError,
+    Stopping,
+    TooManyRequests,
+)
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
@@ -43,7 +53,8 @@ from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.budgets import MESSAGE_COST
 from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
 from raftkv.server.tracing import RequestTrace
-from raftkv.state.results import Result
+from raftkv.state.responses import field_header
+from raftkv.state.results import Outline, Result
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal
 
@@ -87,6 +98,7 @@ class StreamRequest:
         "future",
         "id",
         "method",
+        "on_not_executed",
         "range_request",
         "route",
         "size",
@@ -103,6 +115,7 @@ class StreamRequest:
         self.size = size  # the payload's length
         self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
         self.encode_result: Callable[[Any], bytes] = bytes  # encodes the result as the response
+        self.on_not_executed: Callable[[], None] | None = None  # called if the node gives up on the command in time
         self.future: asyncio.Future[Any] | None = None  # None if the node delivers the result directly
         self.range_request: RangeRequest | None = None  # set for a linearizable read that waits without a future
 
@@ -119,6 +132,8 @@ class StreamRequest:
 
     def set_exception(self, error: Exception, /) -> None:
         """Respond with an error."""
+        if self.on_not_executed is not None and isinstance(error, RequestError) and error.executed == "no":
+            self.on_not_executed()
         self.stream.fail(self, error)
 
     def cancel(self) -> None:
@@ -169,6 +184,7 @@ class SessionStreamHandler:
         routes: Mapping[int, Route],
     ) -> None:
         self._node = node
+        self.context = stream.context
         self.caller = caller  # the client's identity and permissions
         self._reads = reads  # reads keys from this node's state, in a thread if necessary
         self._admission = admission
@@ -185,8 +201,9 @@ class SessionStreamHandler:
         # Reads that can now be served from this node's state.
         self._ready_reads: deque[tuple[StreamRequest, RangeRequest]] = deque()
         self._running_range_reads = 0  # the number of running multi-key reads
-        self._responses: deque[tuple[int, bytes, pb.SessionError | None]] = deque()  # (request id, payload, error)
+        self._responses: deque[tuple[int, Payload, pb.SessionError | None]] = deque()  # (request id, payload, error)
         self._responses_bytes = 0
+        self._has_counted_queue = False  # whether `_responses_bytes` is part of the server's unsent bytes
         # A rejection (the response to a request that exceeds a limit) need not wait for the next event-loop iteration.
         self._has_unsent_rejections = False
         self._is_send_scheduled = False  # whether `_send` runs in the next event-loop iteration
@@ -238,6 +255,7 @@ class SessionStreamHandler:
             count = len(requests)
             if (
                 count > REQUESTS_PER_BUDGET_CHECK
+                or len(batch.cancelled) > REQUESTS_MAX
                 or self._pending_count + count > REQUESTS_MAX
                 or self._pending_bytes + len(raw) > BYTES_MAX
             ):
@@ -267,8 +285,10 @@ class SessionStreamHandler:
                 self._capacity_freed.clear()
                 await self._capacity_freed.wait()
             self._admit(message, has_budget)
-        for request_id in batch.cancelled:
+        for position, request_id in enumerate(batch.cancelled, 1):
             self._drop(request_id)
+            if position % REQUESTS_MAX == 0:
+                await asyncio.sleep(0)
 
     def _take_budget(self, first: pb.SessionRequest, count: int) -> bool:
         """If `count` requests may start now, charge their budget and return True.
@@ -388,7 +408,7 @@ class SessionStreamHandler:
 
         future.add_done_callback(on_done)
 
-    def respond_in_task(self, request: StreamRequest, call: Coroutine[Any, Any, bytes]) -> asyncio.Task[None]:
+    def respond_in_task(self, request: StreamRequest, call: Coroutine[Any, Any, Payload]) -> asyncio.Task[None]:
         """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task."""
 
         async def await_and_respond() -> None:
@@ -425,6 +445,10 @@ class SessionStreamHandler:
 
     def finish(self, request: StreamRequest, result: Any) -> None:
         """Respond with `result`, encoded by `request.encode_result`."""
+        if type(result) is Outline:
+            # Not at once, because the stream's task group may be shutting down, and the node's turn must not fail.
+            self._loop.call_soon(self._finish_in_task, request, result)
+            return
         self._remove(request)
         try:
             payload = request.encode_result(result)
@@ -432,6 +456,11 @@ class SessionStreamHandler:
             self._queue_error(request, error)
         else:
             self._queue_response(request, payload, error=None)
+
+    def _finish_in_task(self, request: StreamRequest, outline: Outline) -> None:
+        if self._in_flight.get(request.id) is request and not self._is_closed:
+            with contextlib.suppress(RuntimeError):  # the stream is ending, and will drop the request
+                self.respond_in_task(request, self._reads.finish_write(outline, self._stream.context))
 
     def fail(self, request: StreamRequest, error: Exception) -> None:
         """Respond with an error."""
@@ -491,9 +520,9 @@ class SessionStreamHandler:
                 self._remove(request)
                 self._queue_response(request, payload, error=None)
 
-    async def _read_range(self, range_request: RangeRequest) -> bytes:
+    async def _read_range(self, range_request: RangeRequest) -> Payload:
         self.caller.check_read(range_request.key, range_request.range_end)
-        return await self._reads.range(range_request)
+        return await self._reads.range(range_request, self._stream.context)
 
     def _on_range_done(self, _: asyncio.Task[None]) -> None:
         self._running_range_reads -= 1
@@ -520,7 +549,7 @@ class SessionStreamHandler:
             request.trace.finish(status.name)
         self._queue_response(request, payload=b"", error=session_error)
 
-    def _queue_response(self, request: StreamRequest, payload: bytes, error: pb.SessionError | None) -> None:
+    def _queue_response(self, request: StreamRequest, payload: Payload, error: pb.SessionError | None) -> None:
         if error is None:
             route = request.route
             route.counts.ok += 1
@@ -534,8 +563,14 @@ class SessionStreamHandler:
         self._responses.append((request.id, payload, error))
         self._responses_bytes += size
         self._pending_bytes += size
+        if self._responses_bytes > FREE_STREAM_BYTES:
+            self._count_queued()
         if not self._is_send_scheduled:
             self._send_soon()
+
+    def _count_queued(self) -> None:
+        self._has_counted_queue = self._responses_bytes > 0
+        self._stream.context.set_queued_bytes(self._responses_bytes)
 
     def _send_soon(self) -> None:
         if not self._is_send_scheduled:
@@ -565,14 +600,21 @@ class SessionStreamHandler:
         finally:
             self._is_closed = True
 
-    def _next_message(self) -> bytes:
+    def _next_message(self) -> Payload:
         message = pb.SessionResponses()
         add = message.responses.add
         count = size = 0
         responses = self._responses
+        large_response: list[bytes] = []
         while responses and size < MESSAGE_BYTES_MAX:
             request_id, payload, error = responses.popleft()
-            if error is None:
+            if isinstance(payload, Pieces):  # it exceeds MESSAGE_BYTES_MAX, so it is the last response of this message
+                head = pb.SessionResponse(id=request_id).SerializeToString()
+                head += field_header(pb.SessionResponse.PAYLOAD_FIELD_NUMBER, len(payload))
+                outer_head = field_header(pb.SessionResponses.RESPONSES_FIELD_NUMBER, len(head) + len(payload))
+                large_response = [outer_head, head, *payload.parts]
+                size += len(payload)
+            elif error is None:
                 add(id=request_id, payload=payload)
                 size += len(payload)
             else:
@@ -583,4 +625,6 @@ class SessionStreamHandler:
         self._pending_bytes -= size
         self._pending_count -= count
         self._capacity_freed.set()
-        return message.SerializeToString()
+        if self._has_counted_queue:
+            self._count_queued()
+        return Pieces([message.SerializeToString(), *large_response]) if large_response else message.SerializeToString()

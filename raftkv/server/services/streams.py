@@ -17,6 +17,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterator
 
+from raftkv.rpc.buffers import Payload
 from raftkv.rpc.methods import Context  # like `grpc.aio.ServicerContext`
 from raftkv.server.errors import NoLeader, OutOfService, RequestError, Stopping
 from raftkv.server.node_api import NodeApi
@@ -97,11 +98,11 @@ class Stream:
         """Whether responses are backed up. The cause is a slow client or a full socket buffer."""
         return self.context.blocked
 
-    def send(self, *responses: bytes) -> None:
+    def send(self, *responses: Payload) -> None:
         """Send responses in one write, without waiting. The stream must not be `blocked`."""
         self.context.send(*responses)
 
-    async def write(self, *responses: bytes) -> None:
+    async def write(self, *responses: Payload) -> None:
         """Send responses in one write, and wait while the stream is blocked.
 
         Raises:

@@ -13,15 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Hashable
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.config import MIB
-from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import REFUSALS  # the gRPC code and message for each kind of `Refused` error
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.pools import CallPool
 from raftkv.server.services.admission import Admission, RateLimiter
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream
@@ -65,7 +67,8 @@ class WatchService:
         self._waker = StreamWaker(asyncio.get_running_loop().call_soon)  # wakes streams that have responses to write
         self._limits = request_limits(node.config)
         self._header_cache: dict[tuple[int, int, int], bytes] = {}  # encoded headers, by (revision, term, leader)
-        self.stream_count = 0  # the number of open streams
+        self.streams = CallPool("watch_streams", STREAMS_MAX)
+        self.watches = CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -77,12 +80,15 @@ class WatchService:
     async def watch(self, stream: Stream) -> None:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
         caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
-        if self.stream_count >= STREAMS_MAX:
-            raise TooManyRequests("watch_streams_max")  # the name of the limit that was reached
-        self.stream_count += 1
+        with self.streams.hold(caller.rate_limit_key):
+            await self._serve(stream, caller)
+
+    async def _serve(self, stream: Stream, caller: Caller) -> None:
         rate_limiter = self._admission.rate_limiter
         buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
-        watches = _Watches(self._hub, buffer, self._limits, self._node.config.watch_progress_notify_interval)
+        buffer.on_overfull = stream.context.set_queued_bytes
+        interval_s = self._node.config.watch_progress_notify_interval
+        watches = _Watches(self._hub, buffer, self._limits, interval_s, self.watches, caller.rate_limit_key)
         try:
             # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
             with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
@@ -100,7 +106,6 @@ class WatchService:
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
-            self.stream_count -= 1
             watches.close()
             buffer.close()
 
@@ -127,7 +132,7 @@ async def _write_responses(
     """Write the responses in `buffer` to the stream, until this task is cancelled."""
     bytes_since_yield = 0
     while True:
-        batch: list[bytes] = []
+        batch: list[Payload] = []
         batch_bytes = 0
         # `pop` returns one response. It has several fragments only if the watch has the option `fragment`.
         while batch_bytes < WRITE_BATCH_BYTES and (fragments := tuple(buffer.pop())):
@@ -145,6 +150,10 @@ async def _write_responses(
             await buffer.wait()
 
 
+def _key_bytes(watch: Watcher) -> int:
+    return len(watch.key) + len(watch.stop or b"")
+
+
 def _status_text(error: Refused) -> str:
     """Format an error as grpc-go does, because etcd clients compare `cancel_reason` with that exact text."""
     status = REFUSALS[error.refusal.code]
@@ -160,11 +169,16 @@ class _Watches:
         buffer: StreamBuffer,
         limits: RequestLimits = DEFAULT_LIMITS,
         progress_interval_s: float = 600.0,
+        pool: CallPool | None = None,
+        holder: Hashable = "",
     ) -> None:
         """
         Args:
             progress_interval_s: a watch with `progress_notify` gets a progress report after being idle this long.
+            pool: counts the watches of all streams, and the bytes of their keys. These count for `holder`.
         """
+        self._pool = pool or CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
+        self._holder = holder
         self._limits = limits
         self._progress_interval_s = progress_interval_s
         self._hub = hub
@@ -213,7 +227,10 @@ class _Watches:
             self._buffer.respond(self._revision(), watch_id=INVALID_ID)
 
     def close(self) -> None:
-        """Stop the progress reports."""
+        """Stop the progress reports, and give the watches back to the pool."""
+        self._pool.calls.add(self._holder, -len(self._by_id))
+        self._pool.bytes.add(self._holder, -sum(map(_key_bytes, self._by_id.values())))
+        self._by_id.clear()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -242,10 +259,15 @@ class _Watches:
             no_delete=WatchCreateRequest.NODELETE in filters,
         )
         self._by_id[watch_id] = watch
+        self._count(watch, 1)
         self._buffer.ids[watch] = (watch_id, request.fragment)  # the buffer needs both to encode the responses
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
             self._schedule_progress_report()
+
+    def _count(self, watch: Watcher, sign: int) -> None:
+        self._pool.calls.add(self._holder, sign)
+        self._pool.bytes.add(self._holder, sign * _key_bytes(watch))
 
     def _refuse(self, reason: str) -> None:
         self._buffer.respond(self._revision(), watch_id=INVALID_ID, created=True, canceled=True, cancel_reason=reason)
@@ -263,9 +285,9 @@ class _Watches:
             return COMPACTED
         if request.watch_id and request.watch_id in self._by_id:
             return DUPLICATE_ID
-        if len(self._hub) >= WATCHES_MAX:
+        if not self._pool.calls.allows(self._holder):
             return TOO_MANY_WATCHES
-        if self._hub.key_bytes >= KEY_BYTES_MAX:
+        if not self._pool.bytes.allows(self._holder, len(request.key) + len(range_end or request.key)):
             return KEYS_TOO_LARGE
         return ""
 
@@ -285,7 +307,7 @@ class _Watches:
         self._buffer.respond(self._revision(), watch_id=watch_id, canceled=True, cancel_reason=reason)
 
     def _on_cancelled(self, watch_id: int) -> None:
-        del self._by_id[watch_id]
+        self._count(self._by_id.pop(watch_id), -1)
         self._with_progress_notify.discard(watch_id)
 
     def _schedule_progress_report(self) -> None:

@@ -55,6 +55,11 @@ class SpooledBackup:
         """Do nothing: the spool decides how long the file is kept."""
 
 
+APPLY_POLL_S = 0.005
+APPLY_POLLS = 200
+"""How long a new snapshot waits for a moment between two batches of entries, in which the files can be copied."""
+
+
 class SnapshotSender:
     """Sends the snapshots that Raft requests. At most one transfer per peer runs at a time."""
 
@@ -125,12 +130,15 @@ class SnapshotSender:
                     self._spool.discard()
                 else:
                     return file
+            for _ in range(APPLY_POLLS):
+                if storage.machine.is_applying:
+                    await asyncio.sleep(APPLY_POLL_S)
             try:
                 return await self._write_in_worker()
             except WorkerFailed as error:
                 # Fall back to writing the file here, in a thread of this process.
                 structlog.get_logger().warning("snapshot_written_here", reason=str(error))
-            meta, view = self._current_meta(), storage.state.view()  # a point-in-time view
+            meta, view = self._current_meta(), storage.machine.view()  # a point-in-time view
             try:
                 return await to_thread_uncancellable(self._spool.create, view, meta)
             finally:
@@ -141,6 +149,8 @@ class SnapshotSender:
 
         If a thread of this process wrote the file, it would hold the GIL and delay requests.
         """
+        if self._storage.machine.is_applying:
+            raise WorkerFailed("the state's files may hold a part of a large command")
         state, meta = self._storage.state, self._current_meta()
         # `STATE_KEY` is the key of the state's header record, which changes with every write. The worker uses that
         # record to check that the copy is at `meta.index`.

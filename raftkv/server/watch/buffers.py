@@ -19,9 +19,11 @@ from types import TracebackType
 from typing import Self
 
 from raftkv._pb.watch_pb2 import WatchResponse
+from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.errors import Stopping
-from raftkv.server.watch.change import WatchChange, varint
+from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher, WatchHub
+from raftkv.state.responses import varint
 
 STREAM_BYTES_MAX = 256 * 1024
 LISTENER_BYTES_MAX = 256 * 1024
@@ -114,6 +116,8 @@ class StreamBuffer:
         service clears this set at the start of each period."""
         self.on_cancelled: Callable[[int], None] = lambda watch_id: None
         """Called with the id of each watch that the hub cancels."""
+        self.on_overfull: Callable[[int], None] = lambda size: None
+        """Called when the bytes change that a large revision has added beyond the buffer's limit."""
         self.bytes = 0
         """Size of all queued responses."""
         self._queue: deque[_PendingResponse | bytes] = deque()
@@ -172,6 +176,12 @@ class StreamBuffer:
         self.respond(self._hub.revision, watch_id=watch_id, canceled=True, compact_revision=compact_revision)
         self.on_cancelled(watch_id)
 
+    def on_too_large(self, watch: Watcher, reason: str) -> None:
+        """Tell the client that the watch is cancelled, and why."""
+        watch_id = self.forget(watch)
+        self.respond(self._hub.revision, watch_id=watch_id, canceled=True, cancel_reason=reason)
+        self.on_cancelled(watch_id)
+
     def on_shutdown(self) -> None:
         """Handle the node's shutdown."""
         self._stopping = True
@@ -213,7 +223,7 @@ class StreamBuffer:
         """Return whether the watch has a queued response that is not full yet."""
         return watch in self._open_responses
 
-    def pop(self) -> Iterable[bytes]:
+    def pop(self) -> Iterable[Payload]:
         """Dequeue the next response and return its serialized fragments (usually one), or () if there is none."""
         if not self._queue:
             self._changed.clear()
@@ -256,6 +266,8 @@ class StreamBuffer:
     def _add_bytes(self, size: int) -> None:
         self.bytes += size
         self._hub.buffered_bytes += size
+        if max(self.bytes, self.bytes - size) > 2 * self._bytes_max:
+            self.on_overfull(max(0, self.bytes - 2 * self._bytes_max))
         # While a buffer is full, the hub delivers nothing to it. When the hub learns of free capacity, it reads the
         # missed changes from the database. That read is expensive, so tell the hub only when half the buffer is free.
         if size < 0 and self.bytes <= self._bytes_max // 2:
@@ -263,13 +275,13 @@ class StreamBuffer:
                 self._drained.set()
             self._hub.on_sink_drained(self)
 
-    def _fragments(self, response: _PendingResponse) -> Iterator[bytes]:
+    def _fragments(self, response: _PendingResponse) -> Iterator[Payload]:
         prefix = self._encode_header(response.through_revision)
         if response.watch_id:
             prefix += _WATCH_ID_TAG + varint(response.watch_id)
         events = response.events
         if not response.accepts_fragments or len(events) < 2 or len(prefix) + response.size < FRAGMENT_BYTES:
-            yield prefix + b"".join(events)
+            yield payload_of([prefix, *events])
             return
         begin = 0
         while begin < len(events):
@@ -277,12 +289,12 @@ class StreamBuffer:
             while end < len(events) and size + len(events[end]) < FRAGMENT_BYTES:
                 size += len(events[end])
                 end += 1
-            yield prefix + (_FRAGMENT_FIELD if end < len(events) else b"") + b"".join(events[begin:end])
+            yield payload_of([prefix, _FRAGMENT_FIELD if end < len(events) else b"", *events[begin:end]])
             begin = end
 
 
 class HistoryGone(Exception):
-    """The changes that a listener needs next were compacted. Read the current state instead."""
+    """The changes that a listener needs next were compacted, or are too many. Read the current state instead."""
 
 
 class Listener:
@@ -353,6 +365,9 @@ class Listener:
         return LISTENER_BYTES_MAX - self._bytes
 
     def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
+        if isinstance(changes[0], PackedChanges):  # reading the current state is quicker than looking at these
+            self.fail(HistoryGone(through_revision))
+            return
         self._changes.extend(changes)
         self._bytes += sum(len(change.encoded(prev_kv=False)) for change in changes)
         self._changed.set()
@@ -360,6 +375,9 @@ class Listener:
     def on_compacted(self, watch: Watcher, compact_revision: int) -> None:
         self._error = HistoryGone(compact_revision)
         self._changed.set()
+
+    def on_too_large(self, watch: Watcher, reason: str) -> None:
+        self.fail(HistoryGone(reason))
 
     def on_shutdown(self) -> None:
         self._error = Stopping()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftkv._pb.common_pb2 import Event
+from raftkv.state.responses import varint
 
 _EVENTS_TAG = b"\x5a"  # field 11 of WatchResponse, length-delimited
 
@@ -33,15 +34,17 @@ class WatchChange:
         return self._without_prev_kv
 
 
-def varint(number: int) -> bytes:
-    """Encode a number as protobuf encodes an int64."""
-    number &= 0xFFFF_FFFF_FFFF_FFFF
-    out = bytearray()
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)
+class PackedChanges(WatchChange):
+    """Several events of one very large revision, encoded for watches with the same options. It has no `event`."""
+
+    __slots__ = ()
+
+    def __init__(self, revision: int, encoded: bytes) -> None:
+        self.revision = revision
+        self._without_prev_kv = encoded
+
+    def encoded(self, prev_kv: bool) -> bytes:
+        return self._without_prev_kv or b""
 
 
 def _encode_events_field(event: Event) -> bytes:

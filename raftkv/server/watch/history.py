@@ -4,6 +4,7 @@ A watch is *unsynced* while it is behind the current revision, because it starte
 The *hub* (`WatchHub`) owns all watches of a node. It uses this module to bring unsynced watches up to date.
 
 A *chunk* is the unit of reading: a run of consecutive revisions, read once for a group of watches at similar revisions.
+A revision that is too large for a chunk is *packed*: its events are encoded at once, and kept in no other form.
 A *slice* is the unit of rate limiting: about `SLICE_BYTES` of delivered changes.
 
 Sending a thousand clients their whole backlog at once would delay puts. So while the node is receiving writes, it
@@ -17,8 +18,10 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.server.watch.change import WatchChange
+from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.matcher import Matcher
+from raftkv.state.keys import CHANGE_ID
+from raftkv.state.steps import TooMuchWork
 
 if TYPE_CHECKING:
     from raftkv.server.watch.hub import Watcher
@@ -32,6 +35,12 @@ THREAD_REVISIONS_MAX = 4096
 
 CHUNK_BYTES_MAX = 64 * 1024
 """A chunk is full once its changes to watched keys exceed this size."""
+
+LOOP_COST_MAX = 1_000
+THREAD_COST_MAX = 20_000
+"""The most work in reading a chunk, in the units of `raftkv.state.steps`."""
+PACKED_BYTES_MAX = 16 << 20
+"""In a packed revision, all watches but one share this many bytes. Those that do not fit wait for another chunk."""
 
 CHUNK_WATCHES_MAX = 1_024
 """The maximum number of watches that share one chunk."""
@@ -95,6 +104,14 @@ class HistoryPacer:
         return max(0.0, self._paused_until - now) if now < self._busy_until else 0.0
 
 
+Shape = tuple[bytes, bytes | None, bool, bool, bool]
+"""Watches with the same range and options get the same events."""
+
+
+def _shape_of(watch: Watcher) -> Shape:
+    return watch.key, watch.stop, watch.prev_kv, watch.no_put, watch.no_delete
+
+
 class HistoryChunk(NamedTuple):
     """The changes to watched keys within a run of consecutive revisions."""
 
@@ -102,9 +119,24 @@ class HistoryChunk(NamedTuple):
     changes: dict[tuple[bytes, bytes | None], list[WatchChange]]
     """The changes for each watched (key, stop) range, in revision order. `stop` is the exclusive end, or None for no
     upper bound."""
+    packed: dict[Shape, list[WatchChange] | None] | None = None
+    """In place of `changes`, if the chunk is one packed revision. None marks events that exceed the limit."""
+
+    def covers(self, watch: Watcher) -> bool:
+        """Return whether the chunk was read for this watch."""
+        return self.packed is None or (_shape_of(watch) in self.packed and watch.next_revision <= self.last_revision)
+
+    def is_too_large_for(self, watch: Watcher) -> bool:
+        return self.packed is not None and self.packed[_shape_of(watch)] is None
+
+    def candidates_for(self, watch: Watcher) -> int:
+        """Return how many changes `changes_for` has to look at."""
+        return len(self.changes.get((watch.key, watch.stop), ()))
 
     def changes_for(self, watch: Watcher) -> list[WatchChange]:
         """Return the changes in the watch's range that pass its filters and have not been delivered to it yet."""
+        if self.packed is not None:
+            return self.packed[_shape_of(watch)] or []
         changes = self.changes.get((watch.key, watch.stop), ())
         return [change for change in changes if change.revision >= watch.next_revision and watch.wants(change.event)]
 
@@ -115,34 +147,104 @@ class ChunkPlan:
     `read` may run in a thread, so it uses no data that the event loop changes.
     """
 
-    __slots__ = ("_matcher", "_prev_kv", "_revisions_max", "first_revision", "watches")
+    __slots__ = (
+        "_first_watches",
+        "_matcher",
+        "_prev_kv",
+        "_revision_bytes_max",
+        "_revisions_max",
+        "first_revision",
+        "watches",
+    )
 
-    def __init__(self, watches: Sequence[Watcher], revisions_max: int) -> None:
+    def __init__(self, watches: Sequence[Watcher], revisions_max: int, revision_bytes_max: int = 1 << 30) -> None:
         self.first_revision = min(watch.next_revision for watch in watches)  # the first revision to read
         self.watches = watches
         one_watch_per_range = {(watch.key, watch.stop): watch for watch in watches}
         self._matcher = Matcher(one_watch_per_range.values())  # finds the ranges that contain a given key
         self._prev_kv = any(watch.prev_kv for watch in watches)
         self._revisions_max = revisions_max
+        self._revision_bytes_max = revision_bytes_max
+        self._first_watches = [watch for watch in watches if watch.next_revision == self.first_revision]
 
     def read(self, reader: Reader) -> HistoryChunk:
         """Read the chunk from `reader`, a view of the key space at one moment."""
+        try:
+            return self.read_small(reader, THREAD_COST_MAX)
+        except TooMuchWork:
+            return self._pack_first_revision(reader)
+
+    def read_small(self, reader: Reader, cost_max: int) -> HistoryChunk:
+        """Like `read`, but raise TooMuchWork if the first revision alone costs more than `cost_max`."""
         match, is_watched = self._matcher.match, self._matcher.watched_predicate()
         changes: dict[tuple[bytes, bytes | None], list[WatchChange]] = {}
         remaining_revisions = self._revisions_max
-        matched_bytes = 0
-        for revision, events in reader.changes(
-            self.first_revision, remaining_revisions, prev_kv=self._prev_kv, key_filter=is_watched
-        ):
-            for event in events:
-                change = WatchChange(revision, event)
-                for watch in match(event.kv.key):
-                    changes.setdefault((watch.key, watch.stop), []).append(change)
-                matched_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
-            remaining_revisions -= 1
-            if not remaining_revisions or matched_bytes > CHUNK_BYTES_MAX:
-                return HistoryChunk(revision, changes)
+        matched_bytes = last_revision = 0
+        try:
+            for last_revision, events in reader.changes(
+                self.first_revision,
+                remaining_revisions,
+                prev_kv=self._prev_kv,
+                key_filter=is_watched,
+                cost_max=cost_max / self._matcher.lookup_cost,
+            ):
+                for event in events:
+                    change = WatchChange(last_revision, event)
+                    for watch in match(event.kv.key):
+                        changes.setdefault((watch.key, watch.stop), []).append(change)
+                    matched_bytes += len(event.kv.key) + len(event.kv.value) + len(event.prev_kv.value)
+                remaining_revisions -= 1
+                if not remaining_revisions or matched_bytes > CHUNK_BYTES_MAX:
+                    return HistoryChunk(last_revision, changes)
+        except TooMuchWork:
+            if not last_revision:
+                raise
+            return HistoryChunk(last_revision, changes)
         return HistoryChunk(reader.revision, changes)
+
+    def _pack_first_revision(self, reader: Reader) -> HistoryChunk:
+        revision = self.first_revision
+        watches = list({_shape_of(watch): watch for watch in self._first_watches}.values())
+        first_watch, matcher = watches[0], Matcher(watches)
+        packs = {watch: _Pack(revision) for watch in watches}
+        shared_bytes = 0
+        for change_id, record, key in reader.changed_keys(revision, revision):
+            if not (matches := matcher.match(key)):
+                continue
+            prev_kv = any(watch.prev_kv for watch in matches)
+            change = WatchChange(revision, reader.event(revision, CHANGE_ID.unpack(change_id)[1], record, key, prev_kv))
+            for watch in [watch for watch in matches if watch.wants(change.event)]:
+                encoded = change.encoded(watch.prev_kv)
+                packs[watch].add(encoded)
+                if watch is first_watch:
+                    if packs[watch].size > self._revision_bytes_max:
+                        return HistoryChunk(revision, {}, {_shape_of(watch): None})
+                elif (shared_bytes := shared_bytes + len(encoded)) > PACKED_BYTES_MAX:
+                    shared_bytes -= packs.pop(watch).size
+                    matcher.discard(watch)
+        return HistoryChunk(revision, {}, {_shape_of(watch): pack.finish() for watch, pack in packs.items()})
+
+
+class _Pack:
+    """Collects the encoded events of one revision for one shape."""
+
+    def __init__(self, revision: int) -> None:
+        self.size = 0
+        self._revision = revision
+        self._changes: list[WatchChange] = []
+        self._rest = bytearray()
+
+    def add(self, encoded: bytes) -> None:
+        self._rest += encoded
+        self.size += len(encoded)
+        if len(self._rest) >= CHUNK_BYTES_MAX:
+            self.finish()
+
+    def finish(self) -> list[WatchChange]:
+        if self._rest:
+            self._changes.append(PackedChanges(self._revision, bytes(self._rest)))
+            self._rest.clear()
+        return self._changes
 
 
 class ChunkDelivery:

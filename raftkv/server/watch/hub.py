@@ -6,7 +6,10 @@ Each watch delivers into a bounded buffer, called its *sink*. A watch is in one 
     BLOCKED    It waits for its sink to drain, and then becomes UNSYNCED.
     UNSYNCED   It catches up, and then becomes SYNCED. If its next revision was compacted, it is cancelled instead.
 
-After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches.
+After entries are applied, the hub reads the new changes from the state once and delivers them to all synced watches. If
+that is too much for one turn, it only *sorts out* the watches that the changes concern, in steps, and makes them
+unsynced.
+
 Unsynced watches are served round-robin from the history, one *chunk* of consecutive revisions at a time. Small chunks
 are read on the event loop and large ones in a thread. A *pacer* limits the rate of this catching up. A watch that
 starts in the past is initially unsynced.
@@ -25,9 +28,10 @@ Invariants (docs/invariants.md has the full list, as entries W1 to W8):
 from __future__ import annotations
 
 import concurrent.futures
+import contextlib
 import enum
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Protocol
 
 from raftkv._pb.common_pb2 import Event
@@ -35,6 +39,7 @@ from raftkv.server.errors import Stopping
 from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
     CHUNK_WATCHES_MAX,
+    LOOP_COST_MAX,
     LOOP_REVISIONS_MAX,
     READ_COST_BYTES,
     THREAD_REVISIONS_MAX,
@@ -46,12 +51,20 @@ from raftkv.server.watch.history import (
 from raftkv.server.watch.matcher import Matcher, remove_from_group
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
+from raftkv.state.steps import BYTES_PER_COST, Steps, TooMuchWork
 
 BUFFERED_BYTES_MAX = 16 * 1024 * 1024
 """The limit on the total bytes in the sinks of all client streams.
 
 Even at the limit, an empty sink accepts one response, so that slow clients cannot starve a client that keeps up.
 """
+DELIVERY_COST_MAX = 40_000
+"""The most work in one delivery to synced watches. One unit is one change for one watch, or about a microsecond."""
+READ_COST_MAX = 6_000
+"""The most work in reading the changes for that delivery, in the units of `raftkv.state.steps`."""
+WATCH_COST = 4
+SORTING_STEP_COST = 4_000
+ROOM_POLL_S = 0.02
 
 
 class State(enum.Enum):
@@ -76,6 +89,10 @@ class Sink(Protocol):
 
     def on_compacted(self, watch: Watcher, compact_revision: int) -> None:
         """Handle the cancellation of a watch whose next revision has been compacted."""
+        ...
+
+    def on_too_large(self, watch: Watcher, reason: str) -> None:
+        """Handle the cancellation of a watch whose next revision does not fit into a response."""
         ...
 
     def on_shutdown(self) -> None:
@@ -132,6 +149,8 @@ class WatchHub:
         fatal: Callable[[BaseException], None],
         loop_revisions_max: int = LOOP_REVISIONS_MAX,
         on_watched: Callable[[bool], None] = lambda watched: None,
+        revision_bytes_max: int = 1 << 30,
+        make_room: Callable[[int], bool] = lambda size: True,
     ) -> None:
         """
         Args:
@@ -140,6 +159,8 @@ class WatchHub:
             fatal: called with any unexpected error, to terminate the node.
             loop_revisions_max: a backlog of up to this many revisions is read on the event loop, not in a thread.
             on_watched: called with True when the first watch is added, and with False when the last one is removed.
+            revision_bytes_max: a watch is cancelled if its events of one revision are larger.
+            make_room: returns whether the node can hold a response of this size now.
         """
         self._get_machine = machine
         self._machine = machine()
@@ -148,13 +169,16 @@ class WatchHub:
         self._fatal = fatal
         self._loop_revisions_max = loop_revisions_max
         self._on_watched = on_watched
+        self._revision_bytes_max = revision_bytes_max
+        self._make_room = make_room
         self.revision = self._machine.revision
-        """The revision up to which synced watches have received all changes."""
+        """The revision up to which synced watches have received all changes, unless they are being sorted out."""
+        self._sorting: Steps[None] | None = None
+        self._unsorted_revision = self._sorted_revision = 0  # the first and the last revision that `_sorting` covers
+        self._is_waiting_for_room = False
         self.buffered_bytes = 0
         """The total bytes buffered for all client streams. Their sinks update this number."""
         self._watches: dict[Watcher, None] = {}  # dicts with None values serve as ordered sets
-        self.key_bytes = 0
-        """The total length of all watched keys. Keys can be very long, so the gRPC Watch service limits this total."""
         self._synced = Matcher()  # the synced watches, indexed by key range
         self._prev_kv_watch_count = 0  # how many synced watches want previous values
         self._unsynced: dict[Watcher, None] = {}
@@ -202,7 +226,6 @@ class WatchHub:
         watch = Watcher(sink, key, stop, start_revision, prev_kv, (no_put, no_delete))
         watch.next_revision = start_revision or self.revision + 1
         self._watches[watch] = None
-        self.key_bytes += len(key) + len(stop or b"")
         self._insert(watch)
         return watch
 
@@ -212,8 +235,8 @@ class WatchHub:
             self._detach(watch)
             watch.state = State.GONE
             del self._watches[watch]
-            self.key_bytes -= len(watch.key) + len(watch.stop or b"")
             if not self._watches:
+                self._sorting = None
                 self._on_watched(False)
 
     def current_revision(self) -> int:
@@ -227,7 +250,7 @@ class WatchHub:
         `self.revision + 1` counts as up to date, because its client already has all earlier changes. A watch that
         starts further in the future does not count as up to date.
         """
-        return watch.state is State.SYNCED and watch.start_revision <= self.revision + 1
+        return self._sorting is None and watch.state is State.SYNCED and watch.start_revision <= self.revision + 1
 
     def deliver_changes(self) -> None:
         """Deliver new changes. Call this after applying entries or installing a snapshot, before other code runs."""
@@ -243,7 +266,12 @@ class WatchHub:
             return
         self.revision = revision
         self._pacer.on_write()
-        reader = machine.reader()
+        if self._sorting is None and not self._deliver_at_once(first_revision, revision):
+            self._begin_sorting(first_revision, has_all_changes=True)
+
+    def _deliver_at_once(self, first_revision: int, revision: int) -> bool:
+        """Deliver these revisions to the synced watches. If that is too much work, do nothing and return False."""
+        reader = self._machine.reader()
         # One batch of applied entries may write revisions 10 to 12 and then compact to 12. The watches still need 10
         # and 11, so lower the reader's compact revision. Those revisions are still in the database: this batch's
         # compaction deletes data only later, in the background, and earlier batches compacted only older revisions.
@@ -251,14 +279,64 @@ class WatchHub:
         changes_by_watch: dict[Watcher, list[WatchChange]] = {}
         watches_of_key, is_watched = self._synced.match, self._synced.watched_predicate()
         count, prev_kv = revision - first_revision + 1, self._prev_kv_watch_count > 0
-        for change_revision, events in reader.changes(first_revision, count, prev_kv=prev_kv, key_filter=is_watched):
-            for event in events:
-                change = WatchChange(change_revision, event)
-                for watch in watches_of_key(event.kv.key):
-                    if change_revision >= watch.next_revision and watch.wants(event):
-                        changes_by_watch.setdefault(watch, []).append(change)
+        read_cost_max, cost = READ_COST_MAX / self._synced.lookup_cost, 0
+        try:
+            for change_revision, events in reader.changes(
+                first_revision, count, prev_kv=prev_kv, key_filter=is_watched, cost_max=read_cost_max
+            ):
+                for event in events:
+                    change, watches = WatchChange(change_revision, event), watches_of_key(event.kv.key)
+                    cost += len(watches)
+                    if cost + WATCH_COST * max(len(changes_by_watch), len(watches)) > DELIVERY_COST_MAX:
+                        return False
+                    for watch in watches:
+                        if change_revision >= watch.next_revision and watch.wants(event):
+                            changes_by_watch.setdefault(watch, []).append(change)
+        except TooMuchWork:
+            return False
         for watch, changes in changes_by_watch.items():
             self._deliver(watch, changes, revision)
+        return True
+
+    def _begin_sorting(self, first_revision: int, *, has_all_changes: bool) -> None:
+        """Sort out the synced watches that the revisions from `first_revision` on may concern."""
+        reader = self._machine.reader(self._machine.view()) if has_all_changes else None
+        self._unsorted_revision, self._sorted_revision = first_revision, self.revision
+        self._sorting = self._sort_out(reader, first_revision, self.revision)
+        self._loop.call_soon(self._sorting_step)
+
+    def _sort_out(self, reader: Reader | None, first_revision: int, last_revision: int) -> Steps[None]:
+        groups: Iterable[tuple[Sequence[Watcher], int]] = [(list(self._watches), 0)]
+        if reader is not None:
+            changes = reader.changed_keys(first_revision, last_revision)
+            groups = ((self._synced.match(key), len(record) // BYTES_PER_COST) for _, record, key in changes)
+        for watches, cost in groups:
+            yield cost + 2 * self._synced.lookup_cost + len(watches) // 8
+            for watch in watches:
+                if watch.state is State.SYNCED and watch.next_revision <= last_revision:
+                    self._unsync(watch, first_revision)
+                    yield WATCH_COST
+            if not self._synced:
+                return
+
+    def _sorting_step(self) -> None:
+        if self._sorting is None or self._closed:
+            return
+        cost = 0
+        try:
+            for step_cost in self._sorting:
+                if (cost := cost + step_cost) >= SORTING_STEP_COST:
+                    self._loop.call_soon(self._sorting_step)
+                    return
+            self._sorting, first_revision = None, self._sorted_revision + 1
+            if first_revision <= self.revision:  # these were applied meanwhile, and may have been compacted since
+                has_all_changes = self._machine.compact_revision < first_revision
+                if not has_all_changes or not self._deliver_at_once(first_revision, self.revision):
+                    self._begin_sorting(first_revision, has_all_changes=has_all_changes)
+        except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
+            self._fatal(error)
+        finally:
+            self._schedule_step()
 
     def on_sink_drained(self, sink: Sink) -> None:
         """Let the blocked watches of `sink` catch up. A sink calls this when it has free capacity again."""
@@ -270,6 +348,7 @@ class WatchHub:
     def close(self) -> None:
         """Stop delivering changes and notify all sinks, because the node is shutting down."""
         self._closed = True
+        self._sorting = None
         for sink in {watch.sink: None for watch in self._watches}:
             sink.on_shutdown()
 
@@ -296,14 +375,20 @@ class WatchHub:
         elif watch.state is State.BLOCKED:
             remove_from_group(self._blocked, watch.sink, watch)
 
+    def _unsync(self, watch: Watcher, first_revision: int) -> None:
+        """Let a synced watch catch up, from `first_revision` at the earliest."""
+        self._detach(watch)
+        watch.next_revision = max(watch.next_revision, first_revision)
+        watch.state = State.UNSYNCED
+        self._unsynced[watch] = None
+
     def _switch_machine(self, machine: StateMachine) -> None:
         """Go on after a snapshot or a jump. Synced watches become unsynced, so that they catch up or are cancelled."""
         assert machine.revision >= self.revision, "the installed snapshot is older than the state it replaces"
+        first_revision = self.revision + 1 if self._sorting is None else self._unsorted_revision
+        self._sorting = None
         for watch in [watch for watch in self._watches if watch.state is State.SYNCED]:
-            self._detach(watch)
-            watch.next_revision = max(watch.next_revision, self.revision + 1)
-            watch.state = State.UNSYNCED
-            self._unsynced[watch] = None
+            self._unsync(watch, first_revision)
         self._machine = machine
         self.revision = machine.revision
         self._schedule_step()
@@ -329,18 +414,21 @@ class WatchHub:
             return size
         if deliver_count:
             sink.add_changes(watch, changes[:deliver_count], changes[deliver_count].revision - 1)
-        self._detach(watch)
         watch.next_revision = changes[deliver_count].revision
-        watch.state = State.BLOCKED
-        self._blocked.setdefault(sink, {})[watch] = None
+        self._block(watch)
         return size
+
+    def _block(self, watch: Watcher) -> None:
+        self._detach(watch)
+        watch.state = State.BLOCKED
+        self._blocked.setdefault(watch.sink, {})[watch] = None
 
     # Catching up.
 
     def _schedule_step(self) -> None:
         if (self._unsynced or self._delivery) and not self._step_scheduled and not self._reading and not self._closed:
             self._step_scheduled = True
-            pause_s = self._pacer.pause_s()
+            pause_s = ROOM_POLL_S if self._is_waiting_for_room else self._pacer.pause_s()
             if pause_s:
                 self._loop.call_later(pause_s, self._step)
             else:
@@ -406,9 +494,10 @@ class WatchHub:
         # Each read has a fixed cost, even if the chunk has no matching changes.
         self._pacer.count_delivered(READ_COST_BYTES)
         if self.revision - plan.first_revision < self._loop_revisions_max:
-            self._delivery = ChunkDelivery(plan, plan.read(self._machine.reader()))
-            return
-        plan = ChunkPlan(watches, THREAD_REVISIONS_MAX)
+            with contextlib.suppress(TooMuchWork):
+                self._delivery = ChunkDelivery(plan, plan.read_small(self._machine.reader(), LOOP_COST_MAX))
+                return
+        plan = ChunkPlan(watches, THREAD_REVISIONS_MAX, self._revision_bytes_max)
         try:
             job = self._in_thread(plan.read)
         except Stopping:
@@ -438,11 +527,23 @@ class WatchHub:
         """
         pacer = self._pacer
         chunk = delivery.chunk
+        self._is_waiting_for_room = False
         while delivery.waiting_watches and not pacer.slice_is_full():
             watch = delivery.waiting_watches.popleft()
-            if watch.state is not State.UNSYNCED:
+            if watch.state is not State.UNSYNCED or not chunk.covers(watch):
+                continue
+            if chunk.is_too_large_for(watch):
+                self.remove(watch)
+                limit = f"{self._revision_bytes_max} bytes (--max-response-bytes)"
+                watch.sink.on_too_large(watch, f"raftkv: the events of revision {chunk.last_revision} exceed {limit}")
                 continue
             changes = chunk.changes_for(watch)
+            pacer.count_delivered(chunk.candidates_for(watch))  # the work counts even if nothing is delivered
+            size = sum([len(change.encoded(prev_kv=False)) for change in changes]) if chunk.packed else 0
+            if size and watch.sink.free_bytes() > 0 and not self._make_room(size):
+                delivery.waiting_watches.appendleft(watch)
+                self._is_waiting_for_room = True
+                return
             if changes:
                 pacer.count_delivered(self._deliver(watch, changes, chunk.last_revision))
             if watch in self._unsynced and watch.next_revision <= chunk.last_revision:

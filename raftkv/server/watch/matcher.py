@@ -34,6 +34,14 @@ class Matcher:
         for watch in watches:
             self.add(watch)
 
+    def __bool__(self) -> bool:
+        return bool(self._single_keys or self._prefixes or self._ranges)
+
+    @property
+    def lookup_cost(self) -> int:
+        """How many times as long it takes to match a key as with only a few watches."""
+        return 1 + (len(self._ranges) + len(self._prefix_lengths)) // 16
+
     def add(self, watch: Watcher) -> None:
         key, stop = watch.key, watch.stop
         if stop == key + b"\0":

@@ -77,7 +77,7 @@ class FakeNode:
         self.abandoned = 0
         self.fault: Exception | None = None  # raised by the next calls
         self.bytes_on_disk = 4096
-        self.disk_is_full = False
+        self.disk_is_full = self.is_applying_long = False
         self.room_made: list[int] = []  # the limits that `make_room` was called with
         self.on_no_room: Callable[[], None] = lambda: None
         self.defragmented = 0

@@ -222,7 +222,7 @@ def progress_is_never_ahead_of_changes() -> None:
                 watches.handle(progress())
                 watches._with_progress_notify = {0, 1, 2}
                 watches._report_progress()
-                watches.close()
+                watches._timer.cancel()
             numbered(node, b"k", step, step)
             node.steps.step()
             node.run_job()

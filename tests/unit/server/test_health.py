@@ -72,7 +72,7 @@ async def test_watchers_see_changes_also_after_another_has_left(served: Served) 
     assert (await anext(aiter(leaves))).status == SERVING
     assert (await anext(seen)).status == SERVING
     leaves.cancel()
-    await until(lambda: served.health._watcher_count == 1)
+    await until(lambda: served.health._watchers.total == 1)
     served.health.update(frozenset(("no leader",)))
     assert (await anext(seen)).status == NOT_SERVING
     served.health.update(frozenset(("no leader", "disk stalled")))  # the status stays the same, so watchers get nothing

@@ -31,7 +31,8 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
         hub = WatchHub(
             lambda: served.node.machine, asyncio.get_running_loop(), reads.start_in_thread, served.node.exit_fatal
         )
-    return LockQueue(served.node, Access(served.node), reads, StorageQuota(served.node, served.services.inflight), hub)
+    quota = StorageQuota(served.node, served.services.inflight)
+    return LockQueue(served.node, Access(served.node), reads, quota, hub, served.services._lock_queue._leases)
 
 
 def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None = None) -> asyncio.Task[HeldKey]:
@@ -363,21 +364,21 @@ async def test_a_negative_lease_is_not_found(served: Served) -> None:
 
 async def test_waiters_and_observers_are_bounded_in_bytes_and_number(served: Served) -> None:
     services = served.services
-    services.waiters.bytes_max = 100
+    services.waiters.bytes.limit = 100
     error = await failure(lock_now(served, b"n" * 100, await grant(served, 1)))
     assert trailers(error)["raftkv-limit"] == "lock_waiters_bytes_max"
     await lock_now(served, b"n" * 50, 1)
-    services.observers.requests_max = 1
+    services.observers.calls.limit = 1
     observer = elections(served).Observe(election_pb2.LeaderRequest(name=b"e"))
-    await until(lambda: services.observers.requests == 1)
+    await until(lambda: services.observers.calls.total == 1)
     error = await failure(anext(aiter(elections(served).Observe(election_pb2.LeaderRequest(name=b"e")))))
     assert trailers(error)["raftkv-limit"] == "election_observers_max"
     observer.cancel()
-    await until(lambda: services.observers.requests == 0)
-    services.observers.bytes_max = 10
+    await until(lambda: services.observers.calls.total == 0)
+    services.observers.bytes.limit = 10
     error = await failure(anext(aiter(elections(served).Observe(election_pb2.LeaderRequest(name=b"e" * 20)))))
     assert trailers(error)["raftkv-limit"] == "election_observers_bytes_max"
-    assert (services.waiters.requests, services.waiters.bytes, services.observers.bytes) == (0, 0, 0)
+    assert (services.waiters.calls.total, services.waiters.bytes.total, services.observers.bytes.total) == (0, 0, 0)
 
 
 async def test_an_unlock_says_whether_it_released_anything(served: Served) -> None:

@@ -450,7 +450,7 @@ def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> No
     conf = ConfState(founding_conf(CLUSTER, TOKEN).voters, stores=tuple(sorted(records)))
     for name in CLUSTER:
         with started(tmp_path / name, name) as storage:
-            storage.apply([], conf)
+            assert not list(storage.apply([], conf, must_pause=bool))
     copy = shutil.copytree(two, tmp_path / "copy")
     with started(emptied := tmp_path / "emptied", "n2"):
         pass

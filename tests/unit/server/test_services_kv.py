@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -25,7 +26,6 @@ from raftkv.server.errors import (
     TooManyRequests,
 )
 from raftkv.server.logs.unexpected import internal_errors
-from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.state.commands import CommandKind
 from raftkv.state.mvcc import Reader
 from raftkv.state.store import StateDamaged
@@ -122,22 +122,17 @@ async def test_counts_and_first_keys_of_a_long_range(served: Served) -> None:
             assert (list(first.kvs), first.count, first.more) == (everything[:7], 250, True)
 
 
-async def test_large_values_are_soon_read_in_a_thread(served: Served) -> None:
+async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(served, 64, bytes(200_000))
-    request = pb.RangeRequest(key=b"key/", range_end=b"key0")
-    apart = 0
-    read_in_thread = BackgroundReads.in_thread
+    on_loop, value = [], Reader.value
 
-    async def counted(self: BackgroundReads, read: Callable[[Reader], bytes]) -> bytes:
-        nonlocal apart
-        apart += 1
-        return await read_in_thread(self, read)
+    def counted(reader, key, key_meta):
+        on_loop.append(threading.current_thread() is threading.main_thread())
+        return value(reader, key, key_meta)
 
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(BackgroundReads, "in_thread", counted)
-        sizes = {len((await served.kv.Range(request)).kvs) for _ in range(3)}
-    assert sizes == {64}
-    assert apart == 2
+    monkeypatch.setattr(Reader, "value", counted)
+    assert len((await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0"))).kvs) == 64
+    assert sum(on_loop) <= 2
 
 
 @pytest.mark.parametrize("limit", [0, -5, 1, 500, 5000])

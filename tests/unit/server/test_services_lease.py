@@ -17,8 +17,8 @@ from raftkv._pb import kv_pb2
 from raftkv._pb import lease_pb2 as pb
 from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from raftkv.server.errors import RequestTimeout, TimeoutKind
+from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
-from raftkv.server.services import streams
 from raftkv.state.commands import CommandKind
 from raftkv.state.leases import LeaseRecord
 
@@ -143,14 +143,14 @@ async def test_unknown_fields_do_not_get_into_the_log(served: Served, method: st
 
 async def test_threads_encode_the_lists_of_leases_and_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     threads: list[str] = []
-    for name in ("_encode_keys", "_encode_statuses"):
-        original = getattr(lease_service, name)
+    for module, name in ((background_reads, "keys_of"), (lease_service, "_encode_statuses")):
+        original = getattr(module, name)
 
         def noted(*arguments: object, call: Callable[..., bytes] = original) -> bytes:
             threads.append(threading.current_thread().name)
             return call(*arguments)
 
-        monkeypatch.setattr(lease_service, name, noted)
+        monkeypatch.setattr(module, name, noted)
     await grant(served, 9)
     await grant(served, 7)
     await served.kv.Put(kv_pb2.PutRequest(key=b"k", lease=7))

@@ -250,7 +250,7 @@ async def test_a_leader_asks_a_quorum_if_the_caller_held_the_lock_already(served
 
 
 async def test_waiters_are_bounded_and_end_when_the_node_stops(served: Served) -> None:
-    served.services.waiters.requests_max = 1
+    served.services.waiters.calls.limit = 1
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)

@@ -335,7 +335,7 @@ async def test_no_read_begins_for_a_client_that_leaves_while_others_are_under_wa
     """Each read that ends makes room for a waiting one, but not when all end because the client has gone."""
     begun = 0
 
-    async def forever(reads: BackgroundReads, request: kv_pb2.RangeRequest) -> bytes:
+    async def forever(reads: BackgroundReads, request: kv_pb2.RangeRequest, context: object) -> bytes:
         nonlocal begun
         begun += 1
         await asyncio.Event().wait()

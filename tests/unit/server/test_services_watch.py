@@ -310,8 +310,8 @@ async def test_keys_are_bounded(tmp_path: Path) -> None:
         assert len(served.services.watches) == 1
 
 
-async def test_watched_keys_are_bounded_together(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_service, "KEY_BYTES_MAX", 3000)
+async def test_watched_keys_are_bounded_together(served: Served) -> None:
+    served.services.watch_service.watches.bytes.limit = 4002
     async with watching(served) as stream:
         first = await stream.create(key=b"k" * 1000)
         assert not (await stream.create(key=b"l" * 1000)).canceled
@@ -321,7 +321,7 @@ async def test_watched_keys_are_bounded_together(served: Served, monkeypatch: py
         await stream.send(cancel={"watch_id": first.watch_id})
         assert (await stream.next()).canceled
         assert not (await stream.create(key=b"m")).canceled
-    await until(lambda: served.services.watches.key_bytes == 0)
+    await until(lambda: served.services.watch_service.watches.bytes.total == 0)
 
 
 async def test_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -348,9 +348,9 @@ async def test_malformed_requests_end_the_stream(served: Served) -> None:
         assert (await stream.end()).code() is Code.INVALID_ARGUMENT
 
 
-async def test_too_many_watches(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch_service, "WATCHES_MAX", 2)
-    monkeypatch.setattr(watch_service, "STREAMS_MAX", 1)
+async def test_too_many_watches(served: Served) -> None:
+    served.services.watch_service.watches.calls.limit = 2
+    served.services.watch_service.streams.calls.limit = 1
     async with watching(served) as stream:
         for _ in range(2):
             assert not (await stream.create(key=b"k")).canceled

@@ -170,7 +170,7 @@ class Client:
 
     def read(self, responses_max: int = 1 << 30) -> None:
         for _ in range(responses_max):
-            parts = [WatchResponse.FromString(raw) for raw in self.buffer.pop()]
+            parts = [WatchResponse.FromString(raw) for raw in map(bytes, self.buffer.pop())]
             if not parts:
                 return
             for number, part in enumerate(parts):
@@ -501,14 +501,14 @@ def test_fragments() -> None:
     client.watch(b"\0", b"\0")
     puts = [RequestOp(request_put=PutRequest(key=b"%02d" % number, value=bytes(300_000))) for number in range(10)]
     node.apply(TxnRequest(success=puts))
-    raws = list(client.buffer.pop())
+    raws = list(map(bytes, client.buffer.pop()))
     parts = [WatchResponse.FromString(raw) for raw in raws]
     assert [part.fragment for part in parts] == [True, False]
     assert [len(part.events) for part in parts] == [6, 4]
     assert all(len(raw) < 2 * 1024 * 1024 for raw in raws)
     assert {part.header.revision for part in parts} == {2}
     node.settle()  # the first left no room for the second
-    (whole,) = (WatchResponse.FromString(raw) for raw in client.buffer.pop())
+    (whole,) = (WatchResponse.FromString(raw) for raw in map(bytes, client.buffer.pop()))
     assert (len(whole.events), whole.fragment, whole.watch_id) == (10, False, 1)
 
 
@@ -558,12 +558,12 @@ def test_an_event_says_that_its_key_has_expired() -> None:
 
 
 def test_an_error_in_the_hub_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(self: object, reader: Reader) -> HistoryChunk:
+    def fail(self: object, reader: Reader, cost_max: int) -> HistoryChunk:
         raise ValueError("broken")
 
     node = Node()
     node.put(b"k")
-    monkeypatch.setattr(ChunkPlan, "read", fail)
+    monkeypatch.setattr(ChunkPlan, "read_small", fail)
     Client(node).watch(b"k", start_revision=1)
     node.steps.step()
     assert [str(fault) for fault in node.faults] == ["broken"]

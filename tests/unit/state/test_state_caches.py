@@ -82,7 +82,7 @@ def test_cached_listings_equal_the_store(seed: int) -> None:
                 machine.range(RangeRequest(key=start, range_end=stop))  # and it is cached from here on
             assert listed(machine, start, stop, from_store=False) == listed(machine, start, stop, from_store=True)
         for lease in LEASES:
-            assert machine.lease_keys(lease) == keys_of(machine.store, lease)
+            assert machine.lease_keys(lease) == list(keys_of(machine.store, lease))
 
 
 def test_a_key_with_a_million_slashes_costs_few_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +171,7 @@ def test_leases_with_many_keys_and_many_leases_are_read_from_the_store(monkeypat
         known.attach(2, key)
         known.attach(1, key)
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, None, []]
-    known.clear()
+    known.remove_lease(3)
     assert known.keys_of(3) is None
 
 

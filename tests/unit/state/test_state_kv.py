@@ -16,8 +16,8 @@ from raftkv.state import mvcc
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.keys import RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.ranges import RangeTooLong
 from raftkv.state.results import Done, Refusal, RefusalCode, Refused
+from raftkv.state.steps import SEEK_COST, TooMuchWork
 from raftkv.state.store import MemoryStore, StateDamaged
 from raftkv.storage.state_store import StateStore
 
@@ -331,9 +331,9 @@ def test_a_range_can_be_given_up_before_it_costs(kv: Driver) -> None:
         kv.put(b"%d" % number)
     for fields in ({}, {"count_only": True}, {"limit": 3}, {"sort_order": RangeRequest.DESCEND}):
         request = RangeRequest(**ALL, **fields)
-        with pytest.raises(RangeTooLong):
-            kv.machine.range(request, range_keys_max=9)
-        assert kv.machine.range(request, range_keys_max=10) == kv.machine.range(request)
+        with pytest.raises(TooMuchWork):
+            kv.machine.range(request, cost_max=SEEK_COST + 9)
+        assert kv.machine.range(request, cost_max=SEEK_COST + 40) == kv.machine.range(request)
 
 
 def test_changes_give_whole_revisions_in_order(kv: Driver) -> None:

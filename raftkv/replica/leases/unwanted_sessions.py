@@ -1,0 +1,45 @@
+"""Finds the sessions that the leader should end before their time.
+
+Ending a session early is safe: its client opens a new one, and at worst cannot learn the outcome of a call whose answer
+it has lost.
+"""
+
+from __future__ import annotations
+
+import heapq
+
+from raftkv.state.machine import StateMachine
+
+SESSIONS_PER_PROPOSAL = 1_000
+
+
+class UnwantedSessions:
+    """Call `take` on the leader, and propose the expiry of what it returns."""
+
+    def __init__(self, stored_bytes_max: int) -> None:
+        self._stored_bytes_max = stored_bytes_max
+        self._checked_auth_revision = 0
+        self._orphans: list[int] = []
+
+    def forget(self) -> None:
+        """Look at all sessions again, because a proposal may have been lost."""
+        self._checked_auth_revision = 0
+
+    def take(self, machine: StateMachine) -> list[int]:
+        """Return the next sessions that have no user, or whose stored results take too much space."""
+        auth, owners = machine.auth, machine.session_owners
+        if auth.revision != self._checked_auth_revision:
+            self._checked_auth_revision = auth.revision
+            # While authentication is on, a session without an owner is from before that.
+            candidates = machine.sessions if auth.enabled else owners
+            self._orphans = [session for session in candidates if owners.get(session) not in auth.users_by_id]
+        sessions = self._orphans[-SESSIONS_PER_PROPOSAL:]
+        del self._orphans[-SESSIONS_PER_PROPOSAL:]
+        excess = machine.stored_result_bytes - self._stored_bytes_max
+        if excess > 0:
+            sizes = machine.session_sizes
+            for session in heapq.nlargest(SESSIONS_PER_PROPOSAL, sizes, key=lambda session: (sizes[session], session)):
+                sessions.append(session)
+                if (excess := excess - sizes[session]) <= 0:
+                    break
+        return sessions

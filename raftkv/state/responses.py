@@ -1,0 +1,185 @@
+"""The responses to requests that read keys, which may be far larger than the request.
+
+A small response is filled in while its command is applied, by a `Filler`. If it grows too large, or if no caller of
+this node waits for it, the command's result is an `Outline` instead: the response without its keys, and the moment at
+which each read took place. The node that answers turns the outline into bytes later, in a thread, from a view of the
+state. So the size of a response never decides whether a replica can apply an entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
+
+from raftkv._pb.common_pb2 import KeyValue
+from raftkv._pb.kv_pb2 import (
+    DeleteRangeRequest,
+    DeleteRangeResponse,
+    PutRequest,
+    PutResponse,
+    RangeRequest,
+    RangeResponse,
+    ResponseOp,
+    TxnResponse,
+)
+from raftkv.state.keys import CHANGE_ID
+from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.ranges import Output, TooLarge, fill_range
+from raftkv.state.results import Outline, Read, ReadResponse
+from raftkv.state.steps import Steps
+
+PART_BYTES = 1 << 20
+"""The size of the pieces in which a large response is encoded."""
+
+
+class Filler:
+    """Fills in the keys of one response, as long as they fit into `bytes_max`. With 0 it reads nothing."""
+
+    __slots__ = ("_responses", "is_complete", "output", "reads")
+
+    def __init__(self, bytes_max: float) -> None:
+        self.output = Output(bytes_max)
+        self.is_complete = True
+        self.reads: list[Read | None] = []  # one for each operation
+        self._responses: list[PutResponse | DeleteRangeResponse | RangeResponse] = []  # those with a read
+
+    def read(
+        self,
+        reader: Reader,
+        request: RangeRequest | PutRequest | DeleteRangeRequest,
+        response: PutResponse | DeleteRangeResponse | RangeResponse,
+    ) -> Steps[None]:
+        """Read a range, or the previous values of a write that is about to be made."""
+        cutoff = reader.now
+        if not isinstance(request, RangeRequest):
+            request = RangeRequest(key=request.key, range_end=getattr(request, "range_end", b""))
+        elif request.revision > 0:
+            cutoff = min(cutoff, CHANGE_ID.pack(request.revision + 1, 0))
+        read = Read(request, cutoff)
+        self.reads.append(read)
+        self._responses.append(response)
+        self.is_complete = self.is_complete and self.output.bytes_max > 0
+        if self.is_complete:
+            try:
+                yield from _fill(reader, read, response, self.output)
+            except TooLarge:
+                self.is_complete = False
+
+    def outline(self, response: ReadResponse) -> Outline:
+        """Return the outline of the response that this object has been filling."""
+        for each in self._responses:
+            each.ClearField(_KEYS_FIELD[type(each)])  # type: ignore[arg-type]  # the field is that of the type
+        # Protobuf frees the memory of a cleared field only together with the whole message.
+        return Outline(type(response).FromString(response.SerializeToString()), self.reads)
+
+
+_KEYS_FIELD = {PutResponse: "prev_kv", DeleteRangeResponse: "prev_kvs", RangeResponse: "kvs"}
+
+
+def _fill(
+    reader: Reader, read: Read, response: PutResponse | DeleteRangeResponse | RangeResponse, output: Output
+) -> Steps[None]:
+    found = response if isinstance(response, RangeResponse) else RangeResponse()
+    yield from fill_range(reader, read.request, read.cutoff, found, output)
+    if isinstance(response, DeleteRangeResponse):
+        response.prev_kvs.extend(found.kvs)
+    elif isinstance(response, PutResponse) and found.kvs:
+        response.prev_kv.CopyFrom(found.kvs[0])
+
+
+def keys_in(response: ReadResponse) -> Iterator[bytes]:
+    """Yield the keys that a response returns."""
+    if isinstance(response, TxnResponse):
+        for op in response.responses:
+            if kind := op.WhichOneof("response"):
+                yield from keys_in(getattr(op, kind))
+    elif isinstance(response, PutResponse):
+        if response.HasField("prev_kv"):
+            yield response.prev_kv.key
+    else:
+        yield from (kv.key for kv in (response.kvs if isinstance(response, RangeResponse) else response.prev_kvs))
+
+
+class Encoder(Output):
+    """Encodes an outline with its keys, as a list of pieces that protobuf reads as one message.
+
+    Beyond `kept_bytes_max`, it drops what it has encoded and only measures the rest. The caller then knows how much
+    memory the response needs, and can encode it again once that much is free.
+    """
+
+    __slots__ = ("_kept_bytes_max", "_keys_field", "_parts")
+    sorted_key_bytes = 256
+
+    def __init__(self, bytes_max: int, kept_bytes_max: int) -> None:
+        super().__init__(bytes_max)
+        self._kept_bytes_max = kept_bytes_max
+        self._parts: list[bytes] = []  # the keys of the current read
+        self._keys_field: type[PutResponse | DeleteRangeResponse | RangeResponse] = RangeResponse
+
+    def encode(self, reader: Reader, outline: Outline) -> Steps[list[bytes] | None]:
+        """Return the pieces, or None if the response was only measured.
+
+        Raises:
+            TooLarge: the response exceeds `bytes_max`.
+        """
+        parts = yield from self._encode(reader, outline.response, iter(outline.reads))
+        return parts if self.keeps_values else None
+
+    def _encode(self, reader: Reader, response: ReadResponse, reads: Iterator[Read | None]) -> Steps[list[bytes]]:
+        if isinstance(response, TxnResponse):
+            parts = [TxnResponse(header=response.header, succeeded=response.succeeded).SerializeToString()]
+            for op in response.responses:
+                field = ResponseOp.DESCRIPTOR.fields_by_name[str(op.WhichOneof("response"))]
+                inner = yield from self._encode(reader, getattr(op, field.name), reads)
+                parts += _embedded(TxnResponse.RESPONSES_FIELD_NUMBER, _embedded(field.number, inner))
+            return parts
+        read = next(reads)
+        if read is None:
+            return [response.SerializeToString()]
+        self._parts, self._keys_field = [], type(response)
+        found = response if isinstance(response, RangeResponse) else RangeResponse()
+        yield from fill_range(reader, read.request, read.cutoff, found, self)
+        return [response.SerializeToString(), *self._parts]
+
+    def charge(self, size: int) -> None:
+        super().charge(size + 24)  # the revisions, the version and the lease are larger than the minimum
+        if self.bytes > self._kept_bytes_max:
+            self.keeps_values = False
+
+    def store(
+        self, reader: Reader, pairs: list[Pair], values: list[bytes], target: RepeatedCompositeFieldContainer[KeyValue]
+    ) -> None:
+        index = 0
+        while self.keeps_values and index < len(pairs):
+            part, size = self._keys_field(), 0
+            while index < len(pairs) and size < PART_BYTES:
+                (key, key_meta), value = pairs[index], values[index]
+                values[index] = b""  # the piece replaces the value in memory
+                if isinstance(part, PutResponse):
+                    kv = part.prev_kv
+                else:
+                    kv = (part.kvs if isinstance(part, RangeResponse) else part.prev_kvs).add()
+                reader.fill_key_value(kv, key, key_meta, value)
+                index, size = index + 1, size + len(key) + len(value)
+            self._parts.append(part.SerializeToString())
+
+
+def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:
+    return [field_header(field_number, sum(map(len, parts))), *parts]
+
+
+def field_header(field_number: int, length: int) -> bytes:
+    """Return what protobuf puts before a bytes or message field of this length. The number must be below 16."""
+    return bytes((field_number << 3 | 2,)) + varint(length)
+
+
+def varint(number: int) -> bytes:
+    """Encode a number as protobuf encodes an int64."""
+    number &= 0xFFFF_FFFF_FFFF_FFFF
+    out = bytearray()
+    while number > 0x7F:
+        out.append(number & 0x7F | 0x80)
+        number >>= 7
+    out.append(number)
+    return bytes(out)
