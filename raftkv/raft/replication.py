@@ -273,6 +273,9 @@ def on_append(raft: Raft, sender: NodeId, message: Append) -> None:
         return
     log = raft.log
     prev_index = message.prev_index
+    if prev_index == 0 and not raft.conf.members():
+        # No entry holds the initial membership. The leader sends a snapshot once a reply has told it this node's store.
+        return
     if prev_index <= log.commit and _contradicts_commit(raft, message):
         raft.event("commit_conflict", peer=sender, detail=f"the leader lacks entries up to {log.commit}")
         return

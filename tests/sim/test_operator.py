@@ -37,6 +37,14 @@ def test_a_joining_node_stays_with_the_cluster_that_it_follows() -> None:
     assert run_operator_seed(7105320).faults["original survives"]
 
 
+def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader() -> None:
+    run_operator_seed(7513771)
+
+
+def test_a_joining_node_forgets_that_another_history_has_turned_it_away() -> None:
+    run_operator_seed(7511319)
+
+
 def test_a_seed_decides_everything() -> None:
     assert run_operator_seed(3) == run_operator_seed(3)
 

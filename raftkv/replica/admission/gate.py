@@ -488,6 +488,7 @@ class Gate:
 
     def _bind(self, history: History) -> None:
         self._save(replace(history, is_latecomer=self._is_latecomer, is_superseded=False))
+        self._removed_by.clear()  # those peers may belong to another history
         self._host.greet_again()
         self.update()
 

@@ -269,6 +269,10 @@ class World:
         if conf.stores and conf != known and node.raft.conf_history.latest_index > index:
             self.confs[lineage] = (node.raft.conf_history.latest_index, conf)
             self.original = self.original or lineage
+            if lineage == self.original and set(known.voters) - set(conf.voters):
+                # The operator may remove a voter that was needed. The server refuses that, but Raft does not.
+                intact = sum(self.nodes[record.node].store.id == record.store for record in conf.stores)
+                self.original_survives &= 2 * intact > len(conf.voters)
 
     def deliver_outcome(self, operation: SimOperation, outcome: Outcome, answer: Answer | None) -> None:
         operation.outcome = outcome
