@@ -112,10 +112,10 @@ from raftkv.state.results import (
     Result,
     Withheld,
 )
-from raftkv.state.rights import ALL_RIGHTS, KeyRanges, Rights
+from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, SessionEvent, Sessions
 from raftkv.state.size import KeySpaceSize
-from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, finish
 from raftkv.state.store import BorrowedView, KeyValueStore, KeyValueView, write_all
 
 _PUT = int(CommandKind.PUT)
@@ -274,7 +274,8 @@ class StateMachine:
         steps, cost = self._apply_batch(entries, conf), 0
         try:
             while True:
-                if (cost := cost + next(steps)) < self.step_cost:
+                # After a spill, even a seek can be slow: LevelDB steps over every key that has just been deleted.
+                if (cost := cost + next(steps)) < self.step_cost and self._before_spill is None:
                     continue
                 cost = 0
                 if must_pause():
@@ -418,13 +419,18 @@ class StateMachine:
     def _has_room_for_result(self) -> bool:
         return self._is_answered and self._result_bytes_left > 0
 
-    def _is_allowed(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> bool:
+    def _is_allowed(self, overlay: Overlay, kind: int, payload: bytes, rights: Rights) -> Steps[bool]:
         """Return whether the `rights` of a non-root user permit this command."""
         lease_is_within = partial(self._leases.is_within, overlay)
         if kind == _PUT:
             return rights.allow_put(_parse_put(payload), lease_is_within)
         if kind == CommandKind.TXN:
-            return rights.allow_txn(TxnRequest.FromString(payload), lease_is_within)
+            request = TxnRequest.FromString(payload)
+            for lease in txn.leases_of(request):
+                yield SEEK_COST
+                if not lease_is_within(lease, rights.write):
+                    return False
+            return rights.allow_txn(request, lease_is_within=lambda lease, ranges: True)
         if kind == CommandKind.DELETE_RANGE:
             return rights.allow_delete(DeleteRangeRequest.FromString(payload))
         if kind == CommandKind.LEASE_REVOKE:
@@ -441,7 +447,7 @@ class StateMachine:
             DecodeError: the payload does not match the kind. Nothing has changed.
         """
         compact_revision, lease_exists, quotas = self.compact_revision, self._lease_exists, self.quotas
-        if not rights.is_root and not self._is_allowed(overlay, kind, payload, rights):
+        if not rights.is_root and not (yield from self._is_allowed(overlay, kind, payload, rights)):
             return self._to_result(overlay, RefusalCode.PERMISSION_DENIED)
         if self.alarms and (code := self._alarm_refusal(kind, payload)):
             return Refusal(code, overlay.revision, compact_revision)
@@ -500,7 +506,7 @@ class StateMachine:
         if kind == CommandKind.SESSION_OPEN:
             open_result = self._sessions.open(overlay, SessionOpen.FromString(payload), self._entry_index)
             if isinstance(open_result, SessionOpened):
-                self._sessions.claim_for_user(overlay, open_result.session, user_id)
+                self._sessions.claim_for_user(overlay, open_result.session, user_id, is_new=True)
             return self._to_result(overlay, open_result)
         return self._to_result(overlay, self._apply_auth_or_quota(overlay, kind, payload))
 
@@ -529,7 +535,8 @@ class StateMachine:
             return self._to_result(overlay, RefusalCode.SESSION_EXPIRED)
         early_answer = self._sessions.check_call(overlay, session, seq, first_incomplete, kind)
         if isinstance(early_answer, ReadResponse):
-            return (yield from self._repeat_answer(overlay, early_answer, rights))
+            readable = rights.read if session in self._sessions.taken_over else ALL_KEYS
+            return (yield from self._repeat_answer(overlay, early_answer, readable))
         if early_answer is not None:  # the stored result of a retried call, or a refusal
             return self._to_result(overlay, early_answer)
         filler = Filler(ANSWERS_BYTES_MAX)  # every replica stores the result, unless it is larger
@@ -544,15 +551,15 @@ class StateMachine:
             self._result_bytes_left -= filler.output.bytes
         return result
 
-    def _repeat_answer(self, overlay: Overlay, answer: ReadResponse, rights: Rights) -> Steps[Result]:
-        """Return the stored result of a retried call, if the user may read it and the batch has room for it."""
+    def _repeat_answer(self, overlay: Overlay, answer: ReadResponse, readable: KeyRanges) -> Steps[Result]:
+        """Return the stored result of a retried call, if its keys are `readable` and the batch has room for it."""
         size = answer.ByteSize()
         yield 1 + size // BYTES_PER_COST
         if size > BYTES_PER_COST:
             if not self._has_room_for_result():
                 return Withheld(overlay.revision, is_forbidden=False)
             self._result_bytes_left -= size
-        if not rights.is_root and not all(map(rights.read.covers, keys_in(answer))):
+        if readable is not ALL_KEYS and not all(map(readable.covers, keys_in(answer))):
             return Withheld(overlay.revision, is_forbidden=True)
         assert not isinstance(answer, RangeResponse), "a command never returns a RangeResponse"
         return answer

@@ -155,8 +155,10 @@ class Reader:
 
     def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
         """Return how many keys `scan` would yield."""
+        if stop is not None and start >= stop:
+            return 0
         count = None if self._counts is None else (yield from self._counts.derive(self, start, stop, cutoff))
-        if count is None and self._count is not None and cutoff == self.now and (stop is None or start < stop):
+        if count is None and self._count is not None and cutoff == self.now:
             count = self._count(b"c" + start, live_key_bound(stop))
             yield SEEK_COST + count
         if count is None:
@@ -260,12 +262,6 @@ class Reader:
     def value(self, key: bytes, key_meta: bytes) -> bytes:
         """Return the value that `key` had with this metadata."""
         return self.record(key_meta[:CHANGE_ID_BYTES])[RECORD_HEAD_BYTES + len(key) :]
-
-    def key(self, key_meta: bytes) -> bytes:
-        """Return the key that had this metadata."""
-        record = self.record(key_meta[:CHANGE_ID_BYTES])
-        (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
-        return record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
 
     def fill_key_value(self, kv: KeyValue, key: bytes, key_meta: bytes, value: bytes) -> None:
         """Set all fields of `kv` from a key, its metadata and its value."""

@@ -11,7 +11,6 @@ packed by the struct `KEY_META`.
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
@@ -20,7 +19,14 @@ from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
 from raftkv.state import creation_order
-from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, RECORD_HEAD_BYTES, key_interval
+from raftkv.state.keys import (
+    CHANGE_ID_BYTES,
+    KEY_META,
+    RECORD_HEAD_BYTES,
+    RECORD_KEY_LENGTH,
+    RECORD_KEY_LENGTH_OFFSET,
+    key_interval,
+)
 from raftkv.state.listing_cache import LISTING_KEYS_MAX, is_directory
 from raftkv.state.mvcc import Pair, Reader
 from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
@@ -226,21 +232,36 @@ def _fill_sorted(
         else:
             listings.add_listing(start, stop, all_pairs)
     response.count, response.more = count, best.offered > limit
-    for pairs in _in_batches(reader, (yield from best.take())):
-        yield from output.add(reader, pairs, request.keys_only, response.kvs)
-
-
-def _in_batches(reader: Reader, found: list[tuple[bytes | None, bytes]]) -> Iterator[list[Pair]]:
-    pairs: list[Pair] = []
-    cost = 0
-    for short_key, key_meta in found:
-        key = short_key or reader.key(key_meta)
+    pairs, batch_cost = [], 0
+    for key, key_meta in (yield from best.take()):
+        if key is None:
+            record = reader.record(key_meta[:CHANGE_ID_BYTES])
+            (key_length,) = RECORD_KEY_LENGTH.unpack_from(record, RECORD_KEY_LENGTH_OFFSET)
+            key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
+            yield 1 + len(record) // BYTES_PER_COST
         pairs.append((key, key_meta))
-        cost += 1 + len(key) // BYTES_PER_COST
-        if cost >= VALUES_AT_ONCE:
-            yield pairs
-            pairs, cost = [], 0
-    yield pairs
+        if (batch_cost := batch_cost + 1 + len(key) // BYTES_PER_COST) >= VALUES_AT_ONCE:
+            yield from output.add(reader, pairs, request.keys_only, response.kvs)
+            pairs, batch_cost = [], 0
+    yield from output.add(reader, pairs, request.keys_only, response.kvs)
+
+
+class _Values:
+    """Reads values for a sort, and counts what that costs."""
+
+    def __init__(self, reader: Reader, sign: int) -> None:
+        self._reader = reader
+        self.sign = sign  # 1 if greater values come first, otherwise -1
+        self.cost = 0
+
+    def read(self, key_length: int, key_meta: bytes) -> bytes:
+        record = self._reader.record(key_meta[:CHANGE_ID_BYTES])
+        self.cost += 1 + len(record) // BYTES_PER_COST
+        return record[RECORD_HEAD_BYTES + key_length :]
+
+    def take_cost(self) -> int:
+        cost, self.cost = self.cost, 0
+        return cost
 
 
 class _Best:
@@ -252,65 +273,54 @@ class _Best:
     def __init__(self, reader: Reader, request: RangeRequest, limit: int) -> None:
         self.heap: list[tuple[Any, int, bytes | None, bytes]] = []  # (rank, -position, key, metadata); the worst first
         self.offered = 0
-        self.reader = reader
-        self.sign = 1 if request.sort_order == RangeRequest.DESCEND else -1
-        self.cost = 0  # of the current step
+        self._values = _Values(reader, sign=1 if request.sort_order == RangeRequest.DESCEND else -1)
         self._target = request.sort_target
         self._limit = limit
 
     def offer(self, pairs: list[Pair]) -> Steps[None]:
         """Consider the next keys in key order."""
-        heap, field = self.heap, _SORT_FIELD.get(self._target)
+        heap, values, field = self.heap, self._values, _SORT_FIELD.get(self._target)
         rank: Any
         for key, key_meta in pairs:
             self.offered += 1
             if field is not None:
-                rank = self.sign * KEY_META.unpack(key_meta)[field]
+                rank = values.sign * KEY_META.unpack(key_meta)[field]
             else:
-                rank = _ValueRank(self, len(key), key_meta) if self._target == RangeRequest.VALUE else self.offered
+                rank = _ValueRank(values, len(key), key_meta) if self._target == RangeRequest.VALUE else self.offered
             item = (rank, -self.offered, key if len(key) <= 128 else None, key_meta)
             (heapq.heappush if len(heap) < self._limit else heapq.heappushpop)(heap, item)
-            if self.cost >= STEP_COST:
-                yield self._take_cost()
+            if values.cost >= STEP_COST:
+                yield values.take_cost()
 
     def take(self) -> Steps[list[tuple[bytes | None, bytes]]]:
         """Return (key, metadata) in the requested order. The key is None if it is long."""
-        found = []
+        found, values = [], self._values
         while self.heap:
             found.append(heapq.heappop(self.heap)[2:])
-            self.cost += 1
-            if self.cost >= STEP_COST:
-                yield self._take_cost()
+            values.cost += 1
+            if values.cost >= STEP_COST:
+                yield values.take_cost()
         found.reverse()
         return found
-
-    def read_value(self, key_length: int, key_meta: bytes) -> bytes:
-        record = self.reader.record(key_meta[:CHANGE_ID_BYTES])
-        self.cost += 1 + len(record) // BYTES_PER_COST
-        return record[RECORD_HEAD_BYTES + key_length :]
-
-    def _take_cost(self) -> int:
-        cost, self.cost = self.cost, 0
-        return cost
 
 
 class _ValueRank:
     """Compares keys by their values, of which it keeps only the start."""
 
-    __slots__ = ("_best", "_key_length", "_key_meta", "_start")
+    __slots__ = ("_key_length", "_key_meta", "_start", "_values")
 
-    def __init__(self, best: _Best, key_length: int, key_meta: bytes) -> None:
-        self._best, self._key_length, self._key_meta = best, key_length, key_meta
+    def __init__(self, values: _Values, key_length: int, key_meta: bytes) -> None:
+        self._values, self._key_length, self._key_meta = values, key_length, key_meta
         self._start = self._value()[:_VALUE_START_BYTES]
 
     def _value(self) -> bytes:
-        return self._best.read_value(self._key_length, self._key_meta)
+        return self._values.read(self._key_length, self._key_meta)
 
     def _compare(self, other: Any) -> int:
         ours, theirs = self._start, other._start
         if ours == theirs and len(ours) == _VALUE_START_BYTES:
             ours, theirs = self._value(), other._value()
-        return self._best.sign * int((ours > theirs) - (ours < theirs))
+        return self._values.sign * int((ours > theirs) - (ours < theirs))
 
     def __eq__(self, other: object) -> bool:
         return not self._compare(other)

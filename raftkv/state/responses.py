@@ -27,7 +27,7 @@ from raftkv.state.keys import CHANGE_ID
 from raftkv.state.mvcc import Pair, Reader
 from raftkv.state.ranges import Output, TooLarge, fill_range
 from raftkv.state.results import Outline, Read, ReadResponse
-from raftkv.state.steps import Steps
+from raftkv.state.steps import SEEK_COST, Steps
 
 PART_BYTES = 1 << 20
 """The size of the pieces in which a large response is encoded."""
@@ -60,6 +60,7 @@ class Filler:
         self.reads.append(read)
         self._responses.append(response)
         self.is_complete = self.is_complete and self.output.bytes_max > 0
+        yield 1 if cutoff == reader.now else SEEK_COST
         if self.is_complete:
             try:
                 yield from _fill(reader, read, response, self.output)
@@ -138,6 +139,7 @@ class Encoder(Output):
         if read is None:
             return [response.SerializeToString()]
         self._parts, self._keys_field = [], type(response)
+        yield SEEK_COST
         found = response if isinstance(response, RangeResponse) else RangeResponse()
         yield from fill_range(reader, read.request, read.cutoff, found, self)
         return [response.SerializeToString(), *self._parts]

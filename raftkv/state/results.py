@@ -166,7 +166,7 @@ class Withheld:
 
     revision: int
     is_forbidden: bool
-    """True: the result has keys that the user may not read. False: there is no room for it now."""
+    """True: it is another caller's, with keys that the user may not read. False: there is no room for it now."""
 
 
 Result = (

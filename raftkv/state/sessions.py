@@ -217,6 +217,9 @@ class Sessions:
         """Session id -> id of the owning user. A session has no owner until it is used while
         authentication is on.
         """
+        self.taken_over: set[int] = set()
+        """The sessions from before authentication that a user has claimed since this object was made. Nodes refuse such
+        calls, but one that has not yet applied the enabling may let one through."""
         self.counts = Counter(self.owners.values())
         """How many sessions each user owns."""
         self.sizes: dict[int, int] = {}
@@ -272,7 +275,7 @@ class Sessions:
         self._index_offset += entries
         overlay.set_internal_entry(SESSION_OFFSET_KEY, self._index_offset.to_bytes(8, "big"))
 
-    def claim_for_user(self, overlay: Overlay, session: int, user_id: int) -> bool:
+    def claim_for_user(self, overlay: Overlay, session: int, user_id: int, *, is_new: bool = False) -> bool:
         """Return whether the user may use a session. If the session has no owner, the user becomes its owner.
 
         User id 0 (a node, or any caller while authentication is off) may use every session.
@@ -282,6 +285,8 @@ class Sessions:
         if session in self.ttls and session not in self.owners:
             self.owners[session] = user_id
             self.counts[user_id] += 1
+            if not is_new:
+                self.taken_over.add(session)
             overlay.set_internal_entry(SESSION_OWNER_PREFIX + SESSION_ID.pack(session), USER_ID.pack(user_id))
         return self.owners.get(session) == user_id
 
@@ -298,6 +303,7 @@ class Sessions:
                 continue
             if owner := self.owners.pop(session, 0):
                 self.counts[owner] -= 1
+                self.taken_over.discard(session)
                 overlay.pending[SESSION_OWNER_PREFIX + SESSION_ID.pack(session)] = None
             answers = self._answers_of(overlay, session)
             for seq in answers.large:

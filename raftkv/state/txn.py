@@ -39,7 +39,7 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.state.keys import KEY_META, LIVE_KEY_PREFIX, key_interval
+from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, LIVE_KEY_PREFIX, RECORD_PREFIX, key_interval
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -198,27 +198,52 @@ def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnRe
     return response
 
 
-def ranges_read(request: TxnRequest) -> Iterator[Compare | RangeRequest]:
-    """Yield the compares and reads that cover a range, in both branches and at any depth."""
-    yield from (compare for compare in request.compare if compare.range_end)
+def _all_transactions(request: TxnRequest) -> Iterator[TxnRequest]:
+    """Yield `request` and the transactions that are nested in either branch, at any depth."""
+    yield request
     for op in (*request.success, *request.failure):
         if op.HasField("request_txn"):
-            yield from ranges_read(op.request_txn)
-        elif op.request_range.range_end:
-            yield op.request_range
+            yield from _all_transactions(op.request_txn)
 
 
-def rehearse(reader: Reader, ranges: Iterable[Compare | RangeRequest]) -> Steps[None]:
-    """Do at least the work that these compares and reads can cause, apart from reading what they return."""
-    for each in ranges:
-        reads_values = (
-            each.target == Compare.VALUE if isinstance(each, Compare) else each.sort_target == RangeRequest.VALUE
-        )
-        for pairs, cost in reader.scan(*key_interval(each.key, each.range_end), reader.now):
+def _all_operations(request: TxnRequest) -> Iterator[RequestOp]:
+    return (op for each in _all_transactions(request) for op in (*each.success, *each.failure))
+
+
+def leases_of(request: TxnRequest) -> set[int]:
+    """Return the leases to which a transaction may attach keys."""
+    return {op.request_put.lease for op in _all_operations(request)} - {0}
+
+
+def ranges_of(request: TxnRequest) -> list[Compare | RangeRequest | DeleteRangeRequest]:
+    """Return the compares, reads and deletes of a transaction that cover a range, whichever branch they are in."""
+    ranges: list[Compare | RangeRequest | DeleteRangeRequest]
+    ranges = [compare for compare in request.compare if compare.range_end]
+    for op in (*request.success, *request.failure):
+        kind = op.WhichOneof("request")
+        if kind == "request_txn":
+            ranges += ranges_of(op.request_txn)
+        elif kind != "request_put" and kind is not None and (inner := getattr(op, kind)).range_end:
+            ranges.append(inner)
+    return ranges
+
+
+def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
+    """Do at least the work that the ranges of a transaction can cause, apart from reading what they return."""
+    put_count = sum(op.HasField("request_put") for op in _all_operations(request))
+    for each in ranges_of(request):
+        yield put_count  # its own puts may lie in the range
+        cutoff, reads_values = reader.now, isinstance(each, Compare) and each.target == Compare.VALUE
+        if isinstance(each, RangeRequest):
+            reads_values = each.sort_target == RangeRequest.VALUE
+            if each.revision > 0:  # it will be a past revision by then, and reading that also visits deleted keys
+                cutoff = CHANGE_ID.pack(min(each.revision, reader.revision), 0)
+        for pairs, cost in reader.scan(*key_interval(each.key, each.range_end), cutoff):
             yield cost
             if reads_values:
-                for key, key_meta in pairs:
-                    yield 1 + len(reader.value(key, key_meta)) // BYTES_PER_COST
+                for _, key_meta in pairs:
+                    record = reader.get(RECORD_PREFIX + key_meta[:CHANGE_ID_BYTES])  # None if it was compacted
+                    yield 1 + len(record or b"") // BYTES_PER_COST
 
 
 def _choose_branch(reader: Reader, request: TxnRequest) -> Steps[Branch]:
@@ -385,7 +410,7 @@ def _delete(
     elif (key_meta := overlay.get(LIVE_KEY_PREFIX + request.key)) is not None:
         overlay.delete(request.key, key_meta)
         response.deleted = 1
-        yield 2
+    yield 2
     response.header.revision = overlay.read_revision
 
 
