@@ -27,6 +27,10 @@ def memory_mib(pid: int, field: str) -> float:
     return int(line.split()[1]) / 1024
 
 
+def main_thread_ms(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e6
+
+
 async def fill(client: raftkv.AsyncClient, keys: int, lease: int) -> None:
     batches = iter(range(0, keys, 125))
 
@@ -41,13 +45,12 @@ async def fill(client: raftkv.AsyncClient, keys: int, lease: int) -> None:
 async def watch_node(address: str, pid: int, worst: dict[str, float]) -> None:
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
-    schedstat = Path(f"/proc/{pid}/task/{pid}/schedstat")
     with contextlib.closing(writer):
         while True:
-            used_ns, began = int(schedstat.read_text().split()[0]), time.monotonic()
+            used_ms, began = main_thread_ms(pid), time.monotonic()
             writer.write(b"GET /version HTTP/1.1\r\nHost: bench\r\n\r\n")
             await reader.readuntil(b"}")
-            worst["stretch_ms"] = max(worst["stretch_ms"], (int(schedstat.read_text().split()[0]) - used_ns) / 1e6)
+            worst["stretch_ms"] = max(worst["stretch_ms"], main_thread_ms(pid) - used_ms)
             worst["silence_ms"] = max(worst["silence_ms"], (time.monotonic() - began) * 1000)
             worst["memory_mib"] = max(worst["memory_mib"], memory_mib(pid, "VmRSS"))
             await asyncio.sleep(0.02)

@@ -1,8 +1,9 @@
 """Bounds the memory that a server's clients tie up by sending or reading slowly.
 
 Flow control bounds each connection, but not their sum, and it does not stop a handler from producing a response that
-nobody reads. So a server counts what its calls hold. Beyond the limit, it ends the calls that have waited longest. A
-client that keeps up is rarely among them, and nobody has to be identified first.
+nobody reads. So a server counts what its calls hold. A large response waits until there is room for it, and stalled
+calls give way to it. If small ones exceed the limit, the calls that have waited longest are ended. A client that keeps
+up is rarely among them, and nobody has to be identified first.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Final
 STALLED_S: Final = 2.0
 """A call that has not moved for this long gives way to a response that is waiting for room."""
 ROOM_POLL_S: Final = 0.02
+SMALL_BYTES_MAX: Final = 64 << 10
+"""A response of at most this size never waits for room."""
 
 
 class Pieces:
@@ -50,10 +53,11 @@ def payload_of(parts: list[bytes]) -> Payload:
 class HeldBytes:
     """The bytes that calls hold in one direction."""
 
-    def __init__(self, bytes_max: int) -> None:
+    def __init__(self, bytes_max: int, spare_bytes: int = 0) -> None:
+        """`make_room` and `reserve` keep to `bytes_max`. `hold` may use `spare_bytes` more."""
         self.bytes = 0
         self.bytes_max = bytes_max
-        self.evictions = 0
+        self._spare_bytes = spare_bytes
         # holder -> (bytes, when it last moved, the function that ends it); the longest wait first
         self._held: OrderedDict[object, tuple[int, float, Callable[[], None]]] = OrderedDict()
         self._reserving = asyncio.Lock()
@@ -68,7 +72,7 @@ class HeldBytes:
         if has_moved:
             self._held.move_to_end(holder)
         self.bytes += size - old_size
-        while self.bytes > self.bytes_max and len(self._held) > 1:
+        while self.bytes > self.bytes_max + self._spare_bytes and len(self._held) > 1:
             self._evict_first()
 
     def make_room(self, size: int) -> bool:
@@ -95,22 +99,24 @@ class HeldBytes:
     def _evict_first(self) -> None:
         _, (size, _, evict) = self._held.popitem(last=False)
         self.bytes -= size
-        self.evictions += 1
         asyncio.get_running_loop().call_soon(evict)
 
 
 class Buffers:
     """What all calls of one server hold."""
 
-    def __init__(self, incoming_bytes_max: int, outgoing_bytes_max: int) -> None:
+    def __init__(self, incoming_bytes_max: int, outgoing_bytes_max: int, small_responses_bytes: int) -> None:
         self.incoming = HeldBytes(incoming_bytes_max)
         """Requests that are incomplete or not read yet, and long headers."""
-        self.outgoing = HeldBytes(outgoing_bytes_max)
+        self.outgoing = HeldBytes(outgoing_bytes_max, small_responses_bytes)
         """Responses that the clients have not taken yet."""
 
 
 class ConnectionRoom:
-    """Holds back the handlers of one connection while it has many unsent bytes."""
+    """Holds back large responses while the unary calls of one connection have many unsent bytes.
+
+    Streams do not count. A client may well leave a stream unread while it waits for a unary call.
+    """
 
     BYTES_MAX: Final = 16 << 20
 

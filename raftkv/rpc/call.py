@@ -34,8 +34,6 @@ CALL_BYTES: Final = 8 << 10
 FREE_STREAM_BYTES: Final = 32 << 10
 """This many unsent bytes of a stream do not count, so that a slow watcher is never ended. Streams are limited."""
 FREE_HEADER_BYTES: Final = 4 << 10
-INBOX_MESSAGES_MAX: Final = 65_536
-"""A server ends a call with more unread messages. Only empty messages are small enough for that many to arrive."""
 
 
 class CallStatus(Exception):
@@ -165,7 +163,7 @@ class Call:
         """The receive window. It produces the WINDOW_UPDATE frames for the bytes that have bypassed h2."""
 
         self._connection = connection
-        self._backlog: deque[bytes] | None = None  # what follows `unsent`, while a message in `Pieces` is being sent
+        self._backlog: deque[bytes | memoryview] | None = None  # what follows `unsent`, after a message in `Pieces`
         self._backlog_bytes = 0
         self._inbox: deque[bytes] = deque()
         # None means that messages go to `_inbox`. Storing `self._enqueue` here instead would create a reference cycle
@@ -196,11 +194,15 @@ class Call:
     def refill(self, size: int = 1 << 16) -> None:
         """Move pieces into `unsent` until it has `size` bytes. Call this after taking bytes from `unsent`."""
         if self._backlog is not None and len(self.unsent) < size:
-            while self._backlog and len(self.unsent) < size:
-                self._backlog_bytes -= len(self._backlog[0])
-                self.unsent += self._backlog.popleft()
-            self._backlog = self._backlog or None
-            self.count_unsent(has_moved=True)
+            backlog, megabytes_left = self._backlog, self._backlog_bytes >> 20
+            while backlog and (missing := size - len(self.unsent)) > 0:
+                piece = memoryview(backlog.popleft())  # many calls may share it, so do not copy all of it
+                if len(piece) > missing:
+                    backlog.appendleft(piece[missing:])
+                self.unsent += piece[:missing]
+                self._backlog_bytes -= min(missing, len(piece))
+            self._backlog = backlog or None
+            self.count_unsent(has_moved=self._backlog_bytes >> 20 != megabytes_left)
 
     def drop_buffers(self) -> None:
         """Forget what the call has not sent or completely received, because it has ended."""
@@ -218,7 +220,8 @@ class Call:
         if connection.buffers is not None:
             size = (len(self.unsent) + self._backlog_bytes) * connection.response_cost + self.queued_bytes
             size = size and max(0, size + (-FREE_STREAM_BYTES if self.is_stream else CALL_BYTES))
-            connection.room.add(size - self.counted_unsent)
+            if not self.is_stream:
+                connection.room.add(size - self.counted_unsent)
             self.counted_unsent = size
             connection.buffers.outgoing.hold(self, size, partial(connection.evict, self), has_moved=has_moved)
 
@@ -465,10 +468,6 @@ class Call:
                 break
             (self._on_message or self._enqueue)(bytes(buffer[offset + PREFIX_BYTES : offset + PREFIX_BYTES + length]))
             offset += PREFIX_BYTES + length
-            if len(self._inbox) > INBOX_MESSAGES_MAX and self._connection.buffers is not None:
-                raise CallStatus(
-                    grpc.StatusCode.RESOURCE_EXHAUSTED, f"raftkv: more than {INBOX_MESSAGES_MAX} unread messages"
-                )
         del buffer[:offset]
 
     def _too_large(self, size: int) -> CallStatus:

@@ -17,7 +17,10 @@ Reallocating that memory causes page faults, which would take 5% of the time of 
 log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
-_M_TRIM_THRESHOLD, _M_TOP_PAD = -1, -2  # `mallopt` parameters from <malloc.h>
+ARENAS_MAX = 2
+"""By default, glibc reserves 64 MiB of address space for each thread, and memory that one thread has freed serves no
+other. The GIL lets few threads allocate at the same time anyway."""
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_ARENA_MAX = -1, -2, -8  # `mallopt` parameters from <malloc.h>
 
 
 def tune() -> None:
@@ -31,3 +34,4 @@ def tune() -> None:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_TOP_PAD, TOP_PAD_BYTES)
+        mallopt(_M_ARENA_MAX, ARENAS_MAX)

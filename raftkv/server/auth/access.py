@@ -129,6 +129,10 @@ class Caller:
         # `lease_is_within(lease, ranges)` returns whether all keys attached to the lease are in the ranges.
         self.require(self.rights().allow_txn(request, self._node.machine.lease_is_within))
 
+    def check_txn_keys(self, request: TxnRequest) -> None:
+        """Like `check_txn`, but leave out the leases of the puts, which may be thousands."""
+        self.require(self.rights().allow_txn(request, lambda lease, ranges: True))
+
     def check_may_renew(self, lease: int) -> None:
         """Require write permission for all keys that are attached to the lease."""
         self.require(self._node.machine.lease_is_within(lease, self.rights().write))

@@ -21,7 +21,7 @@ import orjson
 from grpc import StatusCode
 
 from raftkv._pb.maintenance_pb2 import AlarmRequest
-from raftkv.rpc.buffers import Buffers, ConnectionRoom
+from raftkv.rpc.buffers import STALLED_S, Buffers, ConnectionRoom
 from raftkv.rpc.call import PREFIX_BYTES, Call, CallStatus
 from raftkv.rpc.headers import percent_encoded
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
@@ -331,10 +331,18 @@ class _HttpCallTransport:
                 return json_codec.render(message, self._route.response)
             self._render_future = self._gateway.render_in_thread(message, self._route)
             self._render_future.add_done_callback(lambda _: self.on_writable())
+            self._keep_from_stalling(self._render_future)
         if not self._render_future.done():
             return None
         future, self._render_future = self._render_future, None
         return future.result()
+
+    def _keep_from_stalling(self, rendering: asyncio.Future[bytes]) -> None:
+        """While the node converts a response, it is not the client that holds it up."""
+        if not rendering.done():
+            self.call.count_unsent(has_moved=True)
+            if len(self.call.unsent) > BULK_RESPONSE_BYTES:
+                asyncio.get_running_loop().call_later(STALLED_S / 4, self._keep_from_stalling, rendering)
 
     def _write(self, text: bytes) -> None:
         self._connection.buffers = self.buffers

@@ -62,6 +62,7 @@ LEARNERS_MAX: Final = 1
 The limit excludes *joining* members, which become voters automatically once they have caught up.
 """
 
+PEER_URLS_MAX: Final = 16
 IN_SYNC_FRACTION: Final = 0.9
 """The fraction of the committed log that a learner must have before it can be promoted manually, as in etcd."""
 
@@ -316,6 +317,8 @@ def _normalize_peer_urls(urls: Sequence[str], config: NodeConfig) -> list[str]:
 
     As in etcd, a URL must consist of exactly a scheme, a host and a port.
     """
+    if len(urls) > PEER_URLS_MAX:
+        raise InvalidField("peerURLs", f"at most {PEER_URLS_MAX} URLs are allowed, not {len(urls)}")
     for url in urls:
         try:
             parts = urlsplit(url)

@@ -50,7 +50,7 @@ class Services:
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         config = node.config
         self.buffers = server.buffers = Buffers(
-            config.inflight_bytes_max, config.max_response_bytes + SMALL_RESPONSES_BYTES
+            config.inflight_bytes_max, config.max_response_bytes, SMALL_RESPONSES_BYTES
         )
         self._background_reads = BackgroundReads(node, self.buffers.outgoing)
         self.watches = WatchHub(

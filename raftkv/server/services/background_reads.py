@@ -20,11 +20,12 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
 from typing import TypeVar
 
-from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest
-from raftkv.rpc.buffers import HeldBytes, Payload, payload_of
+from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
+from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes, Payload, payload_of
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import InvalidField, RequestError, ResponseTooLarge, ResultWithheld, Stopping
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.services.response_room import ResponseRoom
 from raftkv.state import hashing, txn
 from raftkv.state.keys import key_interval
 from raftkv.state.leases import keys_of
@@ -41,7 +42,7 @@ LOOP_COST_MAX = 256
 UNRESERVED_BYTES_MAX = 16 << 20
 FREE_RANGES = 4
 TXN_COST_MAX = 2_000_000
-"""If a transaction compares or reads more than `FREE_RANGES` ranges, they may hold about this many keys together.
+"""If a transaction has more than `FREE_RANGES` ranges, they may hold about this many keys together.
 Otherwise a few kilobytes of request could keep every replica from applying anything else for hours."""
 
 THREADS = 2
@@ -56,10 +57,10 @@ class BackgroundReads:
 
     def __init__(self, node: NodeApi, outgoing: HeldBytes) -> None:
         self._node = node
-        self._outgoing = outgoing  # the responses that wait for their clients
+        self._room = ResponseRoom(outgoing, node.config.inflight_requests_max)
         self._executor = concurrent.futures.ThreadPoolExecutor(THREADS, thread_name_prefix="raftkv-reads")
         self._closing = False
-        self._builders = asyncio.Semaphore(THREADS)  # so that a response is built only when it can be sent
+        self._builders = asyncio.Semaphore(THREADS)  # so that few responses are built but not counted yet
 
     def close(self) -> None:
         """Refuse new reads and wait for running ones, because LevelDB must not be closed while a thread reads it."""
@@ -82,15 +83,20 @@ class BackgroundReads:
         node = self._node
         try:
             response = node.machine.range(request, LOOP_COST_MAX)
+            fill_header(node, response.header)
+            response.age_us = request.max_staleness_us
+            return self._if_it_fits(response.SerializeToString(), context)
         except TooMuchWork:
             reader = self._snapshot()
             response = RangeResponse(age_us=request.max_staleness_us)
             response.header.revision = reader.revision
             read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
-            return await self._build(Outline(response, [read], reader), context)
-        fill_header(node, response.header)
-        response.age_us = request.max_staleness_us
-        return response.SerializeToString()
+        return await self._build(Outline(response, [read], reader), context)
+
+    def _if_it_fits(self, response: bytes, context: Context | None) -> bytes:
+        if len(response) > SMALL_BYTES_MAX and not self._room.fits(len(response), context):
+            raise TooMuchWork  # a thread builds it again once there is room
+        return response
 
     def single_key(self, request: RangeRequest) -> bytes:
         """Serve a request for a single key (no `range_end`) on the event loop.
@@ -114,14 +120,15 @@ class BackgroundReads:
         node = self._node
         try:
             response = node.machine.read_txn(request, LOOP_COST_MAX)
+            fill_header(node, response.header)
+            return self._if_it_fits(response.SerializeToString(), context)
         except TooMuchWork:
-            reader, filler = self._snapshot(), Filler(0)
-            await self._check_work(request, reader)
-            outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
-            outline.reader = reader
-            return await self._build(outline, context)
-        fill_header(node, response.header)
-        return response.SerializeToString()
+            response = TxnResponse()  # it must not stay in memory during the wait
+        reader, filler = self._snapshot(), Filler(0)
+        await self._check_work(request, reader)
+        outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
+        outline.reader = reader
+        return await self._build(outline, context)
 
     async def finish_write(self, outline: Outline, context: Context | None = None) -> Payload:
         """Build the response of a write that has been applied. Every error says that it may have been."""
@@ -135,10 +142,9 @@ class BackgroundReads:
 
     def may_be_too_much_work(self, request: TxnRequest) -> bool:
         """Return whether a transaction must pass `check_work` before it is proposed."""
-        ranges = list(txn.ranges_read(request))
         with contextlib.suppress(TooMuchWork):
-            if len(ranges) > FREE_RANGES:
-                finish(txn.rehearse(self._node.machine.reader(), ranges), LOOP_COST_MAX)
+            if len(txn.ranges_of(request)) > FREE_RANGES:
+                finish(txn.rehearse(self._node.machine.reader(), request), LOOP_COST_MAX)
             return False
         return True
 
@@ -147,10 +153,10 @@ class BackgroundReads:
         await self._check_work(request, self._snapshot())
 
     async def _check_work(self, request: TxnRequest, reader: Reader) -> None:
-        ranges = list(txn.ranges_read(request))
+        ranges = txn.ranges_of(request)
         try:
             if len(ranges) > FREE_RANGES:
-                await self._run(txn.rehearse(reader, ranges), TXN_COST_MAX)
+                await self._run(txn.rehearse(reader, request), TXN_COST_MAX)
         except TooMuchWork:
             problem = f"its {len(ranges)} ranges hold more than {TXN_COST_MAX} keys together; split the transaction"
             raise InvalidField("txn", problem) from None
@@ -174,6 +180,11 @@ class BackgroundReads:
 
         return await self._within_budget(encode, context)
 
+    async def lease_list(self, encode: Callable[[], bytes], size: int, context: Context) -> bytes:
+        """Run `encode` in a thread, once there is room for its result of about `size` bytes."""
+        async with self._room.reserve(size, context) if size > SMALL_BYTES_MAX else contextlib.nullcontext():
+            return await asyncio.wrap_future(self._submit(encode))
+
     async def _build(self, outline: Outline, context: Context | None) -> Payload:
         reader = outline.reader
         assert reader is not None, "only the node that answers builds a response"
@@ -192,14 +203,11 @@ class BackgroundReads:
         cost = 1 if context is None else context.response_cost
         bytes_max = self._node.config.max_response_bytes // cost
         try:
-            while True:
-                async with self._builders:
-                    if context is None or not context.room.is_full:
-                        parts, size = await self._run(encode(bytes_max, UNRESERVED_BYTES_MAX // cost))
-                        break
-                await context.room.wait()
-            if parts is None:
-                async with self._outgoing.reserve(size * cost):
+            async with self._builders:
+                parts, size = await self._run(encode(bytes_max, UNRESERVED_BYTES_MAX // cost))
+            if parts is None or not self._room.fits(size, context):
+                parts = None
+                async with self._room.reserve(size, context):
                     parts, _ = await self._run(encode(bytes_max, size))
         except TooLarge:
             share = "" if cost == 1 else f"1/{cost} of "

@@ -96,8 +96,6 @@ class KVService:
         else:
             # Ask the leader to announce each commit to this node at once, so that such local reads stay fresh.
             self._node.local_readers.on_read()
-        if context.room.is_full:
-            await context.room.wait()
         caller.check_read(request.key, request.range_end)
 
     async def range_stream(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
@@ -221,14 +219,12 @@ class KVService:
             await self._node.read_barrier(deadline)
         else:
             self._node.local_readers.on_read()
-        if context is not None and context.room.is_full:
-            await context.room.wait()
         caller.check_txn(request)
         return await self._reads.txn(request, context)
 
     async def check_work(self, caller: Caller, request: TxnRequest, deadline: float | None) -> None:
         """Refuse a transaction that would keep the replicas busy for too long; see `BackgroundReads.check_work`."""
-        await caller.check_with_catch_up(partial(caller.check_txn, request), deadline)  # the error tells about the keys
+        await caller.check_with_catch_up(partial(caller.check_txn_keys, request), deadline)  # the error tells of keys
         await self._reads.check_work(request)
 
     async def finish_compact(self, raw: bytes, result: Result, deadline: float | None) -> bytes:

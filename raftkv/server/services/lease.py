@@ -71,7 +71,6 @@ class LeaseService:
         self._reads = reads  # reads this node's state, in a thread if necessary
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
-        self._listing = asyncio.Lock()  # one copy of all lease ids at a time
         self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases)
 
     def service(self) -> Service:
@@ -187,13 +186,13 @@ class LeaseService:
         LeaseLeasesRequest.FromString(raw)  # only to reject a malformed request
         node = self._node
         await node.read_barrier(deadline_of(context))
-        await context.room.wait()
         response = LeaseLeasesResponse()
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
-        async with self._listing:
-            ids = list(node.machine.leases)  # a copy for the thread; 100,000 ids block the event loop for only 2 ms
-            return response.SerializeToString() + await self._reads.in_thread(lambda reader: _encode_statuses(ids))
+        leases = node.machine.leases
+        # Copying the ids is one step for the interpreter, so the event loop cannot change them meanwhile.
+        statuses = await self._reads.lease_list(lambda: _encode_statuses(list(leases)), 12 * len(leases), context)
+        return response.SerializeToString() + statuses
 
     # The methods below are shared with the Session service.
 

@@ -12,6 +12,7 @@ revision it has received all changes.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from collections.abc import Hashable
 from functools import partial
@@ -44,6 +45,9 @@ WRITE_BATCH_BYTES = 4096
 
 YIELD_AFTER_BYTES = 64 * 1024
 """After writing this many bytes, a stream lets other streams write."""
+
+MANY_WATCHES = 1_000
+FILTERS_MAX = 16
 
 INVALID_ID = -1
 """The watch id in a response to a failed creation, and in a progress report that covers the whole stream."""
@@ -86,7 +90,7 @@ class WatchService:
     async def _serve(self, stream: Stream, caller: Caller) -> None:
         rate_limiter = self._admission.rate_limiter
         buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
-        buffer.on_overfull = stream.context.set_queued_bytes
+        buffer.on_overfull, buffer.response_cost = stream.context.set_queued_bytes, stream.context.response_cost
         interval_s = self._node.config.watch_progress_notify_interval
         watches = _Watches(self._hub, buffer, self._limits, interval_s, self.watches, caller.rate_limit_key)
         try:
@@ -184,6 +188,7 @@ class _Watches:
         self._hub = hub
         self._buffer = buffer
         self._by_id: dict[int, Watcher] = {}
+        self._bounds: tuple[bytes, bytes | None] = (b"", None)  # a range that contains those of all watches
         self._next_id = 0
         self._with_progress_notify: set[int] = set()  # ids of watches with progress_notify
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
@@ -203,9 +208,14 @@ class _Watches:
                 self._refuse(_status_text(error))
                 return
         self.handle(request)
+        if len(self._by_id) > MANY_WATCHES and request.HasField("progress_request"):  # it has looked at each of them
+            await asyncio.sleep(0)
 
     def cancel_forbidden(self, caller: Caller) -> None:
         """Cancel the watches on keys that the caller may no longer read."""
+        with contextlib.suppress(Refused):
+            if caller.rights().read.covers_span(*self._bounds):  # the usual case, in which no watch must be looked at
+                return
         for watch_id, watch in list(self._by_id.items()):
             try:
                 # The watch covers the keys from `watch.key` up to, but excluding, `watch.stop`.
@@ -260,6 +270,8 @@ class _Watches:
         )
         self._by_id[watch_id] = watch
         self._count(watch, 1)
+        low, high = self._bounds if len(self._by_id) > 1 else (key, stop)
+        self._bounds = (min(low, key), None if high is None or stop is None else max(high, stop))
         self._buffer.ids[watch] = (watch_id, request.fragment)  # the buffer needs both to encode the responses
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
@@ -278,6 +290,8 @@ class _Watches:
             check_watch(request, self._limits)
         except InvalidRequest as error:
             return error.text
+        if len(request.filters) > FILTERS_MAX:
+            return f"raftkv: filters: the limit is {FILTERS_MAX}"
         range_end = request.range_end
         if range_end not in (b"", b"\0") and (request.key or b"\0") >= range_end:
             return EMPTY_RANGE

@@ -41,6 +41,7 @@ FRAGMENT_BYTES = 2 * 1024 * 1024
 """Larger responses are split if the client accepts fragments. etcd has the same limit: 1.5 MiB for the largest
 request, plus 512 KiB."""
 
+WATCHES_REMOVED_AT_ONCE = 4096
 STREAMS_AT_ONCE = 4
 """The number of streams woken per event-loop iteration. Writing one full response to each takes 0.5 ms in total."""
 
@@ -56,7 +57,7 @@ class StreamWaker:
     """
 
     def __init__(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
-        self._call_soon = call_soon
+        self.call_soon = call_soon
         self._pending_wakeups: dict[asyncio.Event, None] = {}  # the events that the writers wait on, in order
         self._is_scheduled = False  # whether a call to `_wake_next` is scheduled
 
@@ -69,7 +70,7 @@ class StreamWaker:
     def _schedule(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._call_soon(self._wake_next)
+            self.call_soon(self._wake_next)
 
     def _wake_next(self) -> None:
         self._is_scheduled = False
@@ -118,18 +119,22 @@ class StreamBuffer:
         """Called with the id of each watch that the hub cancels."""
         self.on_overfull: Callable[[int], None] = lambda size: None
         """Called when the bytes change that a large revision has added beyond the buffer's limit."""
+        self.response_cost = 1
         self.bytes = 0
         """Size of all queued responses."""
         self._queue: deque[_PendingResponse | bytes] = deque()
         self._open_responses: dict[Watcher, _PendingResponse] = {}  # queued responses that are not full yet
         self._changed = asyncio.Event()  # set when there may be something to send
         self._drained: asyncio.Event | None = None  # `wait_for_capacity` waits on this event
+        self._is_closed = False
         self._stopping = False  # whether the node is shutting down
 
     # The `Sink` interface, called by the hub.
 
     def free_bytes(self) -> int:
         """Return the free capacity in bytes, given this buffer's limit and the limit shared by all buffers."""
+        if self._is_closed:
+            return 0
         shared_free_bytes = BUFFERED_BYTES_MAX - self._hub.buffered_bytes
         # An empty buffer always accepts one response, so that slow clients cannot starve a client that keeps up.
         if not self.bytes:
@@ -201,6 +206,8 @@ class StreamBuffer:
         cancel_reason: str = "",
     ) -> None:
         """Queue a response without events."""
+        if self._is_closed:
+            return
         response = WatchResponse(
             watch_id=watch_id,
             created=created,
@@ -255,13 +262,19 @@ class StreamBuffer:
 
     def close(self) -> None:
         """Remove all watches and drop all queued responses."""
-        for watch in self.ids:
-            self._hub.remove(watch)
-        self.ids.clear()
+        self._is_closed = True
+        self.on_cancelled = lambda watch_id: None
+        self._remove_some_watches()
         self._open_responses.clear()
         self._queue.clear()
         self._hub.buffered_bytes -= self.bytes
         self.bytes = 0
+
+    def _remove_some_watches(self) -> None:
+        for _ in range(min(len(self.ids), WATCHES_REMOVED_AT_ONCE)):
+            self._hub.remove(self.ids.popitem()[0])
+        if self.ids:
+            self._waker.call_soon(self._remove_some_watches)
 
     def _add_bytes(self, size: int) -> None:
         self.bytes += size
@@ -304,6 +317,7 @@ class Listener:
         self._hub = hub
         self._watches: list[Watcher] = []
         self._changes: deque[WatchChange] = deque()
+        self.response_cost = 1
         self._bytes = 0
         self._error: Exception | None = None  # raised by `next` once the queue is empty
         self._changed = asyncio.Event()  # set when `next` has something to return or to raise

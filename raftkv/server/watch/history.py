@@ -124,10 +124,13 @@ class HistoryChunk(NamedTuple):
 
     def covers(self, watch: Watcher) -> bool:
         """Return whether the chunk was read for this watch."""
-        return self.packed is None or (_shape_of(watch) in self.packed and watch.next_revision <= self.last_revision)
+        return self.packed is None or (_shape_of(watch) in self.packed and watch.next_revision == self.last_revision)
 
-    def is_too_large_for(self, watch: Watcher) -> bool:
-        return self.packed is not None and self.packed[_shape_of(watch)] is None
+    def is_too_large_for(self, watch: Watcher, bytes_max: int) -> bool:
+        if self.packed is None:
+            return False
+        changes = self.packed[_shape_of(watch)]
+        return changes is None or sum([len(change.encoded(watch.prev_kv)) for change in changes]) > bytes_max
 
     def candidates_for(self, watch: Watcher) -> int:
         """Return how many changes `changes_for` has to look at."""
@@ -250,8 +253,9 @@ class _Pack:
 class ChunkDelivery:
     """A chunk that is being delivered, and the watches that are still waiting for their changes from it."""
 
-    __slots__ = ("chunk", "waiting_watches")
+    __slots__ = ("chunk", "waiting_watches", "watches")
 
     def __init__(self, plan: ChunkPlan, chunk: HistoryChunk) -> None:
         self.chunk = chunk
+        self.watches = plan.watches
         self.waiting_watches = deque(plan.watches)

@@ -31,10 +31,12 @@ import concurrent.futures
 import contextlib
 import enum
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
 from raftkv._pb.common_pb2 import Event
+from raftkv.rpc.buffers import ROOM_POLL_S, SMALL_BYTES_MAX
 from raftkv.server.errors import Stopping
 from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
@@ -64,7 +66,6 @@ READ_COST_MAX = 6_000
 """The most work in reading the changes for that delivery, in the units of `raftkv.state.steps`."""
 WATCH_COST = 4
 SORTING_STEP_COST = 4_000
-ROOM_POLL_S = 0.02
 
 
 class State(enum.Enum):
@@ -78,6 +79,9 @@ class State(enum.Enum):
 
 class Sink(Protocol):
     """A bounded buffer that receives changes, for a client's stream or for a listener inside this node."""
+
+    response_cost: int
+    """How many bytes of memory it takes to pass on one byte of changes."""
 
     def free_bytes(self) -> int:
         """Return the free capacity in bytes. The hub may exceed it to avoid splitting a revision."""
@@ -175,7 +179,10 @@ class WatchHub:
         """The revision up to which synced watches have received all changes, unless they are being sorted out."""
         self._sorting: Steps[None] | None = None
         self._unsorted_revision = self._sorted_revision = 0  # the first and the last revision that `_sorting` covers
-        self._is_waiting_for_room = False
+        # Later revisions that are still to be sorted out, and were compacted: (a view that has them, the last of them).
+        self._compacted_meanwhile: deque[tuple[Reader, int]] = deque()
+        self._waiting_for_room: dict[Sink, int] = {}  # blocked sinks, with the size of what they are to get
+        self._last_packed: HistoryChunk | None = None  # kept for the watches that could not take it at once
         self.buffered_bytes = 0
         """The total bytes buffered for all client streams. Their sinks update this number."""
         self._watches: dict[Watcher, None] = {}  # dicts with None values serve as ordered sets
@@ -236,7 +243,8 @@ class WatchHub:
             watch.state = State.GONE
             del self._watches[watch]
             if not self._watches:
-                self._sorting = None
+                self._stop_sorting()
+                self._last_packed = None
                 self._on_watched(False)
 
     def current_revision(self) -> int:
@@ -262,12 +270,16 @@ class WatchHub:
             self._switch_machine(machine)
             return
         first_revision, revision = self.revision + 1, machine.revision
+        if self._sorting is not None:
+            kept_revision = self._compacted_meanwhile[-1][1] if self._compacted_meanwhile else self._sorted_revision
+            if machine.compact_revision > kept_revision:
+                self._compacted_meanwhile.append((machine.reader(machine.view()), revision))
         if revision < first_revision:
             return
         self.revision = revision
         self._pacer.on_write()
         if self._sorting is None and not self._deliver_at_once(first_revision, revision):
-            self._begin_sorting(first_revision, has_all_changes=True)
+            self._begin_sorting(machine.reader(machine.view()), first_revision, revision)
 
     def _deliver_at_once(self, first_revision: int, revision: int) -> bool:
         """Deliver these revisions to the synced watches. If that is too much work, do nothing and return False."""
@@ -298,20 +310,20 @@ class WatchHub:
             self._deliver(watch, changes, revision)
         return True
 
-    def _begin_sorting(self, first_revision: int, *, has_all_changes: bool) -> None:
-        """Sort out the synced watches that the revisions from `first_revision` on may concern."""
-        reader = self._machine.reader(self._machine.view()) if has_all_changes else None
-        self._unsorted_revision, self._sorted_revision = first_revision, self.revision
-        self._sorting = self._sort_out(reader, first_revision, self.revision)
+    def _begin_sorting(self, reader: Reader, first_revision: int, last_revision: int) -> None:
+        """Begin to make the synced watches that these revisions concern unsynced. `reader` has a view."""
+        self._unsorted_revision, self._sorted_revision = first_revision, last_revision
+        self._sorting = self._sort_out(reader, first_revision, last_revision)
         self._loop.call_soon(self._sorting_step)
 
-    def _sort_out(self, reader: Reader | None, first_revision: int, last_revision: int) -> Steps[None]:
-        groups: Iterable[tuple[Sequence[Watcher], int]] = [(list(self._watches), 0)]
-        if reader is not None:
-            changes = reader.changed_keys(first_revision, last_revision)
-            groups = ((self._synced.match(key), len(record) // BYTES_PER_COST) for _, record, key in changes)
-        for watches, cost in groups:
-            yield cost + 2 * self._synced.lookup_cost + len(watches) // 8
+    def _stop_sorting(self) -> None:
+        self._sorting = None
+        self._compacted_meanwhile.clear()
+
+    def _sort_out(self, reader: Reader, first_revision: int, last_revision: int) -> Steps[None]:
+        for _, record, key in reader.changed_keys(first_revision, last_revision):
+            watches = self._synced.match(key)
+            yield len(record) // BYTES_PER_COST + 2 * self._synced.lookup_cost + len(watches) // 8
             for watch in watches:
                 if watch.state is State.SYNCED and watch.next_revision <= last_revision:
                     self._unsync(watch, first_revision)
@@ -320,7 +332,7 @@ class WatchHub:
                 return
 
     def _sorting_step(self) -> None:
-        if self._sorting is None or self._closed:
+        if self._sorting is None:
             return
         cost = 0
         try:
@@ -328,11 +340,12 @@ class WatchHub:
                 if (cost := cost + step_cost) >= SORTING_STEP_COST:
                     self._loop.call_soon(self._sorting_step)
                     return
-            self._sorting, first_revision = None, self._sorted_revision + 1
-            if first_revision <= self.revision:  # these were applied meanwhile, and may have been compacted since
-                has_all_changes = self._machine.compact_revision < first_revision
-                if not has_all_changes or not self._deliver_at_once(first_revision, self.revision):
-                    self._begin_sorting(first_revision, has_all_changes=has_all_changes)
+            self._sorting, first_revision = None, self._sorted_revision + 1  # this and later ones came meanwhile
+            if self._compacted_meanwhile:
+                reader, last_revision = self._compacted_meanwhile.popleft()
+                self._begin_sorting(reader, first_revision, last_revision)
+            elif first_revision <= self.revision and not self._deliver_at_once(first_revision, self.revision):
+                self._begin_sorting(self._machine.reader(self._machine.view()), first_revision, self.revision)
         except Exception as error:  # noqa: BLE001 - fatal, or clients would silently miss changes
             self._fatal(error)
         finally:
@@ -348,7 +361,7 @@ class WatchHub:
     def close(self) -> None:
         """Stop delivering changes and notify all sinks, because the node is shutting down."""
         self._closed = True
-        self._sorting = None
+        self._stop_sorting()
         for sink in {watch.sink: None for watch in self._watches}:
             sink.on_shutdown()
 
@@ -386,7 +399,8 @@ class WatchHub:
         """Go on after a snapshot or a jump. Synced watches become unsynced, so that they catch up or are cancelled."""
         assert machine.revision >= self.revision, "the installed snapshot is older than the state it replaces"
         first_revision = self.revision + 1 if self._sorting is None else self._unsorted_revision
-        self._sorting = None
+        self._stop_sorting()
+        self._last_packed = None
         for watch in [watch for watch in self._watches if watch.state is State.SYNCED]:
             self._unsync(watch, first_revision)
         self._machine = machine
@@ -409,6 +423,11 @@ class WatchHub:
                 break
             previous_revision = change.revision
             size += len(change.encoded(watch.prev_kv))
+        if size > SMALL_BYTES_MAX and not self._has_room(size * sink.response_cost):
+            if not self._waiting_for_room:
+                self._loop.call_later(ROOM_POLL_S, self._wake_if_room)
+            self._waiting_for_room[sink] = size * sink.response_cost
+            deliver_count = size = 0
         if deliver_count == len(changes):
             sink.add_changes(watch, changes, through_revision)
             return size
@@ -417,6 +436,20 @@ class WatchHub:
         watch.next_revision = changes[deliver_count].revision
         self._block(watch)
         return size
+
+    def _has_room(self, size: int) -> bool:
+        """Return whether the node can hold this many bytes besides the large responses that are still in sinks."""
+        excess = max(0, self.buffered_bytes - BUFFERED_BYTES_MAX)
+        return (not excess or excess + size <= self._revision_bytes_max) and self._make_room(excess + size)
+
+    def _wake_if_room(self) -> None:
+        total = 0
+        for sink, size in list(self._waiting_for_room.items()):
+            if sink in self._blocked and not self._has_room(total := total + size):
+                self._loop.call_later(ROOM_POLL_S, self._wake_if_room)
+                return
+            del self._waiting_for_room[sink]
+            self.on_sink_drained(sink)
 
     def _block(self, watch: Watcher) -> None:
         self._detach(watch)
@@ -428,7 +461,7 @@ class WatchHub:
     def _schedule_step(self) -> None:
         if (self._unsynced or self._delivery) and not self._step_scheduled and not self._reading and not self._closed:
             self._step_scheduled = True
-            pause_s = ROOM_POLL_S if self._is_waiting_for_room else self._pacer.pause_s()
+            pause_s = self._pacer.pause_s()
             if pause_s:
                 self._loop.call_later(pause_s, self._step)
             else:
@@ -491,6 +524,10 @@ class WatchHub:
         if not watches:
             return
         plan = ChunkPlan(watches, self._loop_revisions_max)  # which revisions and key ranges to read
+        packed = self._last_packed
+        if packed is not None and packed.covers(watches[0]):
+            self._delivery = ChunkDelivery(plan, packed)
+            return
         # Each read has a fixed cost, even if the chunk has no matching changes.
         self._pacer.count_delivered(READ_COST_BYTES)
         if self.revision - plan.first_revision < self._loop_revisions_max:
@@ -527,23 +564,17 @@ class WatchHub:
         """
         pacer = self._pacer
         chunk = delivery.chunk
-        self._is_waiting_for_room = False
         while delivery.waiting_watches and not pacer.slice_is_full():
             watch = delivery.waiting_watches.popleft()
             if watch.state is not State.UNSYNCED or not chunk.covers(watch):
                 continue
-            if chunk.is_too_large_for(watch):
+            if chunk.is_too_large_for(watch, self._revision_bytes_max // watch.sink.response_cost):
                 self.remove(watch)
-                limit = f"{self._revision_bytes_max} bytes (--max-response-bytes)"
+                limit = f"{self._revision_bytes_max // watch.sink.response_cost} bytes (--max-response-bytes)"
                 watch.sink.on_too_large(watch, f"raftkv: the events of revision {chunk.last_revision} exceed {limit}")
                 continue
             changes = chunk.changes_for(watch)
             pacer.count_delivered(chunk.candidates_for(watch))  # the work counts even if nothing is delivered
-            size = sum([len(change.encoded(prev_kv=False)) for change in changes]) if chunk.packed else 0
-            if size and watch.sink.free_bytes() > 0 and not self._make_room(size):
-                delivery.waiting_watches.appendleft(watch)
-                self._is_waiting_for_room = True
-                return
             if changes:
                 pacer.count_delivered(self._deliver(watch, changes, chunk.last_revision))
             if watch in self._unsynced and watch.next_revision <= chunk.last_revision:
@@ -552,3 +583,9 @@ class WatchHub:
                 self._insert(watch)  # an unsynced watch goes to the end of the queue
         if not delivery.waiting_watches:
             self._delivery = None
+            if chunk.packed is not None:
+                self._last_packed = (
+                    chunk
+                    if any(map(chunk.covers, (watch for watch in delivery.watches if watch.state is not State.GONE)))
+                    else None
+                )

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from types import SimpleNamespace
 
 import pytest
 
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
-from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
+from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
+from raftkv.raft.types import Entry, EntryKind
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import BATCH_INTERVAL_TICKS, FORGET_TICKS, RETRY_TICKS, LeaseManager
 from raftkv.replica.leases.requests import REQUEST_LEASES_MAX, LeaseReply, LeaseRequest, PendingLeaseRequests
-from raftkv.state.commands import Command, CommandKind, Group
+from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
+from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_batch, encode_session_call
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import MemoryStore
@@ -496,3 +499,55 @@ def test_lease_time_does_not_run_during_a_reunion() -> None:
     node.work(1)
     node.commit()
     assert 7 not in node.machine.leases
+
+
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_a_long_apply_holds_up_only_the_renewals_that_it_may_revoke(is_confirmed: bool) -> None:
+    node = Node()
+    node.lead()
+    for lease in (1, 2):
+        node.grant(lease)
+    revoke = encode_session_call(5, 1, 1, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2).SerializeToString())
+    command = Command(1, CommandKind.AS_USER, encode_as_user(bytes(16), CommandKind.SESSION_CALL, revoke))
+    entry = Entry(node.machine.applied_index + 1, 1, EntryKind.NORMAL, encode_batch([Group(2, 1, (command,))]))
+    replica = SimpleNamespace(
+        confirmed_read_round=(7 if is_confirmed else 6, entry.index),
+        raft=SimpleNamespace(log=SimpleNamespace(slice=lambda *_: (entry,))),
+    )
+    node.leasing.next_read_round = lambda: 7
+    node.leasing.on_request(2, LeaseRequest(term=1, context=9, renew=(1, 2, 3), query=(4,)))
+    node.leasing.renew_while_applying(replica)
+    assert [left.lease for _, reply in node.sent for left in reply.leases] == [1] * is_confirmed
+    node.apply(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2).SerializeToString())
+    node.confirm_all()
+    answers = [(left.lease, left.granted_ms) for _, reply in node.sent for left in reply.leases]
+    assert sorted(answers) == [(1, 60_000), (2, 0), (3, 0), (4, 0)]
+
+
+def test_the_leader_ends_sessions_that_have_no_user() -> None:
+    node = Node()
+    node.lead()
+
+    def change(**what: object) -> None:
+        command = AuthChange(**what).SerializeToString()
+        node.apply(CommandKind.AS_USER, encode_as_user(NODE_IDENTITY, CommandKind.AUTH_CHANGE, command))
+
+    def open_as(name: str) -> int:
+        identity = IDENTITY.pack(node.machine.auth.users[name].id, WITHOUT_LOGIN)
+        return node.apply(CommandKind.AS_USER, encode_as_user(identity, CommandKind.SESSION_OPEN, b"")).session
+
+    def remaining() -> list[int]:
+        node.leasing.propose_due_work()
+        node.commit()
+        return list(node.machine.sessions)
+
+    for name in ("root", "shop"):
+        change(user_add={"name": name})
+    change(user_grant_role={"user": "root", "role": "root"})
+    from_before = open_as("root")
+    assert remaining() == [from_before]
+    change(enable={})
+    sessions = [open_as("root"), open_as("shop")]
+    assert remaining() == sessions
+    change(user_delete={"name": "shop"})
+    assert remaining() == sessions[:1]

@@ -165,6 +165,21 @@ async def test_only_a_repeated_wrong_password_is_delayed(checker: Passwords) -> 
         await throttling
 
 
+async def test_a_user_who_does_not_exist_looks_like_one_who_does(checker: Passwords, checks: list[bytes]) -> None:
+    outcomes = {}
+    for host, name, stored in (("a", "known", HASH), ("b", "unknown", b"")):
+        attempts = [(name, stored)] * 7 + [(f"nobody{number}", b"") for number in range(12)]
+        checks.clear()
+        outcomes[name] = (
+            [
+                await log_in(checker, f"{host}:1", str(number), checker.attempt(f"{host}:1", *attempt).password_hash)
+                for number, attempt in enumerate(attempts, 100 * len(outcomes))
+            ],
+            len(checks),
+        )
+    assert outcomes["known"] == outcomes["unknown"] == ([False] * 5 + [None] * 2 + [False] * 12, 17)
+
+
 async def test_odd_passwords_and_hashes(checker: Passwords) -> None:
     assert await checker.hash("", base64.b64encode(HASH).decode()) == HASH
     for password in ("", "a\0b", "é" * 36):

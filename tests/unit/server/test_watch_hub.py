@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections.abc import Callable
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -18,8 +19,9 @@ from hypothesis import strategies as st
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from raftkv._pb.watch_pb2 import WatchResponse
+from raftkv.server.watch import history, hub
 from raftkv.server.watch.buffers import RESPONSE_BYTES_MAX, STREAM_BYTES_MAX, Listener, StreamBuffer, StreamWaker
-from raftkv.server.watch.change import WatchChange, varint
+from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
     BUSY_AFTER_WRITE_S,
     PAUSE_HALVES_EVERY_S,
@@ -35,6 +37,7 @@ from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, Command, CommandKind,
 from raftkv.state.keys import key_interval, prefix_end
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
+from raftkv.state.responses import varint
 from raftkv.state.store import MemoryStore
 
 KEYS = [b"a", b"a/1", b"a/2", b"a\xff", b"a\xff\xff", b"b", b"b\0", b"c"]
@@ -265,9 +268,19 @@ def matches(event: Event, watch: Watcher, options: dict[str, bool]) -> bool:
     return inside and not options["no_delete" if event.type == Event.DELETE else "no_put"]
 
 
-@given(st.lists(moves, max_size=60), st.sampled_from([1, 60, 300]))
-@settings(max_examples=300, deadline=None)
-def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: int) -> None:
+@given(st.lists(moves, max_size=60), st.sampled_from([1, 60, 300]), st.sampled_from([0, 0, 1, 5, 12]))
+@settings(max_examples=500, deadline=None)
+def test_watches_get_what_they_must(script: list[tuple[str, Any]], bytes_max: int, cost_max: int) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        if cost_max:  # ordinary revisions are then sorted out in steps, and packed
+            for name in ("READ_COST_MAX", "SORTING_STEP_COST", "LOOP_COST_MAX"):
+                patch.setattr(hub, name, cost_max)
+            patch.setattr(history, "THREAD_COST_MAX", cost_max)
+            patch.setattr(history, "PACKED_BYTES_MAX", 20 * cost_max)
+        check_watches(script, bytes_max)
+
+
+def check_watches(script: list[tuple[str, Any]], bytes_max: int) -> None:
     node = Node()
     # The first client is slow and has hardly any room; the last one reads nothing before the end.
     clients = [Client(node, bytes_max), Client(node), Client(node, bytes_max)]
@@ -510,6 +523,74 @@ def test_fragments() -> None:
     node.settle()  # the first left no room for the second
     (whole,) = (WatchResponse.FromString(raw) for raw in map(bytes, client.buffer.pop()))
     assert (len(whole.events), whole.fragment, whole.watch_id) == (10, False, 1)
+
+
+def test_many_changes_for_many_watches_are_delivered_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node()
+    node.apply(*(PutRequest(key=b"a/%d" % number) for number in range(500)))
+    clients, idle = [Client(node) for _ in range(200)], Client(node)
+    for client in clients:
+        client.watch(b"a/", b"a0")
+    bystander = idle.watch(b"b")
+    node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
+    assert not node.hub.buffered_bytes
+    assert not node.hub.is_up_to_date(bystander), "a progress report could overtake changes"
+    sizes = [0]
+    while node.steps.step() or node.jobs:
+        node.run_job()
+        sizes.append(node.hub.buffered_bytes)
+    assert max(after - before for before, after in pairwise(sizes)) < 2 * SLICE_BYTES
+    for client in clients:
+        client.read()
+        assert [len(response.events) for response in client.responses] == [500]
+    assert node.hub.is_up_to_date(bystander)
+
+
+def test_a_compaction_during_a_large_delivery_spares_the_watches_of_other_keys() -> None:
+    node = Node()
+    node.apply(*(PutRequest(key=b"a/%d" % number) for number in range(7000)))
+    client = Client(node)
+    client.watch(b"b")
+    node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
+    node.apply(PutRequest(key=b"c"), PutRequest(key=b"c"), CompactionRequest(revision=node.machine.revision + 2))
+    node.machine.sweep(1 << 30)
+    node.put(b"b")
+    node.settle()
+    client.read()
+    assert (len(client.events[0]), client.compacted) == (1, {})
+
+
+def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
+    node, room = Node(), []
+    node.hub._make_room = lambda size: bool(room)
+    waiting, other = Client(node), Client(node)
+    waiting.watch(b"a")
+    node.put(b"a", bytes(1 << 20))
+    node.put(b"b")
+    other.watch(b"b", start_revision=1)
+    node.steps.run(1)
+    node.run_job()
+    node.steps.run(1)
+    other.read()
+    assert (waiting.buffer.bytes, len(other.events[0])) == (0, 1)
+    room.append(True)
+    node.settle()
+    waiting.read()
+    assert len(waiting.events[0]) == 1
+
+
+def test_a_revision_beyond_the_response_limit_cancels_only_the_watches_that_it_is_too_large_for() -> None:
+    node = Node()
+    node.hub._revision_bytes_max = 1 << 20
+    node.apply(*(PutRequest(key=b"a/%d" % number, value=bytes(1 << 20)) for number in range(30)))
+    client = Client(node)
+    client.watch(b"a/", b"a0", prev_kv=True)
+    client.watch(b"a/", b"a0")
+    node.apply(DeleteRangeRequest(key=b"a/", range_end=b"a0"))
+    node.settle()
+    client.read()
+    assert [len(client.events[0]), len(client.events[1])] == [0, 30]
+    assert "revision 32 exceed 1048576 bytes (--max-response-bytes)" in client.responses[0].cancel_reason
 
 
 def test_history_comes_in_responses_of_bounded_size() -> None:
