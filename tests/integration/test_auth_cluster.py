@@ -10,6 +10,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from raftkv import AsyncClient
+from raftkv._pb import kv_pb2, session_pb2
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.clusters import until
@@ -62,6 +64,29 @@ async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Pa
         await anext(aiter(call))
         await root("UserDelete", name="admin")
         assert await read_to_the_end(call) == BAD_TOKEN
+
+
+async def test_a_session_from_before_authentication_belongs_to_nobody(tmp_path: Path) -> None:
+    async with (
+        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        connect(cluster.endpoint("n1")) as channel,
+        AsyncClient(cluster.endpoints) as bank,
+    ):
+        await bank.put("bank/pin", "4711")
+        await bank.put("bank/pin", "4712", prev=True)
+        root = await Login(channel).enable()
+        await root.add_user("shop", under(b"shop/"))
+        put = kv_pb2.PutRequest(key=b"shop/a").SerializeToString()
+        guesses = [
+            {"id": index, "method": "SESSION_METHOD_PUT", "payload": put, "session": index << 20, "seq": 2}
+            for index in range(1, 20)
+        ]
+        call = channel.stream_stream("/raftkv.v1.Session/Stream")(
+            iter([session_pb2.SessionRequests(requests=guesses).SerializeToString()]),
+            metadata=[("token", (await root.log_in("shop")).token)],
+        )
+        responses = [each async for raw in call for each in session_pb2.SessionResponses.FromString(raw).responses]
+        assert [each.error.reason for each in responses] == ["SESSION_EXPIRED"] * 19
 
 
 async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) -> None:

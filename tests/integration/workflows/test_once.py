@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 import threading
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, InvalidRequest, Key, LockLost, LockTimeout, Put
 from raftkv.client.calls.context import ClientContext
-from raftkv.recipes import blocking, current_attempt, once
+from raftkv.recipes import blocking, current_attempt, once, shared_leases
 from raftkv.recipes.shared_leases import worker_lease
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
@@ -51,6 +52,14 @@ async def test_concurrent_callers_wait_for_the_first(client: AsyncClient, other:
     assert await answers == [1] * 20
     assert [await callers[1](id="a"), await callers[1]("a/b ü")] == [1, 2]
     assert await effects(client) == [("1", 1), ("2", 1)]
+
+
+async def test_only_so_many_answers_share_a_lease(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shared_leases, "RETENTION_KEYS_MAX", 4)
+    call = once(client, key="id")(Work().do)
+    await asyncio.gather(*(call(id) for id in range(12)))
+    keys_by_lease = Counter(item.lease for item in await client.range("", prefix=True) if item.lease)
+    assert (keys_by_lease.total(), max(keys_by_lease.values())) == (12, 4)
 
 
 async def test_the_late_result_of_a_worker_that_was_taken_for_dead_is_refused(
