@@ -1,6 +1,6 @@
 """Logs a warning when applying entries or writing the Raft log is slow.
 
-apply_slow   committed entries took longer than `APPLY_SLOW_S` to apply, blocking the event loop
+apply_slow   committed entries took longer than `APPLY_SLOW_S` to apply, while later entries waited
 disk_slow    a write of the Raft log took longer than `DISK_SLOW_S`
 """
 
