@@ -33,6 +33,8 @@ CALL_BYTES: Final = 8 << 10
 """About what a call and its task take. This counts while the call waits for its client."""
 FREE_STREAM_BYTES: Final = 32 << 10
 """This many unsent bytes of a stream do not count, so that a slow watcher is never ended. Streams are limited."""
+PROGRESS_BYTES: Final = 64 << 10
+"""A call has moved when its client has taken this much. Reading a few bytes now and then does not keep its room."""
 FREE_HEADER_BYTES: Final = 4 << 10
 
 
@@ -194,7 +196,7 @@ class Call:
     def refill(self, size: int = 1 << 16) -> None:
         """Move pieces into `unsent` until it has `size` bytes. Call this after taking bytes from `unsent`."""
         if self._backlog is not None and len(self.unsent) < size:
-            backlog, megabytes_left = self._backlog, self._backlog_bytes >> 20
+            backlog, units_left = self._backlog, self._backlog_bytes // PROGRESS_BYTES
             while backlog and (missing := size - len(self.unsent)) > 0:
                 piece = memoryview(backlog.popleft())  # many calls may share it, so do not copy all of it
                 if len(piece) > missing:
@@ -202,7 +204,7 @@ class Call:
                 self.unsent += piece[:missing]
                 self._backlog_bytes -= min(missing, len(piece))
             self._backlog = backlog or None
-            self.count_unsent(has_moved=self._backlog_bytes >> 20 != megabytes_left)
+            self.count_unsent(has_moved=self._backlog_bytes // PROGRESS_BYTES != units_left)
 
     def drop_buffers(self) -> None:
         """Forget what the call has not sent or completely received, because it has ended."""

@@ -217,9 +217,9 @@ class Sessions:
         """Session id -> id of the owning user. A session has no owner until it is used while
         authentication is on.
         """
-        self.taken_over: set[int] = set()
-        """The sessions from before authentication that a user has claimed since this object was made. Nodes refuse such
-        calls, but one that has not yet applied the enabling may let one through."""
+        self.taken_over: set[int] = set(self.owners)
+        """The sessions from before authentication that a user may have claimed. Nodes refuse such calls, but one that
+        has not yet applied the enabling may let one through. This is not stored, so all loaded sessions count."""
         self.counts = Counter(self.owners.values())
         """How many sessions each user owns."""
         self.sizes: dict[int, int] = {}

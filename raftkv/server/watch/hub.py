@@ -440,7 +440,8 @@ class WatchHub:
     def _has_room(self, size: int) -> bool:
         """Return whether the node can hold this many bytes besides the large responses that are still in sinks."""
         excess = max(0, self.buffered_bytes - BUFFERED_BYTES_MAX)
-        return (not excess or excess + size <= self._revision_bytes_max) and self._make_room(excess + size)
+        # `_make_room` comes first, because it ends the stalled streams that hold the excess.
+        return self._make_room(excess + size) and (not excess or excess + size <= self._revision_bytes_max)
 
     def _wake_if_room(self) -> None:
         total = 0

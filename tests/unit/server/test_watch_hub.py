@@ -579,6 +579,14 @@ def test_a_large_change_waits_for_room_and_holds_up_no_other_watch() -> None:
     assert len(waiting.events[0]) == 1
 
 
+def test_a_stream_that_holds_the_room_is_asked_to_give_way() -> None:
+    node, asked = Node(), []
+    node.hub._revision_bytes_max, node.hub.buffered_bytes = 32 << 20, 60 << 20
+    node.hub._make_room = lambda size: asked.append(size) or True
+    assert not node.hub._has_room(1 << 20)
+    assert asked == [45 << 20]
+
+
 def test_a_revision_beyond_the_response_limit_cancels_only_the_watches_that_it_is_too_large_for() -> None:
     node = Node()
     node.hub._revision_bytes_max = 1 << 20

@@ -215,6 +215,8 @@ def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
     )
     as_shop = AsUser(IDENTITY.pack(kv.machine.auth.users["shop"].id, WITHOUT_LOGIN), call)
     assert kv.apply(as_shop, as_shop) == [Withheld(kv.machine.revision, is_forbidden=True)] * 2
+    kv.machine = StateMachine(kv.store)
+    assert kv.apply(as_shop) == [Withheld(kv.machine.revision, is_forbidden=True)]
 
 
 def test_range_compares_pause() -> None:
