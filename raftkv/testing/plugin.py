@@ -19,7 +19,6 @@ import itertools
 import re
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from importlib import import_module
-from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pytest
@@ -31,7 +30,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LOG_LINES = 20  # log lines per node to include in the report of a failed test
-_CLUSTERS_KEY: pytest.StashKey[list[LocalCluster]] = pytest.StashKey()
+_clusters: list[LocalCluster] = []  # those that are running; their logs go into the reports of failed tests
 _namespace_numbers = itertools.count(1)  # makes each prefix unique, even if the same test runs again
 
 
@@ -42,45 +41,39 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure(config: pytest.Config) -> None:
-    """Initialize the list of running clusters, whose logs go into the reports of failed tests."""
-    config.stash[_CLUSTERS_KEY] = []
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+# Every pytest of a project that has installed raftkv loads this plugin, so it uses nothing newer than pytest 6.2 has.
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_makereport() -> Generator[None, Any, None]:
     """Append the tail of every node's log to the report of a failed test."""
-    report = yield
-    clusters = item.config.stash.get(_CLUSTERS_KEY, [])
-    if report.failed and clusters:
+    outcome = yield
+    if _clusters and outcome.excinfo is None and (report := outcome.get_result()).failed:
         from raftkv.local import LocalClusterError
 
-        for cluster in clusters:
+        for cluster in _clusters:
             with contextlib.suppress(LocalClusterError):  # the test may have closed the cluster
                 for name in cluster.names:
                     with contextlib.suppress(OSError):
                         # `cluster.log` returns the path of the node's log file.
                         lines = cluster.log(name).read_text(errors="replace").splitlines()[-_LOG_LINES:]
                         report.sections.append((f"raftkv {name} (last {len(lines)} log lines)", "\n".join(lines)))
-    return report
 
 
 @contextlib.contextmanager
-def _running_cluster(config: pytest.Config, **settings: Any) -> Iterator[LocalCluster]:
+def _running_cluster(**settings: Any) -> Iterator[LocalCluster]:
     """Run a cluster during the block. `settings` are arguments of `LocalCluster`."""
     from raftkv.local import LocalCluster
 
     with LocalCluster(**settings) as cluster:
-        config.stash[_CLUSTERS_KEY].append(cluster)
+        _clusters.append(cluster)
         try:
             yield cluster
         finally:
-            config.stash[_CLUSTERS_KEY].remove(cluster)
+            _clusters.remove(cluster)
 
 
 @pytest.fixture(scope="session")
 def _raftkv_session_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
-    with _running_cluster(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
+    with _running_cluster(nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
         yield cluster
 
 
@@ -101,18 +94,16 @@ def raftkv_cluster(_raftkv_session_cluster: LocalCluster) -> LocalCluster:
 @pytest.fixture
 def raftkv_fresh_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
     """Provide a new cluster for a single test, which is free to break it."""
-    with _running_cluster(pytestconfig, nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
+    with _running_cluster(nodes=pytestconfig.getoption("--raftkv-nodes")) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def raftkv_cluster_factory(pytestconfig: pytest.Config) -> Iterator[Callable[..., LocalCluster]]:
+def raftkv_cluster_factory() -> Iterator[Callable[..., LocalCluster]]:
     """Provide a function that starts a cluster from `LocalCluster` arguments. The clusters stop after the test."""
     with contextlib.ExitStack() as stack:
         # `nodes` is the number of nodes. None selects the default of `LocalCluster`.
-        yield lambda nodes=None, **settings: stack.enter_context(
-            _running_cluster(pytestconfig, nodes=nodes, **settings)
-        )
+        yield lambda nodes=None, **settings: stack.enter_context(_running_cluster(nodes=nodes, **settings))
 
 
 @pytest.fixture
@@ -133,8 +124,9 @@ def raftkv_client(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> Iterat
 def _async_fixture(function: Callable[..., T]) -> Callable[..., T]:
     # In its strict mode, pytest-asyncio runs an async fixture only if `pytest_asyncio.fixture` has decorated it. If
     # pytest-asyncio is not installed, use the plain `pytest.fixture`, which works with anyio.
-    module = "pytest_asyncio" if find_spec("pytest_asyncio") else "pytest"
-    decorator: Any = import_module(module).fixture
+    decorator: Any = pytest.fixture
+    with contextlib.suppress(ImportError, AttributeError):  # it may be too old, or too new for this pytest
+        decorator = import_module("pytest_asyncio").fixture
     fixture: Callable[..., T] = decorator(function)
     return fixture
 

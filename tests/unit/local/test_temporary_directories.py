@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import subprocess
 import sys
@@ -30,3 +31,19 @@ def test_only_directories_of_killed_supervisors_are_removed(tmp_path: Path, monk
     supervisor._remove_temporary_directories()
     assert not left_behind.exists()
     assert all(directory.exists() for directory in kept)
+
+
+def test_the_private_directory_of_another_user_is_passed_over(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    foreign, stat = tmp_path / "raftkv-999999999-abcd_123", os.stat
+    foreign.mkdir()
+
+    def refuse_inside(path, **options):  # modes do not stop root, who may run this test
+        if Path(path).parent == foreign:
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return stat(path, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path))
+        patch.setattr(os, "stat", refuse_inside)
+        supervisor._remove_temporary_directories()
+    assert foreign.exists()
