@@ -11,17 +11,22 @@ Terms used here:
 
 from __future__ import annotations
 
+import asyncio
+import math
+import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
 from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
+from raftkv.client.calls.turns import Turns
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
 from raftkv.client.keys import Text, encoding_error, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import CompactResult, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, set_age
 from raftkv.client.txn import (
     Branches,
@@ -50,6 +55,9 @@ SORT_TARGETS: Final = {
     "mod": RangeRequest.MOD,
     "value": RangeRequest.VALUE,
 }
+# Bounds for the randomized exponential backoff after a conflict in `update`.
+CONFLICT_PAUSE_MIN_S: Final = 0.002
+CONFLICT_PAUSE_MAX_S: Final = 0.25
 
 
 class KV:
@@ -457,22 +465,25 @@ class KV:
             raise LockLost("the lock is no longer held, so nothing was written", code="LOCK_LOST")
         return txn_result(unwrap_guarded(request, response), context.namespace, response.header.revision)
 
+    @cancel_on_caller_deadline
     async def update(
         self,
         key: Text,
         change: Callable[[KeyValue | None], Text],
         *,
-        max_retries: int = 16,
+        max_retries: int | None = None,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
         """Read, modify and write one key. Retry if another client changes the key in between.
+
+        One client's updates of a key take turns, so they do not conflict with each other.
 
         Args:
             key: the key.
             change: gets the current item (None if the key does not exist) and returns the new value. It may be called
                 several times, so it should have no side effects.
-            max_retries: the maximum number of retries after conflicts.
-            timeout: applies to each request separately.
+            max_retries: the maximum number of retries after conflicts. None retries until `timeout` has passed.
+            timeout: applies to each request, and to a wait in which no update of the key succeeds.
         Returns:
             The key as written.
         Raises:
@@ -481,6 +492,22 @@ class KV:
                 second time.
             Unavailable: the key was not changed.
         """
+        context = self._context
+        timeout_s = timeout_from(timeout, context.timeout).total
+        turns = context.key_turns.setdefault(context.namespace.prefixed_key(key), Turns())
+        async with turns.take(timeout_s, f"an update of {key!r}"):
+            return await self._update(key, change, max_retries, timeout, timeout_s)
+
+    async def _update(
+        self,
+        key: Text,
+        change: Callable[[KeyValue | None], Text],
+        max_retries: int | None,
+        timeout: TimeoutArg,
+        timeout_s: float | None,
+    ) -> KeyValue:
+        clock = asyncio.get_running_loop().time
+        give_up_at = math.inf if timeout_s is None or max_retries is not None else clock() + timeout_s
         current = await self.get(key, serializable=False, timeout=timeout)
         retries = 0
         while True:
@@ -495,10 +522,14 @@ class KV:
             stored_item = read_result.items[0] if isinstance(read_result, RangeResult) and read_result.items else None
             if result.succeeded and stored_item is not None:
                 return stored_item
-            if retries >= max_retries:
+            if (max_retries is not None and retries >= max_retries) or clock() > give_up_at:
                 raise self._condition_failed(key, expected_revision, read_result)
             retries += 1
             current = stored_item
+            if retries > 1:
+                pause_s = min(CONFLICT_PAUSE_MAX_S, CONFLICT_PAUSE_MIN_S * 2 ** min(retries, 10))
+                await asyncio.sleep(random.uniform(0, pause_s))
+                current = await self.get(key, serializable=False, timeout=timeout)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
         """Discard the history before `revision`. The state as of `revision` and everything later stay readable.

@@ -478,7 +478,7 @@ class Client(BlockingCoordination):
         key: Text,
         change: Callable[[KeyValue | None], Text],
         *,
-        max_retries: int = 16,
+        max_retries: int | None = None,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
         """See `AsyncClient.update`. `change` is called in the loop thread, so it must not use a blocking client."""

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
+from weakref import WeakValueDictionary
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
 from raftkv.client.calls.tracing import CallTracer
+from raftkv.client.calls.turns import Turns
 from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
@@ -36,6 +38,7 @@ class ClientContext:
     namespace: Namespace  # adds the client's prefix to each key, and removes it from responses
     consistency: Consistency  # the default for reads
     tracer: CallTracer | None = None  # wraps each call in a tracing span
+    key_turns: WeakValueDictionary[bytes, Turns] = field(default_factory=WeakValueDictionary, compare=False)
 
     async def call(
         self,
