@@ -298,6 +298,10 @@ class BlockingLock(BlockingBaseLock):
         self._acquire(lambda: self._lock.acquire(timeout=timeout))
         return self
 
+    def holder(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
+        """See `Lock.holder`."""
+        return self._loop_thread.run(self._lock.holder(timeout=timeout))
+
     def hand_over(self) -> str:
         """Return a token with which another process can take over this lock. See `Lock.hand_over`."""
         return self._loop_thread.run(as_coroutine(self._lock.hand_over))
@@ -403,7 +407,7 @@ class BlockingCoordination:
         name: Text,
         ttl: float = 10.0,
         *,
-        owner: Text = b"",
+        owner: Text | None = None,
         timeout: TimeoutArg = None,
         lock_delay: float = 0.0,
     ) -> BlockingLock:

@@ -12,23 +12,27 @@ If another contender holds the lock, the client calls the `raftkv.v1.Lock` RPC. 
 first in the queue. If the cluster runs etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd
 is unsuitable, because it deletes the contender's key if the call is interrupted.
 
+Other keys below the name, such as `report/latest` for the lock `report`, are not contenders. If one of them is in the
+way, the client reads all keys below the name to find the contenders, and waits with a watch.
+
 Each request has a `RoutingPurpose`, such as READ or WRITE, which determines the node that receives it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import grpc
 import grpc.aio
 
-from raftkv._pb import kv_pb2, lock_pb2, watch_pb2
+from raftkv._pb import common_pb2, kv_pb2, lock_pb2, watch_pb2
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
+from raftkv.client.calls.turns import Turns
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
@@ -49,13 +53,17 @@ from raftkv.client.errors import (
 )
 from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
-from raftkv.client.options import DEFAULT  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.results import KeyValue
+from raftkv.lock_keys import is_contender
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 T = TypeVar("T")
+Compare = kv_pb2.Compare
 RangeRequest = kv_pb2.RangeRequest
+LEASE_GONE_REASON: Final = "its lease expired or was revoked"
 BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` RPC
 # This many seconds before its wait times out, a contender checks that the cluster still responds.
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
@@ -70,6 +78,33 @@ def oldest_key_request(prefix: bytes) -> kv_pb2.RangeRequest:
         sort_target=RangeRequest.CREATE,
         limit=1,
     )
+
+
+async def read_contenders(
+    context: ClientContext, prefix: bytes, timeout: TimeoutArg, max_create_revision: int = 0
+) -> tuple[list[common_pb2.KeyValue], int]:
+    """Return the keys of the contenders under `prefix`, oldest first, and the revision that was read."""
+    # The gap leaves out the recipes of the same name, which may have many keys. `keys_only` could drop the leases.
+    ranges = [
+        RangeRequest(key=start, range_end=end, max_create_revision=max_create_revision)
+        for start, end in ((prefix, prefix + b"."), (prefix + b"/", prefix_end(prefix)))
+    ]
+    request = kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_range=each) for each in ranges])
+    response = await context.call(TXN, request, RoutingPurpose.READ, timeout)
+    kvs = [
+        kv for each in response.responses for kv in each.response_range.kvs if is_contender(prefix, kv.key, kv.lease)
+    ]
+    return sorted(kvs, key=lambda kv: kv.create_revision), response.header.revision
+
+
+async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
+    """Return the key of the lock's holder, without the client's namespace, and the revision that was read."""
+    prefix = context.namespace.prefix + to_bytes(name, "name") + b"/"
+    response = await context.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout)
+    kvs, revision = list(response.kvs), response.header.revision
+    if kvs and not is_contender(prefix, kvs[0].key, kvs[0].lease):
+        kvs, revision = await read_contenders(context, prefix, timeout)
+    return (context.namespace.unprefixed_item(kvs[0]) if kvs else None), revision
 
 
 class _LockRpcFailed(Exception):
@@ -109,6 +144,8 @@ class Contender(Acquisition):
         """
         self._context = context
         self._lock_delay_s = lock_delay_s
+        self._holder: common_pb2.KeyValue | None = None  # the oldest contender at the latest read
+        self.version = 1  # of our key
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
         # `linger_s` is the time that is added to the lease's TTL on the server.
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
@@ -142,27 +179,61 @@ class Contender(Acquisition):
             raise DeadlineExceeded(text, code=error.code, endpoint=error.endpoint, attempts=error.attempts) from error
         if not is_first:
             if timeout_s == 0:
-                raise LockTimeout(f"{name} is not free", code="LOCK_TIMEOUT")
+                raise LockTimeout(f"{name} is not free{self._holder_text()}", code="LOCK_TIMEOUT")
             await self._wait_with_deadline(
                 deadline, self._await_unless_lease_lost(self._wait_until_first()), name, timeout_s
             )
         self.mark_held()
 
-    async def take_over(self, fence: int) -> None:
+    def _holder_text(self) -> str:
+        if self._holder is None:
+            return ""
+        holder = (self._holder.value or self._holder.key)[:200].decode("utf-8", "backslashreplace")
+        return f": it is held by {holder!r}"
+
+    async def take_over(self, fence: int, version: int) -> None:
         """Take over the lock from the process that acquired it with this fencing token.
 
+        Each takeover rewrites the key, so only one succeeds for each `version` of it.
+
         Raises:
-            LockLost: the lock is no longer held with this token.
-            Unavailable: the cluster did not respond.
+            LockLost: the lock is no longer held with this token, or another process has taken it over.
+            Unavailable, OutcomeUnknown: the cluster did not respond.
         """
-        self.fence = fence
-        try:
-            await self.lease._grant(TimeoutBudget(self._context.timeout))  # adopts the existing lease
-        except LeaseNotFound:
-            self._lost_reason = "its lease expired or was revoked"
-            raise self.not_held_error() from None
-        await self.verify_key_exists()
+        self.fence, self.version = fence, version + 1
+        context = self._context
+        rewrite = kv_pb2.PutRequest(key=self.key, ignore_value=True, ignore_lease=True)
+        # A client renews each lease id once, so its second adopter must fail before it touches the lease.
+        turns = context.key_turns.setdefault(self.key, Turns())
+        async with turns.take(context.timeout.total, "the adoption"):
+            await self._if_not_adopted(version, RoutingPurpose.READ)
+            try:
+                await self.lease._grant(TimeoutBudget(context.timeout))  # adopts the existing lease
+            except LeaseNotFound:
+                self._lost_reason = LEASE_GONE_REASON
+                raise self.not_held_error() from None
+            try:
+                await self._if_not_adopted(version, RoutingPurpose.WRITE, kv_pb2.RequestOp(request_put=rewrite))
+            except BaseException:
+                self.lease.disown()
+                raise
         self.mark_held()
+
+    async def _if_not_adopted(self, version: int, purpose: RoutingPurpose, *ops: kv_pb2.RequestOp) -> None:
+        """Execute `ops` if our key has this version. Otherwise raise LockLost."""
+        request = kv_pb2.TxnRequest(
+            compare=[
+                Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.fence),
+                Compare(key=self.key, target=Compare.VERSION, result=Compare.EQUAL, version=version),
+            ],
+            success=ops,
+            failure=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key))],
+        )
+        response = await self._context.call(TXN, request, purpose, DEFAULT)
+        if not response.succeeded:
+            is_held = any(kv.create_revision == self.fence for kv in response.responses[0].response_range.kvs)
+            self._lost_reason = "another process has adopted it" if is_held else LEASE_GONE_REASON
+            raise self.not_held_error()
 
     async def _wait_with_deadline(
         self, deadline: float | None, wait_for_lock: Coroutine[Any, Any, None], name: str, timeout_s: float | None
@@ -190,7 +261,8 @@ class Contender(Acquisition):
                 raise
             failure = confirm_task.exception() if confirm_task.done() and not confirm_task.cancelled() else None
             if confirm_task.done() and failure is None:
-                raise LockTimeout(f"{name} was not free within {timeout_s:g} s", code="LOCK_TIMEOUT") from None
+                text = f"{name} was not free within {timeout_s:g} s{self._holder_text()}"
+                raise LockTimeout(text, code="LOCK_TIMEOUT") from None
             if isinstance(failure, LockLost):
                 raise failure from None
             text = f"{name} was not acquired within {timeout_s:g} s, and the cluster is not responding"
@@ -277,10 +349,21 @@ class Contender(Acquisition):
             self.fence = response.header.revision
         elif our_kvs := response.responses[0].response_range.kvs:
             self.fence = our_kvs[0].create_revision  # an earlier attempt put the key, but its response was lost
-        return self._is_first(oldest=response.responses[1].response_range)
+        oldest = response.responses[1].response_range
+        if not self.fence and self._is_data(oldest.kvs):
+            # The comparison cannot tell data from contenders, so join the queue to see whether the lock is free.
+            return await self._put_key(budget, if_free=False)
+        return await self._is_first(oldest, budget.remaining())
 
-    def _is_first(self, oldest: kv_pb2.RangeResponse) -> bool:
-        return bool(oldest.kvs) and oldest.kvs[0].key == self.key and oldest.kvs[0].create_revision == self.fence
+    def _is_data(self, kvs: Sequence[common_pb2.KeyValue]) -> bool:
+        return bool(kvs) and not is_contender(self.prefix, kvs[0].key, kvs[0].lease)
+
+    async def _is_first(self, oldest: kv_pb2.RangeResponse, timeout: TimeoutArg) -> bool:
+        kvs: Sequence[common_pb2.KeyValue] = oldest.kvs
+        if self._is_data(kvs):
+            kvs, _ = await read_contenders(self._context, self.prefix, timeout, self.fence)
+        self._holder = kvs[0] if kvs else None
+        return bool(kvs) and kvs[0].key == self.key and kvs[0].create_revision == self.fence
 
     async def _check_if_first(self) -> tuple[bool, int]:
         """Check with a linearizable read whether we are first in the queue.
@@ -297,7 +380,7 @@ class Contender(Acquisition):
         if not our_kvs or our_kvs[0].create_revision != self.fence:
             self._lost_reason = KEY_GONE_REASON
             raise self.not_held_error()
-        return self._is_first(oldest=response.responses[1].response_range), response.header.revision
+        return await self._is_first(response.responses[1].response_range, DEFAULT), response.header.revision
 
     async def _wait_on_server(self) -> bool:
         """Wait for the lock with the `Lock` RPC, which confirms ownership with a linearizable read.
@@ -370,11 +453,14 @@ class Contender(Acquisition):
             sort_target=RangeRequest.CREATE,
             limit=1,
             max_create_revision=self.fence - 1,
-            keys_only=True,
         )
         response = await self._context.call(RANGE, predecessor_request, RoutingPurpose.READ, DEFAULT)
-        if response.kvs:
-            await self._wait_until_deleted(response.kvs[0].key, response.header.revision + 1)
+        older: Sequence[common_pb2.KeyValue] = response.kvs
+        revision = response.header.revision
+        if self._is_data(older):
+            older, revision = await read_contenders(self._context, self.prefix, DEFAULT, self.fence - 1)
+        if older:
+            await self._wait_until_deleted(older[-1].key, revision + 1)
         is_first, _ = await self._check_if_first()
         return is_first
 

@@ -17,13 +17,13 @@ from typing import TYPE_CHECKING
 from raftkv._pb import kv_pb2
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
-from raftkv.client.coordination.contender import Contender, oldest_key_request
+from raftkv.client.coordination.contender import Contender, read_holder
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Compacted, ConfigError, NotLeading
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
-from raftkv.client.methods import RANGE, TXN
+from raftkv.client.methods import TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
 
@@ -76,14 +76,7 @@ class Election:
 
     async def _read_leader(self, timeout: TimeoutArg) -> tuple[KeyValue | None, int]:
         """Return the result of `leader`, and the revision at which it was read."""
-        context = self._context
-        response = await context.call(RANGE, oldest_key_request(self._prefix()), RoutingPurpose.READ, timeout)
-        # `namespace.unprefixed_item` converts a protobuf key-value pair and strips the client's namespace prefix.
-        leader_kv = context.namespace.unprefixed_item(response.kvs[0]) if response.kvs else None
-        return leader_kv, response.header.revision
-
-    def _prefix(self) -> bytes:
-        return self._context.namespace.prefix + to_bytes(self._name, "name") + b"/"
+        return await read_holder(self._context, self._name, timeout)
 
     async def observe(self) -> AsyncIterator[KeyValue]:
         """Yield the leader's key and value now, and whenever the leader or its value changes. Same as etcd's `Observe`.
@@ -95,7 +88,7 @@ class Election:
         """
         watch_calls = WatchCalls()  # this mixin of the client provides `watch`, and needs only a context
         watch_calls._context = self._context
-        queue_prefix = to_bytes(self._name, "name") + b"/"  # unlike `_prefix()`, without the namespace: `watch` adds it
+        queue_prefix = to_bytes(self._name, "name") + b"/"  # `watch` adds the namespace
         last_seen: tuple[bytes, int] | None = None  # the (key, mod_revision) that was yielded last
         while True:
             leader_kv, revision = await self._read_leader(DEFAULT)
@@ -137,13 +130,19 @@ class Leadership(Lock):
         Same as etcd's `Proclaim`.
         """
         contender = self._leading_contender()
-        put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
+        put = kv_pb2.PutRequest(
+            key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id, prev_kv=True
+        )
         # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
-        request = kv_pb2.TxnRequest(compare=[contender.guard().compare()], success=[kv_pb2.RequestOp(request_put=put)])
+        request = kv_pb2.TxnRequest(
+            compare=[contender.guard().compare()],
+            success=[kv_pb2.RequestOp(request_put=put)],
+        )
         response = await self._context.call(TXN, request, RoutingPurpose.WRITE, timeout)
         if not response.succeeded:
             contender.mark_lost(KEY_GONE_REASON)
             raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
+        contender.version = response.responses[0].response_put.prev_kv.version + 1
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Give up leadership. Do nothing if it is already lost. Same as etcd's `Resign`."""

@@ -368,6 +368,8 @@ class Lease:
         """Mark the lease lost, and call the callbacks of `on_lost`."""
         if self.lost.is_set():
             return
+        if reason == REVOKED_REASON and self.id and clock.now() >= self.deadline and self._first_renewal is None:
+            reason = self.why_lost  # it has expired, which the cluster does not tell from a revocation
         self._lost_reason = self._lost_reason or reason
         self.lost.set()
         self._wake_first_renewal_waiter()
@@ -423,13 +425,18 @@ class Lease:
             info = await self._context.call(LEASE_TIME_TO_LIVE, request, RoutingPurpose.READ, REASON_TIMEOUT_S)
         except RaftkvError:
             return "its key is gone"
-        return "its key was deleted" if info.TTL >= 0 else REVOKED_REASON  # "its lease was revoked"
+        return "its key was deleted" if info.TTL >= 0 else self.why_lost or REVOKED_REASON
 
     def let_run_out(self) -> None:
         """Stop renewing the lease without revoking it, so that it expires."""
         if self.id:
             keepalive_of(self._context).remove(self)
             self.end(self.why_lost or "it was left to expire")
+
+    def disown(self) -> None:
+        """Stop renewing an adopted lease, and never revoke it, because it may be another process's."""
+        self._needs_revoke = self._is_adopted = False
+        self.let_run_out()
 
     def _revoke_in_background(self) -> None:
         pool = self._context.pool

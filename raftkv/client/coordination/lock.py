@@ -15,15 +15,18 @@ external system can reject writes from earlier holders.
 
 from __future__ import annotations
 
+import os
+import socket
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from raftkv.client.coordination.base_lock import BaseLock
-from raftkv.client.coordination.contender import Contender  # one acquisition: a lease, and a key in the wait queue
+from raftkv.client.coordination.contender import Contender, read_holder
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Default, TimeoutArg, timeout_from
+from raftkv.client.results import KeyValue
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -42,7 +45,7 @@ class LockCalls:
         name: Text,
         ttl: float = 10.0,
         *,
-        owner: Text = b"",
+        owner: Text | None = None,
         timeout: TimeoutArg = None,
         lock_delay: float = 0.0,
     ) -> Lock:
@@ -51,7 +54,7 @@ class LockCalls:
         Args:
             name: the key's prefix; `etcdctl lock NAME` takes the same lock.
             ttl: seconds after which a holder that stops renewing its lease loses the lock.
-            owner: stored as the key's value, for information only.
+            owner: stored as the key's value, for information only. The default is `HOST:PID`.
             timeout: seconds to wait for the lock at the start of the `async with`. None waits forever. 0 takes a free
                 lock, and raises LockTimeout immediately if the lock is not free.
             lock_delay: if a holder stops renewing, the lock stays unavailable for this many extra seconds (at most 60).
@@ -59,18 +62,20 @@ class LockCalls:
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
+        if owner is None:
+            owner = f"{socket.gethostname()}:{os.getpid()}"
         return Lock(self._context, name, ttl, owner, timeout, lock_delay)
 
     def adopt_lock(self, token: str) -> Lock:
         """Take over a lock that another process has handed over: `async with client.adopt_lock(token) as lock: ...`.
 
-        The lock keeps its fencing token. The returned object can be acquired only once.
+        The lock keeps its fencing token. A token can be adopted only once, by one process.
 
         Args:
             token: the string that `Lock.hand_over` returned. This is not the fencing token.
         Raises:
             ConfigError: `token` is malformed.
-            LockLost: at the start of the `async with`, if the lock was lost since the handover.
+            LockLost: at the start of the `async with`, if the lock was lost or adopted since the handover.
         """
         return AdoptedLock(self._context, token)
 
@@ -109,6 +114,10 @@ class Lock(BaseLock[Contender]):
         await self._acquire(self._timeout_s(self._timeout if timeout is DEFAULT else timeout))
         return self
 
+    async def holder(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
+        """Return the key of whoever holds the lock now, or None if it is free. Its value is that holder's `owner`."""
+        return (await read_holder(self._context, self._name, timeout))[0]
+
     def hand_over(self) -> str:
         """Return a handover string that lets another process take over the lock with `adopt_lock`.
 
@@ -122,7 +131,8 @@ class Lock(BaseLock[Contender]):
         self._acquisition = None
         acquisition.let_run_out()  # stops renewing the lease, without revoking it
         key = quote_from_bytes(acquisition.key)
-        return f"{acquisition.fence}:{self._lock_delay_s:g}:{key}"
+        token = f"{acquisition.fence}:{self._lock_delay_s:g}:{key}"
+        return token if acquisition.version == 1 else f"{token}:{acquisition.version}"  # older SDKs read three fields
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         """Convert a `timeout` argument, which may also be a `Timeout` object, to the total seconds to wait."""
@@ -152,7 +162,8 @@ class AdoptedLock(Lock):
 
     def __init__(self, context: ClientContext, token: str) -> None:
         try:
-            fence, lock_delay, quoted_key = token.split(":")
+            fence, lock_delay, quoted_key, *rest = token.split(":")
+            (self._version,) = map(int, rest or ["1"])
             name, _, lease_id = unquote_to_bytes(quoted_key).rpartition(b"/")
             self._fence, self._lease_id = int(fence), int(lease_id, 16)
             lock_delay_s = float(lock_delay)
@@ -175,7 +186,7 @@ class AdoptedLock(Lock):
         )
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
-        await acquisition.take_over(self._fence)
+        await acquisition.take_over(self._fence, self._version)
 
 
 def _check_lock_delay(seconds: object) -> None:

@@ -56,8 +56,9 @@ from raftkv._pb.kv_pb2 import (
     TxnResponse,
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
+from raftkv.lock_keys import is_contender
 from raftkv.server.auth.access import Access, Caller
-from raftkv.server.errors import NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
+from raftkv.server.errors import InvalidField, NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi
 from raftkv.server.pools import CallPool, ReplicatedPool
@@ -229,9 +230,11 @@ class LockQueue:
 
         Raises:
             KeyGone: no key with this lease was created at that revision, or it was deleted while the call waited.
+            InvalidField: the key before it is data, which may never go away. The SDK then finds its own way around it.
             RequestError: the node abandoned the request.
         """
-        held_key = await self._wait_until_oldest(caller, name, _key_of(name, lease), create_revision, lease, deadline)
+        key = _key_of(name, lease)
+        held_key = await self._wait_until_oldest(caller, name, key, create_revision, lease, deadline, refuses_data=True)
         # A rewritten key needs a claim, because an `acquire` call may have adopted the key and could still withdraw it.
         return held_key if held_key.mod_revision == create_revision else await self._claim(caller, held_key, deadline)
 
@@ -420,7 +423,15 @@ class LockQueue:
     # Waiting and reading.
 
     async def _wait_until_oldest(
-        self, caller: Caller, name: bytes, key: bytes, create_revision: int, lease: int, deadline: float | None
+        self,
+        caller: Caller,
+        name: bytes,
+        key: bytes,
+        create_revision: int,
+        lease: int,
+        deadline: float | None,
+        *,
+        refuses_data: bool = False,
     ) -> HeldKey:
         request = _own_and_predecessor_txn(name, key, create_revision)
         check_txn(request, self._limits)
@@ -453,6 +464,8 @@ class LockQueue:
             predecessor_kvs = response.responses[1].response_range.kvs
             exists = bool(own_kvs) and own_kvs[0].create_revision == create_revision and own_kvs[0].lease == lease
             if exists and predecessor_kvs:
+                if refuses_data and not is_contender(name + b"/", predecessor_kvs[0].key, predecessor_kvs[0].lease):
+                    raise InvalidField("name", "an older key below this name is not that of a contender")
                 revision = response.header.revision
                 # Wait until either key is deleted. If the listener missed changes (HistoryGone), read again at once.
                 with contextlib.suppress(HistoryGone), self.listen(check_permissions) as listener:

@@ -47,6 +47,8 @@ class LeasingCluster(FakeCluster):
         changed.set()
 
     def put(self, request: kv_pb2.PutRequest) -> kv_pb2.PutResponse:
+        if request.ignore_lease:
+            request.lease = self.data[request.key].lease
         if request.lease and request.lease not in self.leases:
             raise NO_LEASE
         response = super().put(request)
@@ -73,11 +75,12 @@ class LeasingCluster(FakeCluster):
         return response
 
     def txn(self, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
-        """As locks need it: compares create revisions for equality."""
+        """As locks need it: compares create revisions and versions for equality."""
         holds = True
         for compare in request.compare:
             found = [self.data[key] for key in self._keys(compare)] or [kv_pb2.KeyValue()]
-            holds = holds and all(kv.create_revision == compare.create_revision for kv in found)
+            field = "version" if compare.target == kv_pb2.Compare.VERSION else "create_revision"
+            holds = holds and all(getattr(kv, field) == getattr(compare, field) for kv in found)
         plain = kv_pb2.TxnRequest(success=request.success if holds else request.failure)
         response = super().txn(plain)
         response.succeeded = holds

@@ -197,10 +197,10 @@ def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
     original = LockQueue._wait_until_oldest
 
     async def wait(
-        self: LockQueue, caller: Caller, name: bytes, key: bytes, created: int, lease: int, deadline: float | None
+        self: LockQueue, caller: Caller, name: bytes, key: bytes, created: int, lease: int, deadline, **options
     ) -> HeldKey:
         try:
-            return await original(self, caller, name, key, created, lease, deadline)
+            return await original(self, caller, name, key, created, lease, deadline, **options)
         except KeyGone:
             return HeldKey(key, created, lease, created, created)
 
