@@ -26,10 +26,11 @@ class Attempt:
 
     Attributes:
         id: stays the same when the function is retried. Pass it to other services as an idempotency key.
+        scoped_id: like `id`, but a UUID that also differs between functions that get the same request id.
     """
 
     def __init__(self, id: str, guard: Guard) -> None:
-        self.id = id
+        self.id = self.scoped_id = id
         self._guard = guard  # holds while this worker owns the saga or request
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []

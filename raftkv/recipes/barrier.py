@@ -17,6 +17,7 @@ from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
 from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
@@ -29,6 +30,7 @@ class Barrier:
     """
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key = recipe_key_prefix(name, kind="barrier") + b"closed"

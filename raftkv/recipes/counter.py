@@ -32,6 +32,7 @@ from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import TimeoutArg, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction; `AsyncClient.commit` executes it
 from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import Deadline
 
 # Bounds for the randomized exponential backoff after a conflict with another process.
@@ -48,6 +49,7 @@ class Counter:
     """
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key = recipe_key_prefix(name, kind="counter") + b"value"

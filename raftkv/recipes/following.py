@@ -18,6 +18,7 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.recipes.sync_async_checks import check_client
 
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a failed read
 
@@ -55,6 +56,7 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         Unavailable: the initial read timed out. After that read, `follow` waits indefinitely for the cluster.
         InvalidRequest: the cluster rejects the read or the watch permanently.
     """
+    check_client(client, AsyncClient)
     read_result = await client.range(key, prefix=prefix, serializable=False)
     state = _state_from_read({}, read_result)
     yield state

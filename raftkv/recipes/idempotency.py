@@ -23,12 +23,15 @@ import inspect
 import json
 import logging
 import sys
+import uuid
+import warnings
+import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
-from raftkv.client import AsyncClient, ConditionFailed, ConfigError, InvalidRequest, LockTimeout
+from raftkv.client import AsyncClient, ConditionFailed, ConfigError, DeadlineExceeded, InvalidRequest, LockTimeout
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
@@ -50,6 +53,8 @@ KEEP_DEFAULT_S: Final = 86_400.0
 LOG: Final = logging.getLogger("raftkv")
 # The `once` calls that enclose the running code, outermost first.
 _enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = ContextVar("raftkv once requests", default=())
+# root client -> default name -> what the first function of that name had captured
+_closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
 
 
 def once(
@@ -144,6 +149,8 @@ class OnceConfig:
             check_seconds("timeout", timeout_s)
         self.client = client
         self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
+        if name is None:
+            _warn_if_name_is_shared(client, self.prefix, function)
         self.id_of = _as_function(key, function, "key")
         self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
         self.retention_leases = RetentionLeases(client, keep_s)  # these leases make stored answers expire
@@ -177,20 +184,33 @@ class Request:
         """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
         config, id = self._config, self._id.encode()
         owner_key, record_key = config.prefix + b"owners/" + id, config.prefix + b"answers/" + id
-        async with raise_on_timeout(
-            config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
-        ):
-            while True:
-                # The claim succeeds only if the id has neither an owner nor a record.
-                claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
-                if isinstance(claim, Ownership):  # the claim succeeded
-                    # A write with `claim.guard` takes effect only while this worker owns the id.
-                    self._ownership, self._attempt = claim, Attempt(self._id, claim.guard)
-                    self._must_release = True
-                    return None
-                if claim.record is not None:  # the claim failed because another call has already finished
-                    return claim.record.value
-                await claim.wait_for_release(config.client)
+        has_waited = False
+        try:
+            async with raise_on_timeout(
+                config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
+            ):
+                while True:
+                    # The claim succeeds only if the id has neither an owner nor a record.
+                    claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
+                    if isinstance(claim, Ownership):
+                        self._start_attempt(claim)
+                        return None
+                    if claim.record is not None:  # another call has already finished
+                        return claim.record.value
+                    has_waited = True
+                    await claim.wait_for_release(config.client)
+        except LockTimeout:
+            if has_waited:
+                raise
+            text = f"request {self._id!r} did not start within {config.timeout_s:g} s: the cluster did not answer"
+            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+
+    def _start_attempt(self, ownership: Ownership) -> None:
+        # A write with `ownership.guard` takes effect only while this worker owns the id.
+        self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard)
+        scope = f"{(self._config.client.namespace + self._config.prefix).hex()}/{self._id}"
+        self._attempt.scoped_id = str(uuid.uuid5(uuid.NAMESPACE_OID, scope))
+        self._must_release = True
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -283,6 +303,19 @@ def _default_name(function: Callable[..., object]) -> str:
         main = sys.modules[module]
         module = main.__spec__.name if main.__spec__ else Path(getattr(main, "__file__", "main")).stem
     return f"{module}.{function.__qualname__}"
+
+
+def _warn_if_name_is_shared(client: AsyncClient, prefix: bytes, function: Callable[..., object]) -> None:
+    """Warn if a factory has made two functions with different variables. They have one name, so one answer per id."""
+    captured: list[object] = []
+    for cell in getattr(inspect.unwrap(function), "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # the variable has no value yet
+            value = cell.cell_contents
+            captured.append(value if isinstance(value, (str, bytes, int, float)) else id(value))
+    name = client.namespace + prefix
+    if _closures.setdefault(client.root, {}).setdefault(name, tuple(captured)) != tuple(captured):
+        text = f"raftkv once: several functions are named {function.__qualname__} and share their answers; pass `name`"
+        warnings.warn(text, RuntimeWarning, stacklevel=4)
 
 
 def _as_function(selector: Selector, function: Callable[..., object], parameter: str) -> Callable[..., object]:

@@ -15,19 +15,30 @@ therefore compete in it, and `election.observe()` shows the leader.
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from raftkv.client import AsyncClient, Leadership, LockLost, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client import AsyncClient, Leadership, LockLost, LockTimeout, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.recipes.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
 # Bounds for the randomized exponential backoff between campaigns.
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 5.0
-RETRYABLE_CAMPAIGN_ERRORS: Final = (Unavailable, OutcomeUnknown)
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
+LOG: Final = logging.getLogger("raftkv")
+WORK_INTERRUPTED_LOG_FORMAT: Final = (
+    "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
+)
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether `error` says that the cluster did not answer, which may be over at the next attempt."""
+    return isinstance(error, (Unavailable, OutcomeUnknown)) and not isinstance(error, LockTimeout)
 
 
 class LeaderTask(Generic[T]):
@@ -53,6 +64,9 @@ class LeaderTask(Generic[T]):
         value: Text = b"",
         ttl: float = 10.0,
     ) -> None:
+        check_client(client, AsyncClient)
+        check_runs_when_called("work", work)
+        self._name = name
         self._election = client.election(name, ttl)
         self._work = work
         self._value = value
@@ -74,8 +88,8 @@ class LeaderTask(Generic[T]):
 
         This process then resigns, and `run` returns the result of `work`.
 
-        This process campaigns again if `work` raises LockLost or its subclass NotLeading, or if a campaign cannot reach
-        the cluster. Cancelling `run` cancels `work` and resigns.
+        This process campaigns again if `work` raises LockLost or NotLeading, if `work` or a campaign cannot reach the
+        cluster, or if something that `work` awaits is cancelled. Cancelling `run` cancels `work` and resigns.
 
         Raises:
             Exception: any other error raised by `work`. This process resigns first.
@@ -96,10 +110,14 @@ class LeaderTask(Generic[T]):
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
-                # Ignore two kinds of errors: retryable errors of the campaign, and errors raised after `work` returned.
-                can_retry_campaign = leading_since is None and isinstance(error, RETRYABLE_CAMPAIGN_ERRORS)
-                if not (results or can_retry_campaign):
+                if not (results or is_outage(error)):
                     raise
+                if leading_since is not None and not results:
+                    LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
+            except asyncio.CancelledError as error:
+                if being_cancelled():
+                    raise
+                LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._leadership = None
             if results:

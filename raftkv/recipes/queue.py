@@ -59,6 +59,7 @@ from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
 from raftkv.recipes.names import WRITE_ATTEMPTS_MAX, recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.shared_leases import in_background
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import Deadline, wait_for_event
 
 T = TypeVar("T")
@@ -94,6 +95,7 @@ class Queue:
     _key_kind = "queue"  # part of the key prefix
 
     def __init__(self, client: AsyncClient, name: Text) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         key_prefix = recipe_key_prefix(name, kind=self._key_kind)
@@ -220,16 +222,19 @@ class Queue:
         """
         item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
+        may_wait = place is None or place.may_wait
         while attempt_result is None:
             # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
-            line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S)
+            line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S, owner=b"")
             try:
-                await line_lock.acquire(timeout=deadline.remaining())
+                await line_lock.acquire(timeout=deadline.remaining() if may_wait else 0)
             except LockLost:
                 if place is not None:
                     place.raise_if_lost()
                 continue  # queue up again, at the end
             except LockTimeout:
+                if not may_wait:
+                    raise LockTimeout(f"others wait for queue {self._name!r}", code="LOCK_TIMEOUT") from None
                 raise self._no_item_error() from None
             try:
                 attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)

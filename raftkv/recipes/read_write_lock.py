@@ -19,6 +19,7 @@ from raftkv.client import AsyncClient
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_delete
 
 
@@ -32,6 +33,7 @@ class ReadWriteLock:
     """
 
     def __init__(self, client: AsyncClient, name: Text, ttl: float = 10.0) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key_prefix = recipe_key_prefix(name, kind="rwlock")

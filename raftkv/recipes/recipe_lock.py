@@ -32,7 +32,12 @@ from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import WRITE_ATTEMPTS_MAX
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
+
+
+class _WouldWait(Exception):
+    """The lock is taken, and the caller has asked not to wait."""
 
 
 class RecipeAcquisition(Acquisition):
@@ -47,6 +52,7 @@ class RecipeAcquisition(Acquisition):
         super().__init__(client.lease(ttl_s), value, namespace=client.namespace)
         self._client = client
         self._watches: set[Watch] = set()  # the open watches of `wait_for_key_event`
+        self.may_wait = True
 
     # --- acquiring --------------------------------------------------------------------------------------------------
 
@@ -143,6 +149,8 @@ class RecipeAcquisition(Acquisition):
         Raises LockLost if our lease is lost.
         """
         self.raise_if_lost()
+        if not self.may_wait:
+            raise _WouldWait
         watch = self._client.watch(key, prefix=prefix, start_revision=after_revision + 1)
         self._watches.add(watch)
         try:
@@ -182,10 +190,10 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
     """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
     def __init__(self, client: AsyncClient, name: Text, ttl_s: float, owner: Text, timeout: float | None) -> None:
+        check_client(client, AsyncClient)
         # All users of one `name` share the lock. `ttl_s` is our lease's TTL, and `owner` becomes the value of our key.
         super().__init__(name, ttl_s, owner)
-        if timeout is not None:
-            check_seconds("timeout", timeout)
+        _check_timeout(timeout)
         self._client = client
         self._timeout_s = timeout
 
@@ -200,15 +208,15 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         """Wait for the lock, and hold it until `release`.
 
         Args:
-            timeout: seconds to wait. None waits forever. The default is the timeout with which the lock was made.
+            timeout: seconds to wait. None waits forever, and 0 only takes a free lock. The default is the timeout with
+                which the lock was made.
         Raises:
             LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
             LockLost: the lease expired during the wait.
             Unavailable: the cluster did not respond in time.
         """
         timeout_s = self._timeout_s if isinstance(timeout, Default) else timeout
-        if timeout_s is not None:
-            check_seconds("timeout", timeout_s)
+        _check_timeout(timeout_s)
         await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
 
@@ -218,14 +226,23 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
         """Get a lease, put our key, and wait until the lock is held."""
         description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
+        acquisition.may_wait = timeout_s != 0
         try:
-            async with raise_on_timeout(timeout_s, LockTimeout, f"{description} was not free", code="LOCK_TIMEOUT"):
+            async with raise_on_timeout(timeout_s or None, LockTimeout, f"{description} was not free", "LOCK_TIMEOUT"):
                 await acquisition.grant_lease()
                 await self._wait_until_acquired(acquisition)
+        except _WouldWait:
+            raise LockTimeout(f"{description} is not free", code="LOCK_TIMEOUT") from None
         except LockTimeout:
             if acquisition.lease.id:  # 0 until the lease is granted
                 raise
             # The lease grant itself timed out, so it is unknown whether the lock is free.
             text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
             raise DeadlineExceeded(text, code="NO_ANSWER") from None
+        acquisition.may_wait = True  # a double barrier also waits when it is left
         acquisition.mark_held()  # also starts monitoring the lease and the key
+
+
+def _check_timeout(timeout_s: float | None) -> None:
+    if timeout_s is not None and (timeout_s != 0 or timeout_s is False):
+        check_seconds("timeout", timeout_s)

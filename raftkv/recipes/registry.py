@@ -51,6 +51,7 @@ from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.following import follow
 from raftkv.recipes.names import recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition
+from raftkv.recipes.sync_async_checks import check_client
 
 LOG: Final = logging.getLogger("raftkv")
 # Bounds for the randomized exponential backoff between attempts to re-register.
@@ -82,6 +83,7 @@ class Registry:
     """
 
     def __init__(self, client: AsyncClient, name: Text = "services") -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._key_prefix = recipe_key_prefix(name, kind="registry")
 

@@ -37,10 +37,12 @@ from raftkv.client import (
     OutcomeUnknown,
     Unavailable,
 )
+from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import check_seconds
 from raftkv.recipes.leader_task import LeaderTask  # runs a function while this process leads an election
 from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -74,6 +76,7 @@ class Schedule:
     """
 
     def __init__(self, client: AsyncClient, name: Text, every_s: float, offset_s: float) -> None:
+        check_client(client, AsyncClient)
         check_seconds("every", every_s)
         if every_s < EVERY_MIN_S:
             raise ConfigError("every", f"{every_s!r} is less than {EVERY_MIN_S:g} s")
@@ -90,7 +93,8 @@ class Schedule:
     def time_to_run(self, last_done_time: datetime) -> datetime | None:
         """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
         scheduled_time = self._latest_scheduled_time()
-        return scheduled_time if scheduled_time > last_done_time else None
+        # After a change of `offset`, the nearest scheduled time stands for the run that was done.
+        return scheduled_time if scheduled_time - last_done_time > self._interval / 2 else None
 
     def seconds_until_next_check(self) -> float:
         """Return how long to sleep before the next call of `time_to_run`."""
@@ -161,6 +165,7 @@ class ScheduledTask:
         ttl: float = 10.0,
     ) -> None:
         self._schedule = Schedule(client, name, every, offset)
+        check_runs_when_called("work", work)
         self._work = work
         self._at_least_once = at_least_once
         self._leader_task: LeaderTask[NoReturn] = LeaderTask(
@@ -196,7 +201,9 @@ class ScheduledTask:
                 await self._work(ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
-            except Exception:
+            except (Exception, asyncio.CancelledError) as error:
+                if isinstance(error, asyncio.CancelledError) and being_cancelled():
+                    raise
                 LOG.exception(WORK_FAILED_LOG_FORMAT, scheduled_time)
             if self._at_least_once:
                 await schedule.mark_done(scheduled_time, guard)

@@ -21,6 +21,7 @@ from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_any_event, is_delete
 
 PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all holders in one request
@@ -38,6 +39,7 @@ class Semaphore:
     """
 
     def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: float = 10.0) -> None:
+        check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key_prefix = recipe_key_prefix(name, kind="semaphore")  # `<name>/.semaphore/`

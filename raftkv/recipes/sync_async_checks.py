@@ -15,11 +15,12 @@ T = TypeVar("T")
 
 
 def check_client(client: object, expected_class: type[AsyncClient | Client]) -> None:
-    """Raise ConfigError unless `client` has the expected class.
+    """Raise ConfigError if `client` is the other kind of client, or a value such as an address. Proxies and mocks pass.
 
     Without this early check, a recipe with the wrong kind of client could write to the cluster and only then fail.
     """
-    if not isinstance(client, expected_class):
+    other_class = Client if expected_class is AsyncClient else AsyncClient
+    if client is None or isinstance(client, (other_class, str, bytes, list, tuple)):
         rule = "raftkv.recipes takes an AsyncClient, and raftkv.recipes.blocking takes a Client"
         raise ConfigError("client", f"{rule}; this recipe got {type(client).__name__}")
 
@@ -33,6 +34,16 @@ def check_synchronous(parameter: str, function: object) -> None:
     """Raise ConfigError unless `function` is a synchronous callable. `parameter` names the argument to blame."""
     if not callable(function) or is_async(function):
         raise ConfigError(parameter, f"{function!r} must be a synchronous function, not an `async def`")
+    check_runs_when_called(parameter, function)
+
+
+def check_runs_when_called(parameter: str, function: object) -> None:
+    """Raise ConfigError if `function` is not callable, or is a generator, whose body a call would not run."""
+    if not callable(function):
+        raise ConfigError(parameter, f"{function!r} is not a function")
+    for candidate in (function, type(function).__call__):
+        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
+            raise ConfigError(parameter, f"{function!r} is a generator, so calling it would not run its body")
 
 
 def call_synchronous(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:

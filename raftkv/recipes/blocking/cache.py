@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
-from typing import Final, Generic, Self, Unpack
+from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
 from raftkv.client import Client
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
@@ -22,7 +23,36 @@ from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.cache_entries import V
 from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
 
-THREADS_MAX: Final = 64  # the size of each `Cache`'s thread pool
+T = TypeVar("T")
+THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache
+_this_thread: Final = threading.local()  # `pool` is set in the threads of a `_Pool`
+
+
+class _Pool:
+    """Runs functions in threads. One that waits for a cache gives up its slot, which the awaited load may need."""
+
+    def __init__(self) -> None:
+        self._slots = asyncio.Semaphore(THREADS_MAX)
+        self.executor = ThreadPoolExecutor(THREADS_MAX**2, "raftkv-cache", lambda: setattr(_this_thread, "pool", self))
+
+    async def run(self, function: Callable[..., T], *args: object) -> T:
+        context = contextvars.copy_context()
+        await self._slots.acquire()
+        future = asyncio.wrap_future(self.executor.submit(context.run, call_synchronous, function, *args))
+        future.add_done_callback(self._release)
+        return await asyncio.shield(future)  # a cancelled function goes on running, so it keeps its slot
+
+    def _release(self, future: asyncio.Future[Any]) -> None:
+        self._slots.release()
+        if not future.cancelled():
+            future.exception()  # otherwise, asyncio logs it if the caller has gone
+
+    async def without_slot(self, waiting: Coroutine[Any, Any, T]) -> T:
+        self._slots.release()
+        try:
+            return await waiting
+        finally:
+            await self._slots.acquire()
 
 
 class BlockingBaseCache(Generic[V]):
@@ -35,7 +65,11 @@ class BlockingBaseCache(Generic[V]):
     def get(self, key: Text) -> V | None:
         """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it."""
         entry = self._wrapped._fresh_entry(key)  # None if the key is not cached, or its entry has expired
-        return self._loop_thread.run(self._wrapped.get(key)) if entry is None else entry.value
+        if entry is not None:
+            return entry.value
+        pool: _Pool | None = getattr(_this_thread, "pool", None)
+        miss = self._wrapped.get(key)
+        return self._loop_thread.run(miss if pool is None else pool.without_slot(miss))
 
     def flush(self) -> None:
         """Wait until all buffered writes have reached the source. If a write fails, raise its error."""
@@ -101,17 +135,14 @@ class Cache(BlockingBaseCache[V]):
         check_synchronous("load", load)
         if store is not None:
             check_synchronous("store", store)
-        executor = self._executor = ThreadPoolExecutor(THREADS_MAX, "raftkv-cache")
+        pool = self._pool = _Pool()
 
-        # `call_synchronous` calls a function, and raises TypeError if that function returns a coroutine.
         async def load_in_thread(key: str) -> V | None:
-            return await asyncio.wrap_future(
-                executor.submit(contextvars.copy_context().run, call_synchronous, load, key)
-            )
+            return await pool.run(load, key)
 
         async def store_in_thread(key: str, value: V | None) -> None:
             assert store is not None, "store_in_thread must not be used without a store function"
-            await asyncio.wrap_future(executor.submit(call_synchronous, store, key, value))
+            await pool.run(store, key, value)
 
         async_store = None if store is None else store_in_thread
         async_cache = cache.Cache(
@@ -151,4 +182,4 @@ class Cache(BlockingBaseCache[V]):
     def close(self) -> None:
         """Flush buffered writes, stop watching for changes, and shut down the thread pool."""
         super().close()
-        self._executor.shutdown(wait=False)
+        self._pool.executor.shutdown(wait=False)

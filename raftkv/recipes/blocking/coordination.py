@@ -21,7 +21,7 @@ from functools import partial
 from types import TracebackType
 from typing import Final, Generic, Self, TypeVar
 
-from raftkv.client import DEFAULT, Client, Guard, KeyValue, LockLost, NotLeading, RaftkvError
+from raftkv.client import DEFAULT, AsyncClient, Client, Guard, KeyValue, LockLost, NotLeading, RaftkvError
 from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, as_coroutine
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, TimeoutArg
@@ -40,9 +40,15 @@ from raftkv.recipes import (
 )
 from raftkv.recipes import priority_queue as priority_queues
 from raftkv.recipes.recipe_lock import RecipeLock
+from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
+
+
+def _async_client(client: Client) -> AsyncClient:
+    check_client(client, Client)
+    return client.async_client
 
 
 class BlockingHolding(BlockingBaseLock):
@@ -63,7 +69,7 @@ class Semaphore:
 
     def __init__(self, client: Client, name: Text, permits: int, ttl: float = 10.0) -> None:
         self._client = client
-        self._wrapped = semaphore.Semaphore(client.async_client, name, permits, ttl)
+        self._wrapped = semaphore.Semaphore(_async_client(client), name, permits, ttl)
 
     def permit(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
         """See `raftkv.recipes.Semaphore.permit`."""
@@ -84,7 +90,7 @@ class ReadWriteLock:
 
     def __init__(self, client: Client, name: Text, ttl: float = 10.0) -> None:
         self._client = client
-        self._wrapped = read_write_lock.ReadWriteLock(client.async_client, name, ttl)
+        self._wrapped = read_write_lock.ReadWriteLock(_async_client(client), name, ttl)
 
     def read(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
         """See `raftkv.recipes.ReadWriteLock.read`."""
@@ -99,8 +105,8 @@ class Barrier:
     """See `raftkv.recipes.Barrier`."""
 
     def __init__(self, client: Client, name: Text) -> None:
+        self._wrapped = barrier.Barrier(_async_client(client), name)
         self._loop_thread = client.loop_thread
-        self._wrapped = barrier.Barrier(client.async_client, name)
 
     def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
         """See `raftkv.recipes.Barrier.close`. If `lease` is not 0, the barrier opens when that lease expires."""
@@ -132,7 +138,7 @@ class DoubleBarrier(BlockingHolding):
         owner: Text = b"",
         timeout: float | None = None,
     ) -> None:
-        party = double_barrier.DoubleBarrier(client.async_client, name, parties, ttl, owner=owner, timeout=timeout)
+        party = double_barrier.DoubleBarrier(_async_client(client), name, parties, ttl, owner=owner, timeout=timeout)
         super().__init__(client, party)
         self._party = party
 
@@ -146,7 +152,7 @@ class Queue:
 
     def __init__(self, client: Client, name: Text) -> None:
         self._client = client
-        self._wrapped = queue.Queue(client.async_client, name)
+        self._wrapped = queue.Queue(_async_client(client), name)
 
     def put(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> bytes:
         """See `raftkv.recipes.Queue.put`."""
@@ -171,7 +177,7 @@ class PriorityQueue(Queue):
 
     def __init__(self, client: Client, name: Text) -> None:
         super().__init__(client, name)
-        self._wrapped = self._priority_queue = priority_queues.PriorityQueue(client.async_client, name)
+        self._wrapped = self._priority_queue = priority_queues.PriorityQueue(_async_client(client), name)
 
     def put(
         self, value: Text, *, priority: int = priority_queues.PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT
@@ -206,8 +212,8 @@ class Counter:
     """See `raftkv.recipes.Counter`."""
 
     def __init__(self, client: Client, name: Text) -> None:
+        self._wrapped = counter.Counter(_async_client(client), name)
         self._loop_thread = client.loop_thread
-        self._wrapped = counter.Counter(client.async_client, name)
 
     def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
         """See `raftkv.recipes.Counter.value`."""
@@ -248,6 +254,9 @@ class LeaderTask(Generic[T]):
         ttl: float = 10.0,
         pause_s: float = 0.5,
     ) -> None:
+        check_client(client, Client)
+        check_synchronous("work", work)
+        self._name = name
         self._election = client.election(name, ttl)
         self._work = work
         self._value = value  # what observers of the election see while this process leads
@@ -311,14 +320,14 @@ class LeaderTask(Generic[T]):
                     was_elected = True
                     self._leadership = leadership
                     self._times_led += 1
-                    results.append(self._work(leadership))
+                    results.append(call_synchronous(self._work, leadership))
             except LockLost:
                 pass
             except RaftkvError as error:
-                # Ignore the error if `work` has already returned, or if the campaign failed and can be retried.
-                can_retry_campaign = not was_elected and isinstance(error, leader_task.RETRYABLE_CAMPAIGN_ERRORS)
-                if not (results or can_retry_campaign):
+                if not (results or leader_task.is_outage(error)):
                     raise
+                if was_elected and not results:
+                    LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._leadership = None
             if results:
@@ -348,8 +357,9 @@ class ScheduledTask:
         owner: Text = b"",
         ttl: float = 10.0,
     ) -> None:
+        self._schedule = scheduled_task.Schedule(_async_client(client), name, every, offset)
+        check_synchronous("work", work)
         self._loop_thread = client.loop_thread
-        self._schedule = scheduled_task.Schedule(client.async_client, name, every, offset)
         self._work = work
         self._at_least_once = at_least_once
         self._stopped = threading.Event()
@@ -376,7 +386,7 @@ class ScheduledTask:
             if not self._at_least_once:
                 self._loop_thread.run(schedule.mark_done(scheduled_time, guard))
             try:
-                self._work(scheduled_task.ScheduledRun(scheduled_time, guard))
+                call_synchronous(self._work, scheduled_task.ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
             except Exception:
@@ -443,7 +453,7 @@ class Registry:
 
     def __init__(self, client: Client, name: Text = "services") -> None:
         self._client = client
-        self._wrapped = registry.Registry(client.async_client, name)
+        self._wrapped = registry.Registry(_async_client(client), name)
 
     def register(
         self,
@@ -473,4 +483,5 @@ class Registry:
 
 def follow(client: Client, key: Text, *, prefix: bool = True) -> Iterator[following.FollowedKeys]:
     """See `raftkv.recipes.follow`. To stop the iteration from another thread, close the client."""
-    return client.loop_thread.iterate(following.follow(client.async_client, key, prefix=prefix))
+    states = following.follow(_async_client(client), key, prefix=prefix)
+    return client.loop_thread.iterate(states)

@@ -17,6 +17,7 @@ from raftkv.client.options import check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga.state import SagaState
+from raftkv.recipes.sync_async_checks import check_runs_when_called
 
 ATTEMPTS_MAX: Final = 1_000_000
 
@@ -79,8 +80,7 @@ class Step:
 
     def __post_init__(self) -> None:
         for field, function in (("action", self.action), ("compensate", self.compensate or self.action)):
-            if not callable(function):
-                raise ConfigError(field, f"{function!r} is not a function")
+            check_runs_when_called(field, function)
         check_count("attempts", self.attempts, ATTEMPTS_MAX)
         check_seconds("pause", self.pause)
         name = self.name or getattr(self.action, "__name__", "<lambda>")

@@ -16,6 +16,7 @@ from raftkv.client import (
     DeadlineExceeded,
     InvalidRequest,
     LockLost,
+    LockTimeout,
     OutcomeUnknown,
     Put,
     TxnResult,
@@ -358,7 +359,7 @@ async def test_work_starts_again_after_leadership_was_lost(make: Make, store: St
     assert not task.leading
 
 
-@pytest.mark.parametrize("error", [ZeroDivisionError(), Unavailable("a write of the work")])
+@pytest.mark.parametrize("error", [ZeroDivisionError(), LockTimeout("a lock of the work")])
 async def test_an_error_of_the_work_is_raised_after_resigning(error: Exception, make: Make) -> None:
     async def work(leadership: object) -> None:
         raise error

@@ -516,7 +516,7 @@ async def test_invalid_ttls_and_timeouts_are_refused(bad: float, make: Make) -> 
     with pytest.raises(ConfigError):
         Semaphore(make(), "x", 1, bad).permit()
     with pytest.raises(ConfigError):
-        Semaphore(make(), "x", 1).permit(timeout=bad if bad != 1e12 else -1)
+        Semaphore(make(), "x", 1).permit(timeout=bad if bad not in (0, 1e12) else -1)
 
 
 # --- parties ----------------------------------------------------------------------------------------------------------

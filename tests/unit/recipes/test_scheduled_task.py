@@ -90,6 +90,18 @@ async def test_each_time_is_done_once_by_one_of_all(make: Make, clock: Clock) ->
     assert runs.times == [10, 70, 250]
 
 
+async def test_a_schedule_that_is_moved_does_not_run_twice_in_one_period(make: Make, clock: Clock) -> None:
+    runs = Runs()
+    async with running(make(), runs):
+        await clock.advance(60)
+        await until(lambda: runs.times)
+    await clock.advance(10)
+    async with running(make(), runs, offset=5):
+        await clock.advance(60)
+        await until(lambda: len(runs.times) == 2)
+    assert runs.times == [60, 125]
+
+
 async def test_a_new_leader_with_a_slower_clock_repeats_nothing(make: Make, clock: Clock) -> None:
     runs = Runs()
     async with running(make(), runs):
