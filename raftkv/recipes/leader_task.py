@@ -20,7 +20,7 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, TypeVar
 
-from raftkv.client import AsyncClient, Leadership, LockLost, LockTimeout, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client import AsyncClient, Leadership, LockLost, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.recipes.sync_async_checks import check_client, check_runs_when_called
@@ -30,15 +30,17 @@ T = TypeVar("T")
 PAUSE_MIN_S: Final = 0.1
 PAUSE_MAX_S: Final = 5.0
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
+WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
+"""The codes of timeouts in which the cluster did answer."""
 LOG: Final = logging.getLogger("raftkv")
 WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
 
 
-def is_outage(error: BaseException) -> bool:
+def is_outage(error: RaftkvError) -> bool:
     """Return whether `error` says that the cluster did not answer, which may be over at the next attempt."""
-    return isinstance(error, (Unavailable, OutcomeUnknown)) and not isinstance(error, LockTimeout)
+    return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
 
 
 class LeaderTask(Generic[T]):
@@ -110,7 +112,8 @@ class LeaderTask(Generic[T]):
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
-                if not (results or is_outage(error)):
+                # An error in the cleanup of `work` may have replaced a cancellation.
+                if not results and (being_cancelled() or not is_outage(error)):
                     raise
                 if leading_since is not None and not results:
                     LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)

@@ -222,19 +222,18 @@ class Queue:
         """
         item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
-        may_wait = place is None or place.may_wait
+        if attempt_result is None and place is not None and not place.may_wait:
+            attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event())  # no line
         while attempt_result is None:
             # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
             line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S, owner=b"")
             try:
-                await line_lock.acquire(timeout=deadline.remaining() if may_wait else 0)
+                await line_lock.acquire(timeout=deadline.remaining())
             except LockLost:
                 if place is not None:
                     place.raise_if_lost()
                 continue  # queue up again, at the end
             except LockTimeout:
-                if not may_wait:
-                    raise LockTimeout(f"others wait for queue {self._name!r}", code="LOCK_TIMEOUT") from None
                 raise self._no_item_error() from None
             try:
                 attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)

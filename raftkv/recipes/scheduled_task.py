@@ -201,8 +201,8 @@ class ScheduledTask:
                 await self._work(ScheduledRun(scheduled_time, guard))
             except LockLost:
                 raise
-            except (Exception, asyncio.CancelledError) as error:
-                if isinstance(error, asyncio.CancelledError) and being_cancelled():
+            except (Exception, asyncio.CancelledError):
+                if being_cancelled():  # an error in the cleanup of `work` may have replaced the cancellation
                     raise
                 LOG.exception(WORK_FAILED_LOG_FORMAT, scheduled_time)
             if self._at_least_once:

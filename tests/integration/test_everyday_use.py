@@ -94,6 +94,7 @@ async def test_each_token_is_adopted_once(client: AsyncClient, other: AsyncClien
     holder, tokens = await client.lock("video", ttl=30).acquire(), []
     fence = holder.fence
     for _ in range(3):
+        await other.put(holder.key, "progress", ignore_lease=True)
         tokens.append(holder.hand_over())
         outcomes = await asyncio.gather(
             *(each.adopt_lock(token).acquire() for each in (client, other) * 2 for token in tokens),
@@ -126,6 +127,14 @@ async def test_a_timeout_of_0_takes_only_what_is_free(client: AsyncClient, kind:
     async with make[kind](timeout=0):
         with pytest.raises(LockTimeout):
             await make["write" if kind == "read" else kind](timeout=0).acquire()
+
+
+async def test_consumers_that_do_not_wait_get_all_free_items(client: AsyncClient) -> None:
+    queue = recipes.Queue(client, "jobs")
+    for number in range(5):
+        await queue.put(str(number))
+    claims = await asyncio.gather(*(queue.take(timeout=0).acquire() for _ in range(5)))
+    assert sorted(int(claim.value) for claim in claims) == list(range(5))
 
 
 async def test_hundreds_of_callers_count_hits(raftkv_cluster, raftkv_namespace: str) -> None:
@@ -222,6 +231,25 @@ async def test_a_leader_task_goes_on_after_an_outage_and_a_stray_cancellation(cl
 
     task = recipes.LeaderTask(client, "job", work)
     assert (await task.run(), task.times_led) == ("done", 3)
+
+
+@pytest.mark.parametrize("options", [{}, {"every": 0.05}])
+async def test_a_task_can_be_cancelled_although_its_cleanup_fails(client: AsyncClient, options: dict) -> None:
+    started = asyncio.Event()
+
+    async def work(_) -> None:
+        try:
+            started.set()
+            await asyncio.sleep(60)
+        finally:
+            raise DeadlineExceeded("no answer", code="DEADLINE_EXCEEDED")
+
+    recipe = recipes.ScheduledTask if options else recipes.LeaderTask
+    task = asyncio.create_task(recipe(client, "job", work, **options).run())
+    await started.wait()
+    task.cancel()
+    await asyncio.wait([task], timeout=30)
+    assert isinstance(task.exception(), DeadlineExceeded)
 
 
 def test_a_blocking_leader_task_goes_on_after_an_outage(raftkv_client: Client) -> None:

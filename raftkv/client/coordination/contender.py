@@ -145,7 +145,8 @@ class Contender(Acquisition):
         self._context = context
         self._lock_delay_s = lock_delay_s
         self._holder: common_pb2.KeyValue | None = None  # the oldest contender at the latest read
-        self.version = 1  # of our key
+        self.adoptions = 0  # how often the lock has been taken over
+        self._has_seen_data = False
         self.prefix: Final = context.namespace.prefix + to_bytes(name, "name") + b"/"
         # `linger_s` is the time that is added to the lease's TTL on the server.
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
@@ -191,40 +192,40 @@ class Contender(Acquisition):
         holder = (self._holder.value or self._holder.key)[:200].decode("utf-8", "backslashreplace")
         return f": it is held by {holder!r}"
 
-    async def take_over(self, fence: int, version: int) -> None:
+    async def take_over(self, fence: int, adoptions: int) -> None:
         """Take over the lock from the process that acquired it with this fencing token.
 
-        Each takeover rewrites the key, so only one succeeds for each `version` of it.
+        The version of a second key on the lease counts the takeovers, so only one succeeds after `adoptions` of them.
 
         Raises:
             LockLost: the lock is no longer held with this token, or another process has taken it over.
             Unavailable, OutcomeUnknown: the cluster did not respond.
         """
-        self.fence, self.version = fence, version + 1
+        self.fence, self.adoptions = fence, adoptions + 1
         context = self._context
-        rewrite = kv_pb2.PutRequest(key=self.key, ignore_value=True, ignore_lease=True)
+        counter_key = self.prefix + b".adopted/%x" % self.lease.chosen
+        count = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=counter_key, lease=self.lease.chosen))
         # A client renews each lease id once, so its second adopter must fail before it touches the lease.
         turns = context.key_turns.setdefault(self.key, Turns())
         async with turns.take(context.timeout.total, "the adoption"):
-            await self._if_not_adopted(version, RoutingPurpose.READ)
+            await self._if_not_adopted(counter_key, adoptions, RoutingPurpose.READ)
             try:
                 await self.lease._grant(TimeoutBudget(context.timeout))  # adopts the existing lease
             except LeaseNotFound:
                 self._lost_reason = LEASE_GONE_REASON
                 raise self.not_held_error() from None
-            try:
-                await self._if_not_adopted(version, RoutingPurpose.WRITE, kv_pb2.RequestOp(request_put=rewrite))
-            except BaseException:
-                self.lease.disown()
-                raise
+            with self.lease.provisionally():
+                await self._if_not_adopted(counter_key, adoptions, RoutingPurpose.WRITE, count)
         self.mark_held()
 
-    async def _if_not_adopted(self, version: int, purpose: RoutingPurpose, *ops: kv_pb2.RequestOp) -> None:
-        """Execute `ops` if our key has this version. Otherwise raise LockLost."""
+    async def _if_not_adopted(
+        self, counter_key: bytes, adoptions: int, purpose: RoutingPurpose, *ops: kv_pb2.RequestOp
+    ) -> None:
+        """Execute `ops` if our key exists and has been adopted this often. Otherwise raise LockLost."""
         request = kv_pb2.TxnRequest(
             compare=[
                 Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.fence),
-                Compare(key=self.key, target=Compare.VERSION, result=Compare.EQUAL, version=version),
+                Compare(key=counter_key, target=Compare.VERSION, result=Compare.EQUAL, version=adoptions),
             ],
             success=ops,
             failure=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key))],
@@ -301,7 +302,8 @@ class Contender(Acquisition):
         return task.result()
 
     async def _wait_until_first(self) -> None:
-        while not (await self._wait_on_server() or await self._wait_by_watch()):
+        # The `Lock` RPC of an older node would wait for data to be deleted.
+        while not ((not self._has_seen_data and await self._wait_on_server()) or await self._wait_by_watch()):
             pass
 
     async def _join_queue(self, budget: TimeoutBudget, *, if_free: bool = False) -> bool:
@@ -361,6 +363,7 @@ class Contender(Acquisition):
     async def _is_first(self, oldest: kv_pb2.RangeResponse, timeout: TimeoutArg) -> bool:
         kvs: Sequence[common_pb2.KeyValue] = oldest.kvs
         if self._is_data(kvs):
+            self._has_seen_data = True
             kvs, _ = await read_contenders(self._context, self.prefix, timeout, self.fence)
         self._holder = kvs[0] if kvs else None
         return bool(kvs) and kvs[0].key == self.key and kvs[0].create_revision == self.fence

@@ -130,9 +130,7 @@ class Leadership(Lock):
         Same as etcd's `Proclaim`.
         """
         contender = self._leading_contender()
-        put = kv_pb2.PutRequest(
-            key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id, prev_kv=True
-        )
+        put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
         # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
         request = kv_pb2.TxnRequest(
             compare=[contender.guard().compare()],
@@ -142,7 +140,6 @@ class Leadership(Lock):
         if not response.succeeded:
             contender.mark_lost(KEY_GONE_REASON)
             raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
-        contender.version = response.responses[0].response_put.prev_kv.version + 1
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Give up leadership. Do nothing if it is already lost. Same as etcd's `Resign`."""

@@ -27,7 +27,7 @@ import contextlib
 import enum
 import math
 import secrets
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -433,10 +433,17 @@ class Lease:
             keepalive_of(self._context).remove(self)
             self.end(self.why_lost or "it was left to expire")
 
-    def disown(self) -> None:
-        """Stop renewing an adopted lease, and never revoke it, because it may be another process's."""
-        self._needs_revoke = self._is_adopted = False
-        self.let_run_out()
+    @contextlib.contextmanager
+    def provisionally(self) -> Iterator[None]:
+        """Do not revoke this adopted lease unless the block succeeds, because it may be another process's."""
+        self._needs_revoke = False
+        try:
+            yield
+        except BaseException:
+            self._is_adopted = False
+            self.let_run_out()
+            raise
+        self._needs_revoke = True
 
     def _revoke_in_background(self) -> None:
         pool = self._context.pool

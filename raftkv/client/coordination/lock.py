@@ -132,7 +132,7 @@ class Lock(BaseLock[Contender]):
         acquisition.let_run_out()  # stops renewing the lease, without revoking it
         key = quote_from_bytes(acquisition.key)
         token = f"{acquisition.fence}:{self._lock_delay_s:g}:{key}"
-        return token if acquisition.version == 1 else f"{token}:{acquisition.version}"  # older SDKs read three fields
+        return f"{token}:{acquisition.adoptions}" if acquisition.adoptions else token  # older SDKs read three fields
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         """Convert a `timeout` argument, which may also be a `Timeout` object, to the total seconds to wait."""
@@ -163,7 +163,7 @@ class AdoptedLock(Lock):
     def __init__(self, context: ClientContext, token: str) -> None:
         try:
             fence, lock_delay, quoted_key, *rest = token.split(":")
-            (self._version,) = map(int, rest or ["1"])
+            (self._adoptions,) = map(int, rest or ["0"])
             name, _, lease_id = unquote_to_bytes(quoted_key).rpartition(b"/")
             self._fence, self._lease_id = int(fence), int(lease_id, 16)
             lock_delay_s = float(lock_delay)
@@ -186,7 +186,7 @@ class AdoptedLock(Lock):
         )
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
-        await acquisition.take_over(self._fence, self._version)
+        await acquisition.take_over(self._fence, self._adoptions)
 
 
 def _check_lock_delay(seconds: object) -> None:

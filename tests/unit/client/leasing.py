@@ -47,8 +47,6 @@ class LeasingCluster(FakeCluster):
         changed.set()
 
     def put(self, request: kv_pb2.PutRequest) -> kv_pb2.PutResponse:
-        if request.ignore_lease:
-            request.lease = self.data[request.key].lease
         if request.lease and request.lease not in self.leases:
             raise NO_LEASE
         response = super().put(request)

@@ -16,7 +16,6 @@ from raftkv.client import (
     DeadlineExceeded,
     InvalidRequest,
     LockLost,
-    LockTimeout,
     OutcomeUnknown,
     Put,
     TxnResult,
@@ -359,7 +358,7 @@ async def test_work_starts_again_after_leadership_was_lost(make: Make, store: St
     assert not task.leading
 
 
-@pytest.mark.parametrize("error", [ZeroDivisionError(), LockTimeout("a lock of the work")])
+@pytest.mark.parametrize("error", [ZeroDivisionError(), DeadlineExceeded("no item", code="QUEUE_EMPTY")])
 async def test_an_error_of_the_work_is_raised_after_resigning(error: Exception, make: Make) -> None:
     async def work(leadership: object) -> None:
         raise error
