@@ -192,7 +192,8 @@ def test_large_keys_are_loaded_in_steps_of_limited_size(subject, is_written_firs
     driver.apply(LeaseGrantRequest(ID=1, TTL=9))
     view = View(driver, subject=subject, limit=20)
     view.page()
-    driver.apply(*(PutRequest(key=bytes([number]) * (READ_BYTES_MAX // 2) + b"/1", lease=1) for number in range(12)))
+    for number in range(12):  # after one batch of this size, the service would start a new sampler
+        driver.apply(PutRequest(key=bytes([number]) * (READ_BYTES_MAX // 2) + b"/1", lease=1))
     if is_written_first:
         view = View(driver, subject=subject, limit=20)
     store_type = type(driver.machine.store)
