@@ -141,6 +141,7 @@ class Driver:
         self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
         self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
+        self._wanted_snapshots: list[tuple[NodeId, int, int]] = []  # (peer, index, term), until `index` is applied
         leases.next_read_round = lambda: replica.next_read_round
 
     @property
@@ -245,11 +246,21 @@ class Driver:
             # With no entries, `Replica.applied` only collects the answers that are already available.
             host.answer(self._replica.applied(applies=(), results=()))
             replica_changed = True
-        for peer, index in effects.send_snapshots:
-            host.send_snapshot(peer, index)
+        if effects.send_snapshots:
+            self._wanted_snapshots += [(peer, index, self._replica.raft.term) for peer, index in effects.send_snapshots]
+            self._send_snapshots()
         for event in effects.events:
             host.report(event)
         return replica_changed
+
+    def _send_snapshots(self) -> None:
+        """Start the transfers for which the state is new enough. Raft knows of a conf change before it is applied."""
+        raft, wanted, self._wanted_snapshots = self._replica.raft, self._wanted_snapshots, []
+        for peer, index, term in wanted:
+            if index > raft.log.applied and (self._applying is not None or self._unapplied):
+                self._wanted_snapshots.append((peer, index, term))
+            elif term == raft.term and raft.leader == raft.node_id:
+                self._host.send_snapshot(peer, index)
 
     def _apply_buffered(self) -> None:
         applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
@@ -270,3 +281,5 @@ class Driver:
         self._leases.applied()  # picks up the changes to leases and sessions
         self._host.answer(self._replica.applied(applies, results))
         self._host.applied()
+        if self._wanted_snapshots:
+            self._send_snapshots()
