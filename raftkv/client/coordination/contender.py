@@ -214,7 +214,7 @@ class Contender(Acquisition):
             except LeaseNotFound:
                 self._lost_reason = LEASE_GONE_REASON
                 raise self.not_held_error() from None
-            with self.lease.provisionally():
+            with self.lease._provisionally():
                 await self._if_not_adopted(counter_key, adoptions, RoutingPurpose.WRITE, count)
         self.mark_held()
 

@@ -434,7 +434,7 @@ class Lease:
             self.end(self.why_lost or "it was left to expire")
 
     @contextlib.contextmanager
-    def provisionally(self) -> Iterator[None]:
+    def _provisionally(self) -> Iterator[None]:
         """Do not revoke this adopted lease unless the block succeeds, because it may be another process's."""
         self._needs_revoke = False
         try:
