@@ -122,6 +122,8 @@ def _follow_advice(world: World, operator: Operator) -> OperatedNode:
             is_other_side = node.up and leader.lineage in world.forked and node.raft.leader not in (0, leader.id)
             if node.up and node not in members and (is_other_side or node.lineage not in (0, leader.lineage)):
                 world.stop(node)  # another cluster, which may list the same members
+            elif is_other_side and node in leaders:
+                world.stop(node)  # both sides of a fork take writes, so the docs say to stop one
         for node in members:
             _apply_remedy(world, operator, leader, node)
     raise InvariantViolation("H5", "the advice does not lead to a healthy cluster")

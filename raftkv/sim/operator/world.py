@@ -116,6 +116,8 @@ class World:
                 continue
             if node.durable.last_index() < min(progress.match, leader.raft.commit):
                 self.witnessed.add((leader.id, leader.raft.term, node.store.id))
+            else:  # a second copy may have what the first one lacked
+                self.witnessed.discard((leader.id, leader.raft.term, node.store.id))
 
     def record_revision_not_raised(self, leader: OperatedNode) -> None:
         """Note that a leader has warned of repeated revisions. All nodes run this version, so a learner is away."""
