@@ -53,7 +53,7 @@ RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until
 
 def hold_until_signal(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
     """Run `lock NAME`: acquire the lock, print its key, and hold it until a signal arrives."""
-    return run_coroutine(_hold(settings, lambda client: client.lock(name, ttl_s, timeout=wait_s)))
+    return run_coroutine(_hold(settings, lambda client: client.lock(name, ttl_s, owner=b"", timeout=wait_s)))
 
 
 def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
@@ -141,7 +141,7 @@ def run_while_held(
         with signals.handlers_installed():
             async with create_client(settings) as client:
                 try:
-                    lock = client.lock(name, ttl_s, timeout=wait_s)
+                    lock = client.lock(name, ttl_s, owner=b"", timeout=wait_s)
                     # These variables let the child connect to the same cluster.
                     environment = settings.child_environment(client.endpoints)
                     return await _run_while_held(lock, command, grace_s, signals, environment)

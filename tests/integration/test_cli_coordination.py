@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -326,7 +327,7 @@ def test_an_interrupted_waiter_leaves_the_queue(terminal: Terminal, client: Clie
             assert ended(waiter) == (128 + number, "", "")
             until(has_left, "what the waiter gave back")
         error = terminal.run(*lock, "--wait", "300ms", "--", "touch", "ran", code=124)
-        assert error == "Error: busy was not free within 0.3 s\n"
+        assert error == f"Error: busy was not free within 0.3 s: it is held by '{socket.gethostname()}:{os.getpid()}'\n"
         assert terminal.run(*lock, "--wait", "300ms", code=1) == error
         error = terminal.run(*lock, "--wait", "0", "--", "touch", "ran", code=124)
         assert error == "Error: busy is not free\n"
