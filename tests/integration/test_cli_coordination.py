@@ -327,10 +327,11 @@ def test_an_interrupted_waiter_leaves_the_queue(terminal: Terminal, client: Clie
             assert ended(waiter) == (128 + number, "", "")
             until(has_left, "what the waiter gave back")
         error = terminal.run(*lock, "--wait", "300ms", "--", "touch", "ran", code=124)
-        assert error == f"Error: busy was not free within 0.3 s: it is held by '{socket.gethostname()}:{os.getpid()}'\n"
+        holder = f"it is held by '{socket.gethostname()}:{os.getpid()}'"
+        assert error == f"Error: busy was not free within 0.3 s: {holder}\n"
         assert terminal.run(*lock, "--wait", "300ms", code=1) == error
         error = terminal.run(*lock, "--wait", "0", "--", "touch", "ran", code=124)
-        assert error == "Error: busy is not free\n"
+        assert error == f"Error: busy is not free: {holder}\n"
         until(has_left, "what the others gave back")
     assert not (terminal.directory / "ran").exists()
 
