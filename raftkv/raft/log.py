@@ -52,11 +52,12 @@ def entry_bytes(entry: Entry) -> int:
 class _Write:
     """The in-flight disk write of one Ready."""
 
-    __slots__ = ("last", "number")
+    __slots__ = ("last", "number", "old_log_last")
 
     def __init__(self, number: int, last: Index) -> None:
         self.number = number  # the Ready's sequence number
         self.last = last  # the last index that this write makes durable; lowered by truncation
+        self.old_log_last: Index = 0  # what `last` was when a snapshot replaced the log
 
 
 class Log:
@@ -243,7 +244,8 @@ class Log:
         self.stable = 0  # no part of the new log is durable until the snapshot is persisted
         self.snapshot_to_install = meta
         for write in self._writes:
-            write.last = 0  # this write belongs to the old log, so it must not advance `stable`
+            # This write belongs to the old log, so it must not advance `stable`. It is still acknowledged.
+            write.old_log_last, write.last = write.last or write.old_log_last, 0
 
     def compacted(self, index: Index) -> None:
         """Record that the on-disk log was compacted up to `index`. Compacted entries may remain cached in memory."""
@@ -290,7 +292,9 @@ class Log:
         """Record that all writes up to `number` are durable. Return whether `stable` advanced."""
         stable = self.stable
         while self._writes and self._writes[0].number <= number:
-            stable = max(stable, self._writes.popleft().last)
+            write = self._writes.popleft()
+            stable = max(stable, write.last)
+            self._old_log_last = max(self._old_log_last, write.old_log_last)
         if stable == self.stable:
             return False
         assert self.stable < stable <= self.last_submitted, (

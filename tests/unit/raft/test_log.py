@@ -11,7 +11,7 @@ from raftkv.raft.errors import ConfigError
 from raftkv.raft.log import Log
 from raftkv.raft.progress import Inflights, Progress, ProgressState
 from raftkv.raft.quorum import VoteResult, has_quorum, value_reached_by_quorum, vote_result
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState
+from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta
 from tests.unit.raft.harness import FakeDisk
 
 
@@ -27,6 +27,20 @@ def log_of(*terms: int, cache: int = 1 << 20) -> tuple[Log, FakeDisk]:
 
 
 class TestLog:
+    def test_what_is_acknowledged_counts_as_durable_while_snapshots_replace_the_log(self) -> None:
+        """Otherwise a peer's greeting makes the node believe that its disk was rolled back (operator seed 7901723)."""
+        log, _ = log_of(1, 1)
+        log.append([entry(3, 1)])
+        log.take_unstable()
+        log.write_begins(1)
+        for number, index in ((2, 10), (3, 20)):
+            log.restore(SnapshotMeta(index, 1, ConfState((1,))))
+            log.write_begins(number)
+        assert log.durable == 2
+        for number, durable, stable in ((1, 3, 0), (2, 10, 0), (3, 20, 20)):
+            log.persisted(number)
+            assert (log.durable, log.stable) == (durable, stable)
+
     def test_terms_come_from_memory_or_disk(self) -> None:
         log, _ = log_of(1, 1, 2)
         log.append([entry(4, 3)])
