@@ -1,9 +1,7 @@
-"""Makes gRPC calls for CLI commands. A call goes to the cluster through the SDK, or directly to one endpoint.
+"""Makes calls for CLI commands through the SDK, either to the cluster or to each endpoint.
 
 Commands work with raw protobuf messages rather than the SDK's result objects, because `-o json` must print every field
-that etcdctl prints. For calls to the cluster, the SDK still selects the node and retries until the deadline.
-
-`Settings` holds the command-line options that all commands share. A `Method` describes one RPC.
+that etcdctl prints.
 """
 
 from __future__ import annotations
@@ -12,33 +10,19 @@ import asyncio
 import atexit
 import contextlib
 import functools
-import time
-from collections.abc import Callable, Coroutine, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
-import grpc
-
-from raftkv._pb import auth_pb2
 from raftkv.cli.options import Settings
 from raftkv.client import AsyncClient
-from raftkv.client.calls.authenticate import NO_TOKEN_NEEDED
-from raftkv.client.calls.faults import error_from_fault, fault_from_status
+from raftkv.client.calls import one_node
 from raftkv.client.connections.addresses import resolve_endpoints
-from raftkv.client.connections.credentials import Credentials
-from raftkv.client.connections.endpoint import CHANNEL_OPTIONS
-from raftkv.client.connections.login import TOKEN_HEADER, TokenMetadata
+from raftkv.client.connections.endpoint import READY, TRANSIENT_FAILURE
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import AuthError, InvalidRequest, Overloaded, RaftkvError
-from raftkv.client.methods import AUTHENTICATE, STATUS, Method, RequestT, ResponseT
+from raftkv.client.errors import AuthError, ConfigError, RaftkvError, Unavailable
+from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 
 T = TypeVar("T")
-
-# Direct channels to one endpoint use the SDK's gRPC options, and ignore HTTP proxy settings in the environment.
-CHANNEL_ARGUMENTS = (*CHANNEL_OPTIONS.items(), ("grpc.enable_http_proxy", 0))
-_NO_TOKEN: TokenMetadata = ()  # the gRPC metadata of a call without an auth token
-# (endpoint, credentials) -> the gRPC metadata that carries the auth token
-_token_cache: dict[tuple[str, Credentials], TokenMetadata] = {}
 
 
 def create_client(settings: Settings) -> AsyncClient:
@@ -72,7 +56,6 @@ def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
 
 @functools.cache
 def _runner() -> asyncio.Runner:
-    # All calls share one event loop, because grpc.aio is bound to the first loop that uses it.
     runner = asyncio.Runner()
     atexit.register(runner.close)
     return runner
@@ -83,94 +66,63 @@ def endpoint_addresses(settings: Settings) -> tuple[str, ...]:
     return resolve_endpoints(settings.endpoints, tls=settings.tls is not None)
 
 
-def open_channel(settings: Settings, endpoint: str) -> grpc.Channel:
-    """Open a synchronous gRPC channel to one endpoint."""
-    if settings.tls is None:
-        return grpc.insecure_channel(endpoint, options=CHANNEL_ARGUMENTS)
-    options = (*CHANNEL_ARGUMENTS, *settings.tls.channel_options().items())
-    return grpc.secure_channel(endpoint, settings.tls.credentials(), options=options)
+class NodeClient:
+    """A client of one node, for requests that concern that node. It does not wait for a node that is down."""
 
-
-def call_endpoint(
-    settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT
-) -> ResponseT:
-    """Make one call to one endpoint. Use this for requests that concern a specific node, such as Status.
-
-    Raises:
-        RaftkvError: the node did not respond, or rejected the request.
-    """
-    attempt = functools.partial(_call_with_metadata, settings, endpoint, method, request)
-    if method.path == STATUS.path:
-        # Try without a token first. Logging in may need a quorum, and status matters most when quorum is lost.
-        with contextlib.suppress(AuthError):
-            return attempt(_NO_TOKEN)
-    return call_with_auth_token(settings, endpoint, attempt)
-
-
-def call_with_auth_token(settings: Settings, endpoint: str, attempt: Callable[[TokenMetadata], T]) -> T:
-    """Call `attempt` with the auth token metadata for `endpoint`, and return its result. `attempt` makes the RPC.
-
-    This function logs in if no token is cached, or if the node rejects the cached token. If the user gave no
-    credentials, `attempt` receives empty metadata.
-    """
-    credentials = settings.credentials
-    if credentials is None:
-        return attempt(_NO_TOKEN)
-    if (endpoint, credentials) in _token_cache:
-        with contextlib.suppress(AuthError):
-            return attempt(_token_cache[endpoint, credentials])
-    request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
-    metadata = _NO_TOKEN
-    try:
-        metadata = ((TOKEN_HEADER, _call_with_metadata(settings, endpoint, AUTHENTICATE, request, _NO_TOKEN).token),)
-    except InvalidRequest as error:
-        # The codes in `NO_TOKEN_NEEDED` mean that authentication is disabled or unsupported. Raise any other error.
-        if error.code not in NO_TOKEN_NEEDED:
-            raise
-    _token_cache[endpoint, credentials] = metadata
-    return attempt(metadata)
-
-
-def _call_with_metadata(
-    settings: Settings, endpoint: str, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
-) -> ResponseT:
-    with open_channel(settings, endpoint) as grpc_channel:
-        stub = grpc_channel.unary_unary(
-            method.path, request_serializer=method.serialize, response_deserializer=method.parse
+    def __init__(self, settings: Settings, address: str) -> None:
+        self._timeout_s = settings.timeout_s
+        self._client = AsyncClient(
+            [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
         )
-        deadline = time.monotonic() + settings.timeout_s
-        while True:
-            try:
-                response: ResponseT = stub(request, timeout=deadline - time.monotonic(), metadata=metadata)
-            except grpc.RpcError as cause:
-                error = to_sdk_error(cause, endpoint)
-                # Give up, unless the node is overloaded and its retry-after delay ends before the deadline.
-                if not isinstance(error, Overloaded) or not 0 < error.retry_after_s < deadline - time.monotonic():
-                    raise error from cause
-                time.sleep(error.retry_after_s)
-            else:
-                return response
+        self.pool = self._client._context.pool
 
-
-def to_sdk_error(error: grpc.RpcError, endpoint: str) -> RaftkvError:
-    """Convert a gRPC error into the corresponding SDK exception."""
-    failed_call: Any = error  # at run time the error is also a grpc.Call, but its static type lacks `code` and so on
-    # A *fault* is the SDK's classification of a failed RPC.
-    return error_from_fault(
-        fault_from_status(failed_call.code(), failed_call.details() or "", failed_call.trailing_metadata()),
-        endpoint=endpoint,
-        attempts=1,
-    )
-
-
-def query_endpoints(endpoints: Sequence[str], query: Callable[[str], T]) -> list[tuple[str, T | RaftkvError]]:
-    """Call `query(endpoint)` concurrently for all endpoints. Return (endpoint, result or error) pairs."""
-
-    def result_or_error(endpoint: str) -> T | RaftkvError:
+    async def __aenter__(self) -> NodeClient:
+        self.pool.ensure_open()
+        (self.endpoint,) = self.pool.endpoints
         try:
-            return query(endpoint)
-        except RaftkvError as error:
-            return error
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout_s):
+                    while (state := self.endpoint.connectivity()) not in (READY, TRANSIENT_FAILURE):
+                        await self.endpoint.channel.wait_for_state_change(state)
+            if not self.endpoint.is_ready():
+                await self.endpoint.fetch_connect_error()
+                reason = self.endpoint.connect_error or f"no answer within {self._timeout_s:g} s"
+                raise Unavailable(f"cannot connect: {reason}", endpoint=self.endpoint.address, attempts=1)
+        except BaseException:
+            await self._client.close()
+            raise
+        return self
 
-    with ThreadPoolExecutor(min(32, len(endpoints))) as threads:
-        return list(zip(endpoints, threads.map(result_or_error, endpoints), strict=True))
+    async def __aexit__(self, *_: object) -> None:
+        await self._client.close()
+
+    async def call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Make one call."""
+        call = functools.partial(
+            one_node.call_endpoint, self._client._context, self.endpoint, method, request, self._timeout_s
+        )
+        if method.path == STATUS.path and self.pool.login.is_required:
+            with contextlib.suppress(AuthError):  # the SDK asks for the status without a login
+                return await call()
+            await self._client.connect()
+        return await call()
+
+
+def query_endpoints(
+    settings: Settings, addresses: Sequence[str], query: Callable[[NodeClient], Awaitable[T]]
+) -> list[tuple[str, T | RaftkvError]]:
+    """Run `query` concurrently for all addresses. Return (address, result or error) pairs."""
+
+    async def result_or_error(address: str) -> tuple[str, T | RaftkvError]:
+        try:
+            async with NodeClient(settings, address) as node:
+                return address, await query(node)
+        except ConfigError:
+            raise
+        except RaftkvError as error:
+            return address, error
+
+    async def query_all() -> list[tuple[str, T | RaftkvError]]:
+        return await asyncio.gather(*map(result_or_error, addresses))
+
+    return run_coroutine(query_all())

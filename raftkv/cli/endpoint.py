@@ -79,24 +79,24 @@ def health(settings: Settings, all_members: bool) -> int:
     """Check the health of each endpoint with a linearizable read."""
     from raftkv._pb import cluster_pb2, kv_pb2
     from raftkv.cli import output
-    from raftkv.cli.calls import call_endpoint, query_endpoints
+    from raftkv.cli.calls import NodeClient, query_endpoints
     from raftkv.client.errors import AuthError, RaftkvError
     from raftkv.client.methods import MEMBER_LIST, RANGE
 
-    def measure_read_latency_s(endpoint: str) -> float:
+    async def measure_read_latency_s(node: NodeClient) -> float:
         started_at = time.perf_counter()
         try:
-            call_endpoint(settings, endpoint, RANGE, kv_pb2.RangeRequest(key=b"health"))
+            await node.call(RANGE, kv_pb2.RangeRequest(key=b"health"))
         except AuthError as error:
             if error.code == "AUTH_FAILED":  # the user name or password is wrong
                 raise
             # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
             # linearizable MemberList call, which needs a quorum but no permissions.
             started_at = time.perf_counter()
-            call_endpoint(settings, endpoint, MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
+            await node.call(MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
         return time.perf_counter() - started_at
 
-    results = query_endpoints(_target_endpoints(settings, all_members), measure_read_latency_s)
+    results = query_endpoints(settings, _target_endpoints(settings, all_members), measure_read_latency_s)
     entries = []
     for endpoint, latency_or_error in results:
         entry: dict[str, Any] = {"endpoint": endpoint}
@@ -187,15 +187,13 @@ def _call_each_endpoint(
     settings: Settings, all_members: bool, method: Any, request: Any
 ) -> tuple[list[tuple[str, Any]], int]:
     """Call every endpoint and print any errors. Return the (endpoint, response) pairs and the exit code."""
-    from raftkv.cli.calls import call_endpoint, query_endpoints
+    from raftkv.cli.calls import query_endpoints
     from raftkv.client.errors import RaftkvError
 
-    def send_request(endpoint: str) -> Any:
-        return call_endpoint(settings, endpoint, method, request)
-
+    addresses = _target_endpoints(settings, all_members)
     responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []
-    for endpoint, response_or_error in query_endpoints(_target_endpoints(settings, all_members), send_request):
+    for endpoint, response_or_error in query_endpoints(settings, addresses, lambda node: node.call(method, request)):
         if isinstance(response_or_error, RaftkvError):
             errors.append((endpoint, response_or_error))
         else:

@@ -8,18 +8,19 @@ within the TTL. This command instead keeps trying until the cluster reports that
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import math
-import threading
 import time
 from collections.abc import Iterator
-from dataclasses import replace
-from functools import partial
 
-import grpc
+import grpc.aio
 
 from raftkv._pb import lease_pb2
-from raftkv.cli.calls import call_with_auth_token, endpoint_addresses, open_channel, to_sdk_error
+from raftkv.cli.calls import NodeClient, endpoint_addresses, run_coroutine
 from raftkv.cli.options import Settings
+from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
+from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION, REOPEN_DELAY_S
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
@@ -28,6 +29,7 @@ from raftkv.client.methods import LEASE_KEEP_ALIVE
 # The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.
 CALL_TIMEOUT_MIN_S = 1.0
 CALL_TIMEOUT_MAX_S = 10.0
+_tokens: dict[str, TokenMetadata] = {}  # by endpoint; a login for each renewal would cost the node a password check
 
 
 def renewals(settings: Settings, lease_id: int) -> Iterator[lease_pb2.LeaseKeepAliveResponse]:
@@ -66,10 +68,8 @@ def _renew(
         call_started_at = time.monotonic()
         remaining_s = math.inf if deadline is None else deadline - call_started_at
         try:
-            # `call_with_auth_token` may log in first. A login can hang too, so it gets the same timeout.
             timeout_s = max(0.001, min(call_timeout_s, remaining_s))
-            renew_with_token = partial(_renew_at, settings, endpoints[0], lease_id, timeout_s)
-            return call_with_auth_token(replace(settings, timeout_s=timeout_s), endpoints[0], renew_with_token)
+            return run_coroutine(_renew_at(settings, endpoints[0], lease_id, timeout_s))
         except (InvalidRequest, ConditionFailed):  # the cluster rejected the request, so a retry cannot help
             raise
         except RaftkvError as error:
@@ -85,32 +85,37 @@ def _renew(
                 ) from error
 
 
-def _renew_at(
-    settings: Settings, endpoint: str, lease_id: int, timeout_s: float, metadata: TokenMetadata
+async def _renew_at(
+    settings: Settings, address: str, lease_id: int, timeout_s: float
 ) -> lease_pb2.LeaseKeepAliveResponse:
-    """Renew the lease once, at this endpoint. `metadata` carries the auth token, if there is one."""
-    call_finished = threading.Event()
-
-    def requests() -> Iterator[lease_pb2.LeaseKeepAliveRequest]:
-        yield lease_pb2.LeaseKeepAliveRequest(ID=lease_id)
-        # Keep the request stream open, or the node might close the call before responding.
-        call_finished.wait(timeout_s)
-
-    with open_channel(settings, endpoint) as grpc_channel:
-        stub = grpc_channel.stream_stream(
-            LEASE_KEEP_ALIVE.path,
-            request_serializer=LEASE_KEEP_ALIVE.serialize,
-            response_deserializer=LEASE_KEEP_ALIVE.parse,
-        )
-        try:
-            # etcd's "hasleader" header makes a node reject the call if the node has no leader.
-            response: lease_pb2.LeaseKeepAliveResponse = next(
-                stub(requests(), timeout=timeout_s, metadata=(("hasleader", "true"), *metadata))
-            )
-        except grpc.RpcError as error:
-            raise to_sdk_error(error, endpoint) from error
-        except StopIteration:
-            raise Unavailable("the node closed the stream", endpoint=endpoint, attempts=1) from None
-        finally:
-            call_finished.set()
+    """Renew the lease once, at this endpoint."""
+    try:
+        async with asyncio.timeout(timeout_s), NodeClient(settings, address) as node:
+            response = await _send_renewal(node, lease_id, _tokens.get(address, ()))
+    except TimeoutError:
+        raise Unavailable(f"no answer within {timeout_s:g} s", endpoint=address, attempts=1) from None
+    if not isinstance(response, lease_pb2.LeaseKeepAliveResponse):
+        raise Unavailable("the node closed the stream", endpoint=address, attempts=1)
     return response
+
+
+async def _send_renewal(node: NodeClient, lease_id: int, token: TokenMetadata) -> object:
+    login, address = node.pool.login, node.endpoint.address
+    _tokens[address] = token or await login.ensure_logged_in()
+    # etcd's "hasleader" header makes a node reject the call if the node has no leader.
+    call = node.endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"), *_tokens[address]))
+    try:
+        with contextlib.suppress(asyncio.InvalidStateError):  # `read` tells why the call has ended
+            await call.write(lease_pb2.LeaseKeepAliveRequest(ID=lease_id))
+        return await call.read()
+    except grpc.aio.AioRpcError as error:
+        fault = fault_from_rpc_error(error)
+        if token and fault.kind is FaultKind.TOKEN_REJECTED:
+            return await _send_renewal(node, lease_id, token=())
+        raise error_from_fault(fault, endpoint=address, attempts=1) from error
+    except asyncio.CancelledError:
+        if being_cancelled():
+            raise
+        return None  # the client has given up on the node
+    finally:
+        node.endpoint.close_stream(call)

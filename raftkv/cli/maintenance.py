@@ -80,16 +80,12 @@ def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
 def defrag(settings: Settings) -> int:
     """Release each endpoint's unused disk space to the file system."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.calls import call_endpoint, endpoint_addresses, query_endpoints
+    from raftkv.cli.calls import endpoint_addresses, query_endpoints
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
-    def defragment(endpoint: str) -> maintenance_pb2.DefragmentResponse:
-        return call_endpoint(settings, endpoint, DEFRAGMENT, maintenance_pb2.DefragmentRequest())
-
-    failed = False
-    # `query_endpoints` calls `defragment` for all endpoints concurrently.
-    for endpoint, result in query_endpoints(endpoint_addresses(settings), defragment):
+    failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), endpoint_addresses(settings)
+    for endpoint, result in query_endpoints(settings, addresses, lambda node: node.call(DEFRAGMENT, request)):
         if isinstance(result, RaftkvError):
             failed = True
             click.echo(f"Error: {endpoint}: {result.message}", err=True)

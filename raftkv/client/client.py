@@ -14,7 +14,8 @@ client's settings. An argument that is left at `DEFAULT` takes its value from th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+import warnings
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import asdict, replace
 from functools import partial
@@ -30,7 +31,7 @@ from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.cluster import Cluster
-from raftkv.client.connections.addresses import parse_url, resolve_endpoints
+from raftkv.client.connections.addresses import is_url, parse_url, resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.credentials import credentials_from, user_and_password_from_environment
 from raftkv.client.connections.events import Hook, Hooks
@@ -50,9 +51,11 @@ from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import (
     CONSISTENCIES,
     DEFAULT,
+    DISCOVERIES,
     ROUTINGS,
     Consistency,
     Default,
+    Discovery,
     Routing,
     Timeout,
     TimeoutArg,
@@ -96,22 +99,18 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     """A client of a raftkv (or etcd) cluster, for asyncio.
 
     Args:
-        endpoints: "h1:2379,h2:2379" or a sequence. If omitted, the endpoints come from the environment variable
-            RAFTKV_ENDPOINTS, or else ETCDCTL_ENDPOINTS, or else default to 127.0.0.1:2379. Only if `endpoints` is
-            omitted does the environment provide two more defaults. First, `user` and `password` default to RAFTKV_USER
-            and RAFTKV_PASSWORD. Second, if the environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT,
-            RAFTKV_CERT and RAFTKV_KEY.
+        endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. The default is RAFTKV_ENDPOINTS, or else
+            ETCDCTL_ENDPOINTS, or else 127.0.0.1:2379. Only if `endpoints` is omitted does the environment provide two
+            more defaults. First, `user` and `password` default to RAFTKV_USER and RAFTKV_PASSWORD. Second, if the
+            environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from responses.
-        consistency: the default for reads: "linearizable"; "serializable" (fast, perhaps stale); or
+        consistency: for reads: "linearizable" (the default); "serializable" (fast, perhaps stale); or
             "read-your-writes" (fast, and never older than what this client has written or read).
-        routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto" sends
-            linearizable reads and retryable writes to the leader. A write is retryable if `retry` is not None and the
-            cluster can recognize a retry and skip it (*deduplication*). "auto" sends all other requests to a follower:
-            if the leader dies during a write, a raftkv follower still learns the outcome and reports it. An etcd
-            follower does not. So with etcd, "auto" sends all writes to the leader, and delays them while there is no
-            leader.
+        routing: "leader" sends all requests to the leader, and "any" sends each request to any member. "auto", the
+            default, sends linearizable reads and exactly-once writes to the leader, and the rest to a follower. With
+            etcd, "auto" sends all writes to the leader, and delays them while there is none.
         breaker: the settings for each endpoint's circuit breaker.
         event_hooks: callbacks by event: `attempt_failed` (one attempt of a call failed), `breaker` (a circuit breaker
             changed its state), `leader` (a new leader became known), `connection` (the client's `state` changed).
@@ -123,6 +122,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             to pass credentials while authentication is off.
         trace_ratio: None disables OpenTelemetry tracing, and a number from 0 to 1 enables it. A call outside any trace
             is traced with this probability. A call inside a sampled trace is always traced.
+        discover: "replacements" moves on to all current members once the member behind an endpoint was removed. "all"
+            uses all members from the start. "none" never contacts an address that is not in `endpoints`.
     Raises:
         ConfigError: an argument is wrong; the error names it. Nothing was sent.
     """
@@ -133,9 +134,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         *,
         timeout: float | Timeout | None = DEFAULT_TIMEOUT,
         retry: Retry | None = DEFAULT_RETRY,
-        namespace: Text = b"",
-        consistency: Consistency = "linearizable",
-        routing: Routing = "auto",
+        namespace: Text | None = None,
+        consistency: Consistency | None = None,
+        routing: Routing | None = None,
         breaker: BreakerConfig = DEFAULT_BREAKER,
         event_hooks: Mapping[str, Hook | Sequence[Hook]] | None = None,
         channel_options: Iterable[tuple[str, Any]] = (),
@@ -145,11 +146,23 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         user: str | None = None,
         password: str | None = None,
         trace_ratio: float | None = None,
+        discover: Discovery = "replacements",
     ) -> None:
-        if routing not in ROUTINGS:
-            raise ConfigError("routing", f"{routing!r} is not one of {', '.join(ROUTINGS)}")
+        url: dict[str, Any] = {}
+        if isinstance(endpoints, str) and is_url(endpoints):
+            url = settings_from_url(endpoints)
+            endpoints = url["endpoints"]
+            timeout = url.get("timeout", timeout) if timeout is DEFAULT_TIMEOUT else timeout
+            user = url.get("user") if user is None else user
+            password = url.get("password") if password is None else password
+        url = {"namespace": b"", "consistency": "linearizable", "routing": "auto", **url}
+        namespace = url["namespace"] if namespace is None else namespace
+        consistency = url["consistency"] if consistency is None else consistency
+        routing = url["routing"] if routing is None else routing
+        _check_choice("routing", routing, ROUTINGS)
+        _check_choice("consistency", consistency, CONSISTENCIES)
+        _check_choice("discover", discover, DISCOVERIES)
         check_seconds("lost_after_s", lost_after_s)
-        _check_consistency(consistency)
         credentials = credentials_from(user, password)
         if endpoints is None:  # never send the environment's credentials to explicitly given endpoints
             tls = tls or tls_from_environment()
@@ -158,6 +171,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
         self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> its timeout; see `delay_close`
+        self._before_close: dict[Callable[[], Awaitable[object]], None] = {}  # an ordered set
         pool_options: dict[str, Any] = {
             "routing": routing,
             "breaker": breaker,
@@ -165,6 +179,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             "interceptors": tuple(interceptors),
             "lost_after_s": lost_after_s,
             "tls": tls,
+            "discover": discover,
         }
         pool = Pool(
             resolve_endpoints(endpoints, tls=tls is not None),
@@ -175,7 +190,6 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         # The settings that `with_options` cannot change. They are needed to copy or pickle this client.
         self._fixed_settings: Mapping[str, Any] = {
             **pool_options,
-            "endpoints": pool.addresses,
             "event_hooks": event_hooks,
             "trace_ratio": trace_ratio,
         }
@@ -195,10 +209,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
-        """Make a client from `raftkv://h1:2379,h2:2379/namespace?timeout=2&routing=leader&consistency=serializable`.
+        """Make a client from `raftkv://h1:2379,h2:2379/shop/?timeout=2&routing=leader&consistency=serializable`.
 
         Args:
-            url: must name at least one host. A percent-encoded `user:password@` may precede the hosts.
+            url: must name at least one host. A percent-encoded `user:password@` may precede the hosts. The path is the
+                namespace.
             settings: arguments of the constructor; they override the URL.
         Raises:
             ConfigError: a part of the URL is wrong; the error names it.
@@ -227,7 +242,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         if namespace is not None:
             context = replace(context, namespace=Namespace(to_bytes(namespace, "namespace")))
         if consistency is not None:
-            _check_consistency(consistency)
+            _check_choice("consistency", consistency, CONSISTENCIES)
             context = replace(context, consistency=consistency)
         clone = type(self).__new__(type(self))
         clone._root = self.root
@@ -241,6 +256,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         context = self._context
         return {
             **self._fixed_settings,
+            "endpoints": context.pool.addresses,
             **({} if self._credentials is None else asdict(self._credentials)),
             "timeout": context.timeout,
             "retry": context.retry,
@@ -282,7 +298,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        """The endpoints, each as `host:port`."""
+        """The endpoints, each as `host:port`, including the members that the client has discovered."""
         return self._context.pool.addresses
 
     @property
@@ -363,6 +379,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         if self._root is not None:
             return
         try:
+            await self._run_before_close()
             if self._context.pool.loop is asyncio.get_running_loop():
                 # A task that was just cancelled may call `delay_close` as it cleans up. Let such tasks run first.
                 await asyncio.sleep(0)
@@ -370,6 +387,17 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
                     await asyncio.wait(self._close_delays, timeout=max(self._close_delays.values()))
         finally:
             await self._context.pool.close(grace_s)
+
+    def before_close(self, callback: Callable[[], Awaitable[object]]) -> Callable[[], object]:
+        """Make `close` await `callback()` first, while calls still work. Return a function that removes it."""
+        callbacks = self.root._before_close
+        callbacks[callback] = None
+        return lambda: callbacks.pop(callback, None)
+
+    async def _run_before_close(self) -> None:
+        while self._before_close and self._context.pool.loop in (None, asyncio.get_running_loop()):
+            callback, _ = self._before_close.popitem()
+            await callback()
 
     def delay_close(self, task: asyncio.Task[Any], timeout: float) -> None:
         """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""
@@ -394,6 +422,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 def settings_from_url(url: str) -> dict[str, Any]:
     """Return the constructor's arguments for a URL."""
     parsed = parse_url(url)
+    if parsed.namespace[-1:].isalnum():
+        text = (
+            f"the URL's namespace has no separator at its end, so the key 'k' is stored as {parsed.namespace + 'k'!r}"
+        )
+        warnings.warn(text, UserWarning, stacklevel=3)
     settings: dict[str, Any] = {"endpoints": parsed.endpoints, "namespace": parsed.namespace, **parsed.options}
     if parsed.user is not None:
         settings |= {"user": parsed.user, "password": parsed.password}
@@ -405,6 +438,6 @@ def settings_from_url(url: str) -> dict[str, Any]:
     return settings
 
 
-def _check_consistency(consistency: str) -> None:
-    if consistency not in CONSISTENCIES:
-        raise ConfigError("consistency", f"{consistency!r} is not one of {', '.join(CONSISTENCIES)}")
+def _check_choice(field: str, value: str, choices: Sequence[str]) -> None:
+    if value not in choices:
+        raise ConfigError(field, f"{value!r} is not one of {', '.join(choices)}")

@@ -17,6 +17,10 @@ Consistency: TypeAlias = Literal["linearizable", "serializable", "read-your-writ
 # writes to the leader.
 Routing: TypeAlias = Literal["auto", "leader", "any"]
 
+# Which members a client uses besides its endpoints: all once one of its own was removed, all from the start, or none.
+Discovery: TypeAlias = Literal["replacements", "all", "none"]
+
+DISCOVERIES: Final[tuple[Discovery, ...]] = ("replacements", "all", "none")
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("linearizable", "serializable", "read-your-writes")
 ROUTINGS: Final[tuple[Routing, ...]] = ("auto", "leader", "any")
 

@@ -5,7 +5,6 @@ This code runs in the supervisor, the process that starts and controls the nodes
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -14,20 +13,13 @@ from raftkv.local.errors import LocalClusterError
 from raftkv.local.process import NodeProcess
 
 if TYPE_CHECKING:
-    import grpc
     from google.protobuf.message import Message
 
     from raftkv._pb import maintenance_pb2
     from raftkv.client.connections.tls import TLS
+    from raftkv.rpc.channel import Channel
+    from raftkv.rpc.dialing import ClientTls
 
-_CHANNEL_OPTIONS = (
-    # gRPC's default backoff would take seconds to reconnect to a restarted node.
-    ("grpc.initial_reconnect_backoff_ms", 50),
-    ("grpc.min_reconnect_backoff_ms", 50),
-    ("grpc.max_reconnect_backoff_ms", 200),
-    ("grpc.enable_http_proxy", 0),
-    ("grpc.enable_retries", 0),
-)
 _AUTH_ERROR_CODES = ("UNAUTHENTICATED", "PERMISSION_DENIED")
 # `Probe.check_write` grants a test lease and revokes it. If the revocation fails, the lease expires after this time.
 _TEST_LEASE_TTL_S = 10
@@ -96,16 +88,12 @@ class NodeRow:
 
 
 class Probe:
-    """A minimal gRPC client for one node.
-
-    It uses gRPC's thread-based API rather than grpc.aio, so it is not tied to one event loop. It uses etcd's gRPC
-    service names, so it also works with the etcd clusters that the benchmarks start.
-    """
+    """Makes single calls to one node, over the SDK's transport. It also works with the benchmarks' etcd clusters."""
 
     def __init__(self, address: str, tls: TLS | None = None) -> None:
-        self._tls = tls
+        self._tls: ClientTls | None = None if tls is None else tls.secured()
         self.address = address
-        self._channel: grpc.Channel | None = None
+        self._channel: Channel | None = None
 
     async def status(self, timeout_s: float) -> maintenance_pb2.StatusResponse | None:
         """Return the node's status, or None if it did not respond in time."""
@@ -160,50 +148,31 @@ class Probe:
 
     async def _call(self, method: str, request: Message, response_type: type[ResponseT], timeout_s: float) -> ResponseT:
         """Call a unary method such as "Maintenance/Status" and return its response. Raise NoAnswer on failure."""
-        import grpc
+        import grpc.aio
 
-        if self._channel is None and self._tls is not None:
-            self._channel = grpc.secure_channel(self.address, self._tls.credentials(), options=_CHANNEL_OPTIONS)
-        elif self._channel is None:
-            self._channel = grpc.insecure_channel(self.address, options=_CHANNEL_OPTIONS)
-        stub: Any = self._channel.unary_unary(
-            f"/etcdserverpb.{method}",
-            request_serializer=type(request).SerializeToString,
-            response_deserializer=response_type.FromString,
+        from raftkv.client.connections.endpoint import LIMITS
+        from raftkv.rpc.channel import SHUTDOWN, TRANSIENT_FAILURE, Channel
+
+        # A new channel connects at once, without a backoff. One whose event loop has ended is shut down.
+        if self._channel is None or self._channel.get_state() in (TRANSIENT_FAILURE, SHUTDOWN):
+            self.close()
+            self._channel = Channel(self.address, LIMITS, self._tls)
+        start = self._channel.unary_unary(
+            f"/etcdserverpb.{method}", type(request).SerializeToString, response_type.FromString
         )
-        loop = asyncio.get_running_loop()
-        result: asyncio.Future[ResponseT] = loop.create_future()
-
-        def on_done(call: Any) -> None:
-            # gRPC calls this function from its own thread, possibly after the loop has closed.
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(set_result, call)
-
-        def set_result(call: Any) -> None:
-            if result.done():
-                return
-            if call.cancelled():
-                result.set_exception(NoAnswer("the connection was closed"))
-            elif call.exception() is not None:
-                reason = call.details() or call.code().name
-                # A call without any credentials fails with INVALID_ARGUMENT, so it is recognized by its error text.
-                is_auth_error = call.code().name in _AUTH_ERROR_CODES or reason.endswith("user name is empty")
-                result.set_exception(NotAllowed(reason) if is_auth_error else NoAnswer(reason))
-            else:
-                result.set_result(call.result())
-
-        call = stub.future(request, timeout=timeout_s)
-        call.add_done_callback(on_done)
         try:
-            return await result
-        finally:
-            call.cancel()
+            return await start(request, timeout=timeout_s)
+        except grpc.aio.AioRpcError as error:
+            reason = error.details() or error.code().name
+            # A call without any credentials fails with INVALID_ARGUMENT, so it is recognized by its error text.
+            is_auth_error = error.code().name in _AUTH_ERROR_CODES or reason.endswith("user name is empty")
+            raise (NotAllowed(reason) if is_auth_error else NoAnswer(reason)) from None
 
     def close(self) -> None:
         """Close the connection; the next call opens a new one."""
         channel, self._channel = self._channel, None
         if channel is not None:
-            channel.close()
+            channel.abort()
 
 
 def role_of(status: maintenance_pb2.StatusResponse) -> str:

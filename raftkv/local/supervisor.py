@@ -797,4 +797,5 @@ os.register_at_fork(after_in_child=_leave_clusters_to_parent)
 def _kill_remaining_nodes() -> None:
     for cluster in list(_clusters_to_kill):
         cluster.kill_now()
+        cluster._probes = {}  # their connections belong to an event loop, and end with the process
         cluster._release(remove=False)

@@ -31,7 +31,7 @@ import grpc.aio
 
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.dialing import ClientTls, connect
+from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
@@ -60,7 +60,9 @@ class Channel:
         connect_error: why the last attempt to connect failed; empty if it succeeded.
     """
 
-    def __init__(self, address: str, limits: Limits, tls: ClientTls | None = None) -> None:
+    def __init__(
+        self, address: str, limits: Limits, tls: ClientTls | None = None, proxy: HttpProxy | None = None
+    ) -> None:
         """
         Args:
             address: `host:port`.
@@ -71,6 +73,7 @@ class Channel:
         self._address: Final = address
         self._limits: Final = limits
         self._tls: Final = tls
+        self._proxy: Final = proxy
         self._state = IDLE
         self._connection: Connection | None = None  # not None in the state READY
         self._old_connections: weakref.WeakSet[Connection] = weakref.WeakSet()  # their calls may still be running
@@ -137,20 +140,27 @@ class Channel:
 
     async def close(self, grace: float | None = None) -> None:
         """Disconnect. Calls in flight get `grace` seconds to finish before they are cancelled."""
-        connection, task = self._connection, self._task
+        connection = self._connection
         if connection is not None and grace:
             connection.go_away()  # sends an HTTP/2 GOAWAY; the connection closes after its last call
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(grace):
                     # Despite the event's name, `go_away` has not set it. It is set when the connection has closed.
                     await connection.closed_to_new_calls.wait()
-        self._connection = None
+        if connection is not None:
+            connection.abort("the channel was closed")
+        self.abort()
+        if self._task is not None:
+            await asyncio.wait([self._task])
+
+    def abort(self) -> None:
+        """Disconnect without waiting."""
+        connection, self._connection = self._connection, None
         self._set_state(SHUTDOWN)
         if connection is not None:
             connection.abort("the channel was closed")
-        if task is not None:
-            task.cancel()
-            await asyncio.wait([task])
+        if self._task is not None:
+            self._task.cancel()
 
     # Used by `UnaryCall` and `StreamCall`.
 
@@ -189,9 +199,9 @@ class Channel:
             while True:
                 self._set_state(CONNECTING)
                 try:
-                    connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._tls)
+                    connection = await connect(self._address, CONNECT_TIMEOUT_S, self._limits, self._tls, self._proxy)
                 except (OSError, ValueError) as error:  # ssl raises ValueError for an invalid host name
-                    self.connect_error = _connect_error_text(error)
+                    self.connect_error = connect_error_text(error, uses_tls=self._tls is not None)
                     self._set_state(TRANSIENT_FAILURE)
                     while self._waiting_calls:
                         self._waiting_calls.popleft().fail(self._not_connected_status())
@@ -554,8 +564,3 @@ def _with_timeout(metadata: Metadata, timeout_s: float | None) -> Metadata:
     milliseconds = -(-milliseconds // step_ms) * step_ms  # round up
     value = f"{milliseconds}m" if milliseconds < 10**8 else f"{min(milliseconds // 1000, 10**8 - 1)}S"
     return (*metadata, ("grpc-timeout", value))
-
-
-def _connect_error_text(error: OSError | ValueError) -> str:
-    """Describe a failed connection attempt, without the errno number."""
-    return getattr(error, "strerror", None) or str(error) or type(error).__name__

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import ssl
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import aiohappyeyeballs
@@ -15,9 +16,11 @@ import aiohappyeyeballs
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.resolving import resolve_host
+from raftkv.rpc.tls import tls_error_text
 
 NEXT_ADDRESS_DELAY_S: Final = 0.25
 """If an IP address has not responded within this time, also try the next address (Happy Eyeballs, RFC 8305)."""
+PROXY_RESPONSE_BYTES_MAX: Final = 16_384
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,9 +30,21 @@ class ClientTls:
     context: ssl.SSLContext
     server_name: str | None = None
     """The name that the server's certificate must contain. Defaults to the dialed host."""
+    renewed_context: Callable[[], ssl.SSLContext | None] = lambda: None
+    """Returns the context that has superseded `context`, if any. Called for each new connection."""
 
 
-async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls | None = None) -> Connection:
+@dataclass(frozen=True, slots=True)
+class HttpProxy:
+    """An HTTP proxy that tunnels connections with CONNECT."""
+
+    address: str
+    authorization: str = field(default="", repr=False)
+
+
+async def connect(
+    address: str, timeout_s: float, limits: Limits, tls: ClientTls | None = None, proxy: HttpProxy | None = None
+) -> Connection:
     """Connect to a gRPC server, and wait for its HTTP/2 SETTINGS frame.
 
     A TCP connection alone proves nothing, because the kernel accepts connections even for a frozen process.
@@ -41,16 +56,18 @@ async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
-    host, _, port = address.rpartition(":")
-    host = host.strip("[]")
+    host = address.rpartition(":")[0].strip("[]")
+    first_host, _, port = (address if proxy is None else proxy.address).rpartition(":")
     timeout_reason = "the host name was not resolved"  # what to report if the current step times out
     connection: Connection | None = None
     try:
         async with asyncio.timeout(timeout_s):
-            ips = await resolve_host(host)
+            ips = await resolve_host(first_host)
             timeout_reason = "no answer"
             sock = await _connect_first(ips, int(port))
             try:
+                if proxy is not None:
+                    await _open_tunnel(sock, address, proxy)
                 connection = await _create_connection(sock, host, limits, tls)
             except BaseException:
                 sock.close()
@@ -72,6 +89,37 @@ async def connect(address: str, timeout_s: float, limits: Limits, tls: ClientTls
         raise
 
 
+def connect_error_text(error: OSError | ValueError, *, uses_tls: bool) -> str:
+    """Describe why `connect` has failed. In the result, "it" means the server."""
+    if isinstance(error, ssl.SSLError):
+        return tls_error_text(error)
+    was_closed = isinstance(error, ConnectionResetError | BrokenPipeError) or str(error).endswith(
+        ("the connection was closed", "Connection reset by peer", "Broken pipe")
+    )
+    if was_closed:
+        return "it closed the connection; " + (
+            "it may not speak TLS, or may require a client certificate" if uses_tls else "it may require TLS"
+        )
+    if isinstance(error, ConnectionRefusedError) and error.errno:
+        return os.strerror(error.errno)  # asyncio's own text names only the address
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__
+
+
+async def _open_tunnel(sock: socket.socket, address: str, proxy: HttpProxy) -> None:
+    loop = asyncio.get_running_loop()
+    authorization = proxy.authorization and f"Proxy-Authorization: {proxy.authorization}\r\n"
+    await loop.sock_sendall(sock, f"CONNECT {address} HTTP/1.1\r\nHost: {address}\r\n{authorization}\r\n".encode())
+    response = b""
+    while not response.endswith(b"\r\n\r\n"):
+        byte = await loop.sock_recv(sock, 1)  # what follows the headers is the server's
+        if not byte or len(response) > PROXY_RESPONSE_BYTES_MAX:
+            raise OSError("the proxy did not answer in HTTP")
+        response += byte
+    status = response.partition(b"\r\n")[0].partition(b" ")[2].decode("latin-1")
+    if not status.startswith("2"):
+        raise OSError(f"the proxy answered {status[:80]!r}")
+
+
 async def _connect_first(ips: Sequence[str], port: int) -> socket.socket:
     """Return a socket that is connected to whichever address responds first."""
     address_infos: list[Any] = []
@@ -89,6 +137,6 @@ async def _create_connection(sock: socket.socket, host: str, limits: Limits, tls
     loop = asyncio.get_running_loop()
     tls_arguments: dict[str, Any] = {}
     if tls is not None:
-        tls_arguments = {"ssl": tls.context, "server_hostname": tls.server_name or host}
+        tls_arguments = {"ssl": tls.renewed_context() or tls.context, "server_hostname": tls.server_name or host}
     _, connection = await loop.create_connection(lambda: Connection(limits), sock=sock, **tls_arguments)
     return connection

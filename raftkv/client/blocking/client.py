@@ -21,7 +21,7 @@ import grpc.aio
 from raftkv._pb import maintenance_pb2
 from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.blocking.coordination import BlockingCoordination
-from raftkv.client.blocking.loop_thread import LoopThread, loop_thread
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.calls.retry import Retry
 from raftkv.client.client import (
     DEFAULT_BREAKER,
@@ -41,7 +41,7 @@ from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.kv import Sort
 from raftkv.client.maintenance import Maintenance
 from raftkv.client.methods import Method, RequestT, ResponseT
-from raftkv.client.options import DEFAULT, Consistency, Default, Routing, Timeout, TimeoutArg
+from raftkv.client.options import DEFAULT, Consistency, Default, Discovery, Routing, Timeout, TimeoutArg
 from raftkv.client.results import (
     Alarm,
     CompactResult,
@@ -173,9 +173,9 @@ class Client(BlockingCoordination):
         *,
         timeout: float | Timeout | None = DEFAULT_TIMEOUT,
         retry: Retry | None = DEFAULT_RETRY,
-        namespace: Text = b"",
-        consistency: Consistency = "linearizable",
-        routing: Routing = "auto",
+        namespace: Text | None = None,
+        consistency: Consistency | None = None,
+        routing: Routing | None = None,
         breaker: BreakerConfig = DEFAULT_BREAKER,
         event_hooks: Mapping[str, Hook | Sequence[Hook]] | None = None,
         channel_options: Iterable[tuple[str, Any]] = (),
@@ -185,6 +185,7 @@ class Client(BlockingCoordination):
         user: str | None = None,
         password: str | None = None,
         trace_ratio: float | None = None,
+        discover: Discovery = "replacements",
     ) -> None:
         async_client = AsyncClient(
             endpoints,
@@ -202,8 +203,9 @@ class Client(BlockingCoordination):
             user=user,
             password=password,
             trace_ratio=trace_ratio,
+            discover=discover,
         )
-        self._wrap(async_client, loop_thread())
+        self._wrap(async_client, LoopThread(async_client))
 
     def _wrap(self, async_client: AsyncClient, thread: LoopThread) -> None:
         self._wrapped = async_client
@@ -212,7 +214,6 @@ class Client(BlockingCoordination):
         self.maintenance = BlockingMaintenance(async_client.maintenance, thread)
         self.auth = BlockingAuth(async_client.auth, thread)
         self.quotas = BlockingQuotas(async_client.quotas, thread)
-        thread.clients.add(async_client)  # so that the loop thread closes the client when the process exits
 
     @classmethod
     def from_url(cls, url: str, **settings: Any) -> Self:
@@ -308,7 +309,6 @@ class Client(BlockingCoordination):
 
     def close(self, *, grace_s: float = 0.0) -> None:
         """See `AsyncClient.close`. In a forked child this does nothing, because the parent owns the connections."""
-        # `pid` is the id of the process that started the loop thread, or 0 if the thread has not started.
         if self._loop_thread.pid in (0, os.getpid()):
             self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
 

@@ -13,6 +13,7 @@ import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import CancelledError
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from raftkv.client.errors import Closed, RaftkvError
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 CANCEL_TIMEOUT_S: Final = 0.5  # at process exit: how long cancelled calls get to release their distributed locks
 EXIT_TIMEOUT_S: Final = 2.0  # at process exit: the timeout for closing the clients, and also for joining the thread
+EXIT_WORK_TIMEOUT_S: Final = 40.0  # the timeout for closing clients that have `before_close` callbacks
 
 
 class _Call(Generic[T]):
@@ -99,40 +101,96 @@ class _Call(Generic[T]):
             del error  # avoid a reference cycle: the error's traceback refers to this frame
 
 
-class LoopThread:
-    """An event loop in a daemon thread. Calling this object with a coroutine runs it there and returns its result.
-
-    The thread starts on the first call. A forked child, such as a `gunicorn --preload` worker, can therefore use a
-    client that its parent created but never used.
-    """
-
-    loop: asyncio.AbstractEventLoop  # `loop` and `_thread` are set when the thread starts
-    _thread: threading.Thread
+class _SharedThread:
+    """An event loop in a daemon thread, which serves all blocking clients of one process."""
 
     def __init__(self) -> None:
-        self.pid = 0  # the process that started the thread, or 0; forked children do not inherit the thread
+        self.pid: Final = os.getpid()  # forked children do not inherit the thread
         self.clients: Final[weakref.WeakSet[AsyncClient]] = weakref.WeakSet()  # `shut_down` closes them
-        self._running_calls: Final[set[_Call[Any]]] = set()
+        self.running_calls: Final[set[_Call[Any]]] = set()
+        self.exit_jobs: SimpleQueue[Callable[[], object] | None] | None = None  # for the thread that runs `shut_down`
         # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
         # marks the running thread as stopped.
-        self._has_ended = False
-
-    def _start(self) -> None:
-        with _startup_lock:
-            if self.pid:
-                return  # another caller has just started the thread
-            self.loop = asyncio.new_event_loop()
-            self._thread = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
-            self._thread.start()
-            atexit.register(self.shut_down)
-            self.pid = os.getpid()
+        self.has_ended = False
+        self.loop: Final = asyncio.new_event_loop()
+        self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
+        self.thread.start()
+        atexit.register(self.shut_down)
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         try:
             self.loop.run_forever()
         finally:
-            self._has_ended = True
+            self.has_ended = True
+
+    def shut_down(self) -> None:
+        """Close the clients that are still open and stop the thread. Runs at process exit."""
+        if self.pid != os.getpid() or self.has_ended:
+            return
+        jobs = self.exit_jobs = SimpleQueue()
+        has_work = any(client.root._before_close for client in tuple(self.clients))
+        future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
+        future.add_done_callback(lambda _: jobs.put(None))
+        try:
+            while (job := jobs.get(timeout=EXIT_WORK_TIMEOUT_S if has_work else EXIT_TIMEOUT_S)) is not None:
+                job()
+        except Empty:
+            future.cancel()
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self.thread.join(EXIT_TIMEOUT_S)
+
+    async def _close_clients(self) -> None:
+        # Give cancelled calls time to clean up. For example, if Ctrl-C interrupts the wait for a distributed lock, the
+        # call must delete its key from the lock's queue.
+        abandoned_calls = [asyncio.ensure_future(call.wait()) for call in self.running_calls if call.abandoned]
+        if abandoned_calls:
+            await asyncio.wait(abandoned_calls, timeout=CANCEL_TIMEOUT_S)
+        await asyncio.gather(*(client.close() for client in tuple(self.clients)))
+
+
+class LoopThread:
+    """A client's access to the event loop of the process's blocking clients. Calling it runs a coroutine there.
+
+    It is bound to a process by its first call. A forked child, such as a `gunicorn --preload` worker, can therefore use
+    a client that its parent created but never used, whatever other clients the parent has used.
+    """
+
+    def __init__(self, client: AsyncClient | None = None) -> None:
+        """`client` is closed when the process exits."""
+        self._client = None if client is None else weakref.ref(client)
+        self._shared: _SharedThread | None = None
+
+    @property
+    def pid(self) -> int:
+        """The process that has made the first call, or 0."""
+        return 0 if self._shared is None else self._shared.pid
+
+    @property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop."""
+        return (self._shared or self._bind()).loop
+
+    def _bind(self) -> _SharedThread:
+        global _shared_thread
+        with _startup_lock:
+            if _shared_thread is None or _shared_thread.pid != os.getpid():
+                _shared_thread = _SharedThread()
+            if self._client is not None and (client := self._client()) is not None:
+                _shared_thread.clients.add(client)
+            self._shared = _shared_thread
+        return self._shared
+
+    def _thread_if_running(self) -> _SharedThread | None:
+        shared = self._shared
+        return shared if shared is not None and shared.pid == os.getpid() and not shared.has_ended else None
+
+    def _run_in_exiting_thread(self, job: Callable[[], object]) -> bool:
+        """Hand `job` to the thread that waits for the clients to close at exit. Return False if there is none."""
+        if self._shared is None or self._shared.exit_jobs is None:
+            return False
+        self._shared.exit_jobs.put(job)
+        return True
 
     def __call__(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` in the loop and wait for its result. An exception during the wait cancels the coroutine."""
@@ -149,9 +207,9 @@ class LoopThread:
         """
         call: _Call[T] | None = None
         try:
-            self._check_usable()
+            shared = self._usable_thread()
             call = _Call(coroutine, undo)
-            self.loop.call_soon_threadsafe(call.start, self._running_calls)
+            shared.loop.call_soon_threadsafe(call.start, shared.running_calls)
             return call.result()
         except BaseException:
             if call is None:
@@ -172,21 +230,21 @@ class LoopThread:
         The handler may have run before the call even started. The call has then cleaned up nothing, so `release` is
         still needed.
         """
-        if not isinstance(error, (RaftkvError, CancelledError)) and self.pid == os.getpid() and not self._has_ended:
+        if not isinstance(error, (RaftkvError, CancelledError)) and self._thread_if_running():
             self.loop.call_soon_threadsafe(release)
 
-    def _check_usable(self) -> None:
-        if not self.pid:
-            self._start()
-        if self.pid != os.getpid():
+    def _usable_thread(self) -> _SharedThread:
+        shared = self._shared or self._bind()
+        if shared.pid != os.getpid():
             raise Closed(
-                f"this client belongs to process {self.pid} and this process ({os.getpid()}) was forked from "
-                "it; start the child with `spawn` or subprocess, and create a new client there"
+                f"this client belongs to process {shared.pid} and this process ({os.getpid()}) was forked from "
+                "it; create a new client here, or one that the parent does not use"
             )
-        if threading.get_ident() == self._thread.ident:
+        if threading.get_ident() == shared.thread.ident:
             raise RaftkvError("a blocking client cannot be used in a raftkv callback, because it would deadlock")
-        if self._has_ended:
+        if shared.has_ended:
             raise Closed("this client was closed because the process is exiting")
+        return shared
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("this object belongs to a raftkv client and cannot be pickled: pickle the client instead")
@@ -213,32 +271,12 @@ class LoopThread:
         skipped.
         """
         close: Callable[[], Coroutine[Any, Any, None]] | None = getattr(source, "aclose", None)
-        if close is None or self.pid != os.getpid() or self._has_ended:
+        if close is None or (shared := self._thread_if_running()) is None:
             return
-        if threading.get_ident() == self._thread.ident:
+        if threading.get_ident() == shared.thread.ident:
             asyncio.run_coroutine_threadsafe(_close_after_anext(close, anext_lock), self.loop)
         else:
             self(_close_after_anext(close, anext_lock))
-
-    def shut_down(self) -> None:
-        """Close the clients that are still open and stop the thread. Runs at process exit."""
-        if self.pid != os.getpid() or self._has_ended:
-            return
-        future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
-        try:
-            future.result(EXIT_TIMEOUT_S)
-        except TimeoutError:
-            future.cancel()
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(EXIT_TIMEOUT_S)
-
-    async def _close_clients(self) -> None:
-        # Give cancelled calls time to clean up. For example, if Ctrl-C interrupts the wait for a distributed lock, the
-        # call must delete its key from the lock's queue.
-        abandoned_calls = [asyncio.ensure_future(call.wait()) for call in self._running_calls if call.abandoned]
-        if abandoned_calls:
-            await asyncio.wait(abandoned_calls, timeout=CANCEL_TIMEOUT_S)
-        await asyncio.gather(*(client.close() for client in tuple(self.clients)))
 
 
 async def _next(source: AsyncIterator[T], anext_lock: asyncio.Lock) -> tuple[bool, T | None]:
@@ -256,16 +294,7 @@ async def _close_after_anext(close: Callable[[], Coroutine[Any, Any, None]], ane
 
 
 _startup_lock = threading.Lock()
-_shared_thread: LoopThread | None = None
-
-
-def loop_thread() -> LoopThread:
-    """Return the shared loop thread. A forked child gets a new instance if the parent's thread had been started."""
-    global _shared_thread
-    with _startup_lock:
-        if _shared_thread is None or _shared_thread.pid not in (0, os.getpid()):
-            _shared_thread = LoopThread()
-        return _shared_thread
+_shared_thread: _SharedThread | None = None
 
 
 def _reset_startup_lock() -> None:

@@ -194,7 +194,7 @@ class Pipeline:
             error: RaftkvError = outcome_unknown_error(fault, endpoint=address, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
-        elif not call.attempts and self._endpoint is None:
+        elif not self._pool.router.any_ready() or (not call.attempts and self._endpoint is None and not call.fault):
             error = DeadlineExceeded(self._pool.unreachable_message(), code="UNREACHABLE")
         else:
             if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():

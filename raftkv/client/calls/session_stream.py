@@ -1,7 +1,7 @@
 """Two implementations of the session stream, the gRPC stream that carries a client's batched requests to a node.
 
     DirectStream     uses a dedicated connection, so that large responses to other calls cannot delay this stream
-    ChannelStream    uses the endpoint's grpc.aio channel, which supports interceptors, channel options and proxies
+    ChannelStream    uses the endpoint's grpc.aio channel, which supports interceptors and channel options
 
 Both use the same wire protocol. An endpoint gets a `DirectStream` if it uses `raftkv.rpc`, the project's own gRPC
 transport, instead of grpc.aio. An `Endpoint` is the client's object for one node, and owns the *main channel*, which
@@ -28,7 +28,7 @@ from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata t
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
-from raftkv.rpc.dialing import connect
+from raftkv.rpc.dialing import connect, connect_error_text
 from raftkv.rpc.limits import Limits
 
 DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's main channel has already connected to this node
@@ -115,9 +115,10 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     try:
-        connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.tls_settings)
+        connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.tls_settings, endpoint.proxy)
     except OSError as error:
-        code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {str(error) or 'no response'}"
+        reason = connect_error_text(error, uses_tls=endpoint.tls_settings is not None)
+        code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {reason}"
         raise StreamBroken(code, fault_from_status(code, text, trailers=None)) from None
     round_trip_s = (loop.time() - started_at) / CONNECT_ROUND_TRIPS
     return DirectStream(endpoint, connection, round_trip_s, metadata)

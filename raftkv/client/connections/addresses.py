@@ -5,17 +5,20 @@ Everything is checked before a connection is opened, and errors name what is wro
 
 from __future__ import annotations
 
+import contextlib
 import ipaddress
 import os
 import re
+from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
 from functools import partial
 from typing import Final
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from raftkv.client.errors import ConfigError
+from raftkv.rpc.dialing import HttpProxy
 from raftkv.user_text import read_env_variable, split_list, unquoted
 
 DEFAULT_ENDPOINT: Final = "127.0.0.1:2379"
@@ -115,17 +118,34 @@ def proxy_variable(environment: Mapping[str, str] | None = None) -> str:
 
 
 def is_proxied(endpoint: str, environment: Mapping[str, str] | None = None) -> bool:
-    """Return whether the environment makes gRPC use an HTTP proxy for `host:port`. Loopback is never proxied.
-
-    This function treats every `no_proxy` entry as a host suffix. If gRPC exempts an endpoint by any other rule, this
-    function still returns True.
-    """
+    """Return whether `host:port` is reached through an HTTP proxy, by gRPC's rules. Loopback is never proxied."""
     variables = os.environ if environment is None else environment
     if is_loopback(endpoint) or not proxy_variable(environment):
         return False
     no_proxy = next((variables[name] for name in NO_PROXY_VARIABLES if variables.get(name)), "")
-    host = endpoint.rpartition(":")[0].strip("[]")
-    return not any(host.endswith(suffix) for suffix in no_proxy.replace(" ", "").split(",") if suffix)
+    host = endpoint.rpartition(":")[0].strip("[]").lower()
+    return not any(_is_exempt(host, entry) for entry in no_proxy.lower().replace(" ", "").split(",") if entry)
+
+
+def _is_exempt(host: str, no_proxy_entry: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host) in ipaddress.ip_network(no_proxy_entry, strict=False)
+    return no_proxy_entry == "*" or host.endswith(no_proxy_entry)
+
+
+def proxy_for(endpoint: str) -> HttpProxy | None:
+    """Return the proxy that the environment names for `host:port`. As in gRPC, only an http:// URL counts."""
+    if not is_proxied(endpoint):
+        return None
+    try:
+        url = urlsplit(os.environ[proxy_variable()])
+        port = url.port or 443
+    except ValueError:
+        return None
+    if url.scheme != "http" or not url.hostname:
+        return None
+    user_info = unquote_to_bytes(url.netloc.rpartition("@")[0])
+    return HttpProxy(f"{url.hostname}:{port}", f"Basic {b64encode(user_info).decode()}" if user_info else "")
 
 
 def _split_host_port(address: str, text: str, source: str) -> tuple[str, int]:
@@ -159,8 +179,13 @@ class ParsedUrl:
     password: str | None = field(default=None, repr=False)
 
 
+def is_url(text: str) -> bool:
+    """Return whether `text` is meant for `parse_url`."""
+    return text.lower().startswith(tuple(f"{scheme}://" for scheme in URL_SCHEMES))
+
+
 def parse_url(url: str) -> ParsedUrl:
-    """Parse `raftkv://user:password@h1:2379,h2:2379/namespace?timeout=2&routing=leader`.
+    """Parse `raftkv://user:password@h1:2379,h2:2379/namespace/?timeout=2&routing=leader`.
 
     Raises:
         ConfigError: the URL is invalid. The message never contains any part of the password.

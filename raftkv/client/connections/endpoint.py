@@ -19,7 +19,7 @@ import grpc
 import grpc.aio
 
 from raftkv.client.connections import health
-from raftkv.client.connections.addresses import is_loopback, is_proxied
+from raftkv.client.connections.addresses import is_loopback, proxy_for
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.tls import TLS
@@ -88,8 +88,7 @@ class Endpoint:
         tls: the TLS settings for a grpc.aio channel, or None for plaintext.
         rpc_tls: the same TLS settings, converted for a `raftkv.rpc` channel.
 
-    By default, the channel uses `raftkv.rpc`. It uses grpc.aio instead if the user passes gRPC options or interceptors,
-    or if the connection goes through a proxy.
+    The channel uses `raftkv.rpc`, unless the user passes options or interceptors, which only grpc.aio understands.
     """
 
     __slots__ = (
@@ -110,6 +109,7 @@ class Endpoint:
         "is_learner",
         "member_id",
         "open_streams",
+        "proxy",
         "response_count",
         "suspect",
         "tls_settings",
@@ -131,11 +131,12 @@ class Endpoint:
     ) -> None:
         self.address: Final = address
         self.tls_settings: Final = rpc_tls  # for further `raftkv.rpc` connections to this node
-        self.uses_builtin_rpc: Final = not (options or interceptors or is_proxied(address))
+        self.proxy: Final = proxy_for(address)
+        self.uses_builtin_rpc: Final = not (options or interceptors)
         """Whether the channel uses `raftkv.rpc` instead of grpc.aio."""
         # The cast is safe, because `Channel` implements the parts of `grpc.aio.Channel` that the SDK uses.
         self.channel: Final[grpc.aio.Channel] = (
-            cast("grpc.aio.Channel", Channel(address, LIMITS, rpc_tls))
+            cast("grpc.aio.Channel", Channel(address, LIMITS, rpc_tls, self.proxy))
             if self.uses_builtin_rpc
             else _grpc_channel(address, options, interceptors, tls)
         )

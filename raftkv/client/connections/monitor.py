@@ -67,6 +67,7 @@ class ClusterMonitor:
         self._probe_requested: dict[Endpoint, asyncio.Event] = {}  # set to have the node probed
         self._connected: dict[Endpoint, asyncio.Event] = {}  # set while the endpoint's channel is connected
         self._abandon_timers: dict[Endpoint, asyncio.TimerHandle] = {}  # for nodes that reported NOT_SERVING
+        self._tasks: dict[Endpoint, tuple[asyncio.Task[None], ...]] = {}
 
     def add(self, endpoints: Iterable[Endpoint]) -> None:
         """Prepare to monitor these endpoints; `run_in` starts the monitoring."""
@@ -77,13 +78,26 @@ class ClusterMonitor:
     def run_in(self, group: asyncio.TaskGroup) -> None:
         """Start the tasks."""
         for endpoint in self._pool.endpoints:
-            name = f"raftkv-client {endpoint.address}"
-            group.create_task(self._watch_channel(endpoint), name=f"{name} state")
-            group.create_task(self._watch_health(endpoint), name=f"{name} health")
-            group.create_task(self._probe(endpoint), name=f"{name} probe")
+            self.start_monitoring(endpoint, group)
         group.create_task(self._find_leader(), name="raftkv-client leader")
         group.create_task(self._detect_stalled_calls(), name="raftkv-client progress")
         group.create_task(self._check_streams(), name="raftkv-client streams")
+
+    def start_monitoring(self, endpoint: Endpoint, group: asyncio.TaskGroup) -> None:
+        """Start the tasks of one endpoint, after `add`."""
+        name = f"raftkv-client {endpoint.address}"
+        self._tasks[endpoint] = (
+            group.create_task(self._watch_channel(endpoint), name=f"{name} state"),
+            group.create_task(self._watch_health(endpoint), name=f"{name} health"),
+            group.create_task(self._probe(endpoint), name=f"{name} probe"),
+        )
+
+    def stop_monitoring(self, endpoint: Endpoint) -> None:
+        """End the tasks and the streams of an endpoint that is no longer used."""
+        for task in self._tasks.pop(endpoint):
+            task.cancel()
+        endpoint.health = Health.UNKNOWN
+        endpoint.cancel_streams()
 
     # --- notifications ----------------------------------------------------------------------------------------------
 

@@ -35,17 +35,19 @@ import grpc
 import grpc.aio
 
 from raftkv._pb import common_pb2
-from raftkv.client.connections.addresses import is_proxied, proxy_variable
+from raftkv.client.connections.addresses import proxy_variable
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks, LeaderSeen
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.login import Authenticate, Login
+from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
 from raftkv.client.connections.routing import EndpointRouter, RoutingPurpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
-from raftkv.client.options import Routing
+from raftkv.client.options import Discovery, Routing
+from raftkv.rpc.dialing import ClientTls
 
 LOG: Final = logging.getLogger("raftkv")
 
@@ -102,8 +104,9 @@ class Pool:
         lost_after_s: float,
         tls: TLS | None = None,
         authenticate: Authenticate | None = None,  # asks the cluster for an auth token
+        discover: Discovery = "none",
     ) -> None:
-        self.addresses: Final = tuple(endpoints)  # each as `host:port`
+        self.addresses = tuple(endpoints)  # each as `host:port`
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.endpoints: tuple[Endpoint, ...] = ()  # one for each address, from the first call on
@@ -128,6 +131,7 @@ class Pool:
         self.tls: Final = tls
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
+        self._rpc_tls: ClientTls | None = None  # `tls`, converted for the `raftkv.rpc` transport
         self._pid = 0  # the process that opened the pool; 0 if not open yet
         self.is_raftkv_cluster = False  # set once a response header names the leader, which etcd never does
         self.shared_objects: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
@@ -145,6 +149,7 @@ class Pool:
         self._listeners: list[Callable[[ConnectionState], None]] = []  # called with each new `state`
         self.login: Final = Login(self, authenticate)
         self.monitor: Final = ClusterMonitor(self)  # probes the nodes and finds the leader
+        self.members: Final = MemberTracker(self, discover)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("this object belongs to a raftkv client and cannot be pickled: pickle the client instead")
@@ -168,7 +173,7 @@ class Pool:
         if self._pid not in (0, pid):
             raise Closed(
                 f"this client belongs to process {self._pid} and this process ({pid}) was forked from it; connections "
-                "do not survive a fork, so start the child with `spawn` or subprocess and create a new client there"
+                "do not survive a fork, so create a new client here"
             )
         if self.loop is not None and self.loop is not loop:
             raise ConfigError(
@@ -184,35 +189,48 @@ class Pool:
 
     def _needs_grpc(self) -> bool:
         """Return whether any endpoint needs grpc.aio instead of the built-in `raftkv.rpc` transport."""
-        return bool(self._channel_options or self._interceptors) or any(map(is_proxied, self.addresses))
+        return bool(self._channel_options or self._interceptors)
 
     def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         global _grpc_pid
         self._pid = os.getpid()
         if self._needs_grpc():
             _grpc_pid = self._pid
-        rpc_tls = None if self.tls is None else self.tls.secured()  # `tls`, converted for the `raftkv.rpc` transport
-        default_name = None if self.tls is None else self.tls.server_name
-        server_names = {address: self.server_names.get(address, default_name) for address in self.addresses}
+        self._rpc_tls = None if self.tls is None else self.tls.secured()
         self.loop = loop
-        self.endpoints = tuple(
-            Endpoint(
-                address,
-                options=self._channel_options,
-                interceptors=self._interceptors,
-                breaker=self._breaker_config,
-                clock=loop.time,
-                on_breaker=self._breaker_changed,
-                tls=self.tls and replace(self.tls, server_name=server_names[address]),
-                rpc_tls=rpc_tls and replace(rpc_tls, server_name=server_names[address]),
-            )
-            for address in self.addresses
-        )
+        self.endpoints = tuple(map(self.new_endpoint, self.addresses))
         self.router = EndpointRouter(self.endpoints, self._routing, self.random)
         self.monitor.add(self.endpoints)
         for endpoint in self.endpoints:
             endpoint.connectivity(connect=True)  # starts to connect
         self._background_task = loop.create_task(self._run(), name="raftkv-client")
+
+    def new_endpoint(self, address: str) -> Endpoint:
+        """Return an endpoint with the pool's settings. It gets no calls before `set_endpoints` includes it."""
+        assert self.loop is not None
+        server_name = self.server_names.get(address, None if self.tls is None else self.tls.server_name)
+        return Endpoint(
+            address,
+            options=self._channel_options,
+            interceptors=self._interceptors,
+            breaker=self._breaker_config,
+            clock=self.loop.time,
+            on_breaker=self._breaker_changed,
+            tls=self.tls and replace(self.tls, server_name=server_name),
+            rpc_tls=self._rpc_tls and replace(self._rpc_tls, server_name=server_name),
+        )
+
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
+        """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
+        assert self._group is not None
+        for endpoint in set(self.endpoints) - set(endpoints):
+            self.monitor.stop_monitoring(endpoint)
+        added = [endpoint for endpoint in endpoints if endpoint not in self.endpoints]
+        self.endpoints, self.addresses = tuple(endpoints), tuple(endpoint.address for endpoint in endpoints)
+        self.router.set_endpoints(endpoints)
+        self.monitor.add(added)
+        for endpoint in added:
+            self.monitor.start_monitoring(endpoint, self._group)
 
     async def _run(self) -> None:
         """Run the task group until it is cancelled or a background task fails."""
@@ -223,6 +241,7 @@ class Pool:
                     self._spawn(coroutine, name, cancel_request)
                 self._to_spawn.clear()
                 self.monitor.run_in(group)
+                group.create_task(self.members.run(), name="raftkv-client members")
                 # This task turns the state SUSPENDED into LOST.
                 group.create_task(self._declare_lost(), name="raftkv-client lost")
         except Exception as failure:
@@ -417,6 +436,12 @@ class Pool:
         if self.router.generation != generation:  # the term or leader changed, so recheck which nodes are alive
             self.monitor.probe_unproven_nodes()
 
+    def on_history_replaced(self, revision: int) -> None:
+        """Forget what was learned from a cluster that has since lost its data, and is now at `revision`."""
+        self.highest_revision = revision
+        self.router.forget_leader()
+        self.find_leader()
+
     def record_no_response(self, endpoint: Endpoint, connection_epoch: int, *, timed_out: bool) -> None:
         """Record that a request got no response.
 
@@ -452,7 +477,7 @@ class Pool:
         text = f"no endpoint could be reached: {', '.join(self.addresses)}"
         reasons = dict.fromkeys(endpoint.connect_error for endpoint in self.endpoints if endpoint.connect_error)
         text = f"{text} ({'; '.join(reasons)})" if reasons else text
-        if any(map(is_proxied, self.addresses)):
+        if any(endpoint.proxy for endpoint in self.endpoints):
             text += f"; the variable {proxy_variable()} sends these connections through a proxy"
             text += " (use no_proxy to bypass it)"
         return text
@@ -463,6 +488,7 @@ class Pool:
             return
         endpoint.health = status
         if status is Health.NOT_SERVING:
+            self.members.check_soon()
             # Recheck the other nodes too, because their reports may be outdated. For example, a frozen leader cannot
             # send a new report, so it still appears to be SERVING.
             self.router.start_new_generation()
@@ -516,6 +542,7 @@ class Pool:
         else:
             LOG.info("raftkv client: lost the connection to %s", endpoint.address)
             self.monitor.on_disconnected(endpoint)
+            self.members.check_soon()
             endpoint.health = Health.UNKNOWN
             self.router.start_new_generation()
             self.monitor.probe_after_failover()
@@ -568,6 +595,8 @@ class Pool:
         self.hooks.fire("breaker", BreakerChanged(endpoint.address, state))
 
     def _on_new_leader(self) -> None:
+        if self._leader_changes:
+            self.members.check_soon()
         self._leader_changes += 1
         leader = self.router.leader()
         # The leader may be one of the endpoints whose member id is not known yet (0).

@@ -69,7 +69,7 @@ class EndpointRouter:
     )
 
     def __init__(self, endpoints: Sequence[Endpoint], routing: Routing, rng: random.Random) -> None:
-        self._endpoints: Final = tuple(endpoints)
+        self._endpoints = tuple(endpoints)
         self._routing: Final = routing
         self._random: Final = rng
         self._cached_choices: dict[RoutingPurpose, Endpoint] = {}
@@ -89,6 +89,11 @@ class EndpointRouter:
         self._uses_etcd_routing = False  # True if the cluster is etcd and the routing is "auto"
         # The (term, leader id) at the time of the last `release_held_writes`. Writes are not held again for that pair.
         self._leader_at_last_release = (0, 0)
+
+    def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
+        """Choose among these endpoints from now on."""
+        self._endpoints = tuple(endpoints)
+        self._cached_choices.clear()
 
     def record_leader(self, term: int, leader_id: int) -> bool:
         """Record the leader that a response reported, and return whether it is a new leader."""

@@ -2,7 +2,8 @@
 
     AsyncClient("https://10.0.0.1:2379", tls=TLS(ca="ca.pem", cert="client.pem", key="client-key.pem"))
 
-The files are read when `TLS` is created, so an invalid file is reported immediately.
+The files are read when `TLS` is created, so an invalid file is reported immediately. New connections use
+files that were renewed since then.
 
 A client connects either through `raftkv.rpc`, the project's own gRPC transport, or through the `grpc` library.
 `TLS.secured` is for `raftkv.rpc`. `TLS.credentials` and `TLS.channel_options` are for the `grpc` library.
@@ -10,9 +11,10 @@ A client connects either through `raftkv.rpc`, the project's own gRPC transport,
 
 from __future__ import annotations
 
+import logging
 import os
 import ssl
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
@@ -28,6 +30,8 @@ from raftkv.user_text import read_env_variable
 Pem = str | os.PathLike[str] | bytes
 """The path of a PEM file, or its contents as bytes."""
 
+LOG: Final = logging.getLogger("raftkv")
+_MARKERS: Final = {"ca": CERTIFICATE, "cert": CERTIFICATE, "key": PRIVATE_KEY}
 GRPC_ROOT_CERTS: Final = Path(grpc.__file__).with_name("_cython") / "_credentials" / "roots.pem"
 
 
@@ -49,6 +53,7 @@ class TLS:
     """The private key of `cert`, not encrypted."""
     server_name: str | None = None
     """The name that the servers' certificates must contain. The default is each endpoint's host."""
+    _paths: dict[str, Path] = field(default_factory=dict, init=False, repr=False, compare=False)  # by field name
 
     def __post_init__(self) -> None:
         if (self.cert is None) != (self.key is None):
@@ -57,8 +62,11 @@ class TLS:
                 f"tls.{missing_field}", "missing: a certificate and its private key must be given together"
             )
         # Read the files now, because a relative path may resolve differently later.
-        for name, pem_label in (("ca", CERTIFICATE), ("cert", CERTIFICATE), ("key", PRIVATE_KEY)):
-            object.__setattr__(self, name, _load_pem(f"tls.{name}", getattr(self, name), pem_label))
+        for name, marker in _MARKERS.items():
+            source = getattr(self, name)
+            object.__setattr__(self, name, _load_pem(f"tls.{name}", source, marker))
+            if isinstance(source, str | os.PathLike):
+                self._paths[name] = Path(source).absolute()
 
     def secured(self) -> ClientTls:
         """Return these settings in the form used by `raftkv.rpc`.
@@ -66,6 +74,9 @@ class TLS:
         Raises:
             ConfigError: OpenSSL cannot use one of the files.
         """
+        return ClientTls(self._context(), self.server_name, _Renewal(self).context)
+
+    def _context(self) -> ssl.SSLContext:
         field_name = "tls.ca"  # the field to blame if the next step fails
         try:
             if self.ca is None:
@@ -74,7 +85,7 @@ class TLS:
                     context.load_verify_locations(GRPC_ROOT_CERTS)
             else:
                 assert isinstance(self.ca, bytes)
-                context = ssl.create_default_context(cadata=self.ca.decode("ascii", "replace"))
+                context = ssl.create_default_context(cadata=self.ca.decode("ascii", "ignore"))  # from comments
             field_name = "tls.cert"
             if self.cert is not None:
                 assert isinstance(self.cert, bytes)
@@ -84,8 +95,9 @@ class TLS:
             raise ConfigError(field_name, f"OpenSSL cannot use it: {error}") from None
         # Like gRPC, accept certificates without the extensions that strict X.509 checking requires.
         context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, trust an intermediate CA without its root
         context.set_alpn_protocols(["h2"])
-        return ClientTls(context, self.server_name)
+        return context
 
     def credentials(self) -> grpc.ChannelCredentials:
         """Return the credentials for a gRPC channel."""
@@ -97,6 +109,28 @@ class TLS:
     def channel_options(self) -> dict[str, str]:
         """Return the additional gRPC channel options for these settings."""
         return {} if self.server_name is None else {"grpc.ssl_target_name_override": self.server_name}
+
+
+class _Renewal:
+    """Reads the files of a `TLS` again."""
+
+    def __init__(self, tls: TLS) -> None:
+        self._paths = tls._paths
+        self._settings = tls
+        self._context: ssl.SSLContext | None = None
+        self._problem = ""
+
+    def context(self) -> ssl.SSLContext | None:
+        """Return the context for the latest usable files, or None if they have never changed."""
+        try:
+            settings = replace(self._settings, **self._paths)  # type: ignore[arg-type]
+            if settings != self._settings:
+                self._context, self._settings = settings._context(), settings
+        except ConfigError as error:  # for example, the certificate is renewed and its key is not yet
+            if self._problem != str(error):
+                self._problem = str(error)
+                LOG.warning("raftkv client: keeping the previous TLS files: %s", error)
+        return self._context
 
 
 def tls_from_environment() -> TLS | None:

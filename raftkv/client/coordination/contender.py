@@ -267,8 +267,9 @@ class Contender(Acquisition):
             if isinstance(failure, LockLost):
                 raise failure from None
             text = f"{name} was not acquired within {timeout_s:g} s, and the cluster is not responding"
-            addresses = ", ".join(self._context.pool.addresses)
-            raise DeadlineExceeded(f"{text}: {addresses}", code="NO_ANSWER") from failure
+            pool = self._context.pool
+            detail = ", ".join(pool.addresses) if pool.router.any_ready() else pool.unreachable_message()
+            raise DeadlineExceeded(f"{text}: {detail}", code="NO_ANSWER") from failure
         finally:
             confirm_task.cancel()
             await asyncio.gather(confirm_task, return_exceptions=True)

@@ -77,8 +77,20 @@ def test_a_url_says_endpoints_namespace_and_options():
     assert parsed.endpoints == ("h1:1", "h2:2379")
     assert parsed.namespace == "team/a/"
     assert parsed.options == {"timeout": "2", "routing": "leader"}
-    client = AsyncClient.from_url("raftkv://h1:1/ns?timeout=2&consistency=serializable")
-    assert client.endpoints == ("h1:1",)
+
+
+@pytest.mark.parametrize("make", [AsyncClient, AsyncClient.from_url])
+def test_arguments_override_a_url(make):
+    url = "raftkv://web:pass@h1:1/ns/?timeout=2&consistency=serializable"
+    from_url = {"endpoints": ("h1:1",), "namespace": b"ns/", "consistency": "serializable", "password": "pass"}
+    assert make(url)._settings().items() >= from_url.items()
+    assert make(url)._settings()["timeout"].total == 2
+    given = {"namespace": b"", "consistency": "linearizable", "password": "other"}
+    assert make(url, **given)._settings().items() >= given.items()
+    assert make(url, timeout=5)._settings()["timeout"].total == 5
+    with pytest.warns(UserWarning, match="'k' is stored as 'nsk'") as caught:
+        assert make("raftkv://h1:1/ns").namespace == b"ns"
+    assert len(caught) == 1
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ from raftkv.client import (
     RaftkvError,
     Watch,
 )
-from raftkv.client.blocking.loop_thread import loop_thread
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.cluster import Cluster
 from raftkv.client.maintenance import Maintenance
 from tests.unit.client.twins import check_twins
@@ -120,7 +120,11 @@ LEASE_INTERNALS = {"undecided", "end", "give_back", "why_key_is_gone", "renewed"
 @pytest.mark.parametrize(
     ("blocking", "twin", "left_out"),
     [
-        (Client, AsyncClient, {"pages", "root", "delay_close"}),  # reached through `Client.async_client`
+        (
+            Client,
+            AsyncClient,
+            {"pages", "root", "delay_close", "before_close"},
+        ),  # reached through `Client.async_client`
         (BlockingCluster, Cluster, ()),
         (BlockingMaintenance, Maintenance, ()),
         (BlockingElection, Election, ()),
@@ -183,13 +187,13 @@ def test_an_unfinished_iteration_holds_up_neither_a_forked_child_nor_the_end_of_
     printed = run(
         """
         import os
-        from raftkv.client.blocking.loop_thread import loop_thread
+        from raftkv.client.blocking.loop_thread import LoopThread
 
         async def numbers():
             yield 1
             yield 2
 
-        iteration = loop_thread().iterate(numbers())
+        iteration = LoopThread().iterate(numbers())
         print(next(iteration), flush=True)
         child = os.fork()
         if child == 0:
@@ -226,6 +230,8 @@ def test_a_client_that_was_made_before_a_fork_works_in_both_processes(cluster_in
         import os, sys
         from raftkv import Client
         client, unused = Client(sys.argv[1]), Client(sys.argv[1])
+        with Client(sys.argv[1]) as check:
+            check.get("ready")
         child = os.fork()
         client.put("child" if child == 0 else "parent", "v")
         unused.close()
@@ -323,7 +329,7 @@ def test_an_unfinished_iteration_may_be_collected_in_the_loops_own_thread() -> N
         finally:
             ended.set()
 
-    iteration = loop_thread().iterate(numbers())
+    iteration = LoopThread().iterate(numbers())
     assert next(iteration) == 1
     closed = threading.Event()
 
@@ -331,6 +337,6 @@ def test_an_unfinished_iteration_may_be_collected_in_the_loops_own_thread() -> N
         iteration.close()  # type: ignore[attr-defined]
         closed.set()
 
-    loop_thread().loop.call_soon_threadsafe(collect)
+    LoopThread().loop.call_soon_threadsafe(collect)
     assert closed.wait(10)
     assert ended.wait(10)

@@ -25,7 +25,7 @@ from raftkv.client import (
     LockTimeout,
     NotLeading,
 )
-from raftkv.client.blocking.loop_thread import loop_thread
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.recipes.blocking import LeaderTask
 from tests.unit.client.leasing import Clock, LeasingNode, started
@@ -74,7 +74,7 @@ def held_up() -> Iterator[None]:
         begun.set()
         gate.wait(30)
 
-    loop_thread().loop.call_soon_threadsafe(block)
+    LoopThread().loop.call_soon_threadsafe(block)
     assert begun.wait(10)
     try:
         yield

@@ -26,6 +26,7 @@ SETTINGS: dict[str, Any] = {
     "channel_options": (("grpc.primary_user_agent", "test"),),
     "lost_after_s": 3.0,
     "tls": None,
+    "discover": "all",
 }
 
 

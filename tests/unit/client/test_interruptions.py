@@ -14,7 +14,7 @@ from types import FrameType
 import pytest
 
 from raftkv.client import Client, Event, KeyValue, LockState
-from raftkv.client.blocking.loop_thread import loop_thread
+from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.recipes.blocking import Registry
 from tests.unit.client.leasing import LeasingNode
 from tests.unit.client.test_blocking_locks import client, node  # noqa: F401 - fixtures
@@ -124,7 +124,7 @@ def test_a_result_that_the_thread_did_not_get_is_undone() -> None:
         return "held"
 
     with pytest.raises(TimeLimitError):
-        loop_thread().run(succeed(), undone.append)
+        LoopThread().run(succeed(), undone.append)
     until(lambda: undone == ["held"])
 
 

@@ -63,7 +63,7 @@ def test_the_twins_agree():
         ({"password": "secret"}, "user"),
         ({"user": "web", "password": b"secret"}, "password"),
         ({"user": "web", "password": ""}, "password"),
-        ({"endpoints": "raftkv://web:secret,x@h:1"}, "endpoints"),
+        ({"endpoints": "https://web:secret,x@h:1"}, "endpoints"),
         ({"endpoints": ["http://web:secret@h:1"]}, "endpoints"),
     ],
 )

@@ -104,6 +104,7 @@ async def test_the_error_names_the_variable_of_a_proxy(monkeypatch: pytest.Monke
         ({"https_proxy": "proxy:1"}, True),
         ({"grpc_proxy": "proxy:1"}, True),
         ({"http_proxy": "proxy:1", "no_proxy": "a.test"}, False),
+        ({"http_proxy": "proxy:1", "no_proxy": "10.0.0.0/8"}, True),
         ({"http_proxy": "proxy:1", "no_proxy": "other.test, .test"}, False),
         ({"http_proxy": "proxy:1", "no_proxy": "other.test,"}, True),
         ({"http_proxy": "proxy:1", "no_proxy": "a.test", "no_grpc_proxy": "other.test"}, True),
@@ -111,6 +112,7 @@ async def test_the_error_names_the_variable_of_a_proxy(monkeypatch: pytest.Monke
 )
 def test_whether_an_endpoint_is_reached_through_a_proxy(environment: dict[str, str], proxied: bool) -> None:
     assert is_proxied("a.test:2379", environment) is proxied
+    assert not is_proxied("10.1.2.3:2379", {**environment, "no_grpc_proxy": "10.0.0.0/8"})
 
 
 async def test_a_node_that_cannot_be_connected_to_is_unreachable(cluster: FakeCluster, make_client: MakeClient) -> None:

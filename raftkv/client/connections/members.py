@@ -1,0 +1,146 @@
+"""Keeps a client's endpoints in step with the cluster's members.
+
+The addresses that members advertise may be unreachable from the client, and a program may have chosen its endpoints on
+purpose. So by default the client only remembers those addresses. It uses them once the member behind one of its own
+endpoints has been removed, and only after the node at an address has proved to be the member that advertises it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+import grpc.aio
+
+from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv.client.connections.addresses import is_loopback, parse_endpoint
+from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.health import Health
+from raftkv.client.connections.monitor import BAD_TOKEN_CODES
+from raftkv.client.errors import ConfigError
+from raftkv.client.methods import MEMBER_LIST
+from raftkv.client.options import Discovery
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.pool import Pool
+
+LOG: Final = logging.getLogger("raftkv")
+PAUSE_MIN_S: Final = 1.0  # between two checks; it doubles while nothing happens
+PAUSE_MAX_S: Final = 30.0
+SETTLE_S: Final = 0.25  # a check must not compete with the failover that has caused it
+TIMEOUT_S: Final = 2.0
+
+
+class MemberTracker:
+    """Reads the member list now and then, and adds and removes the endpoints of a `Pool`."""
+
+    def __init__(self, pool: Pool, discover: Discovery) -> None:
+        self._pool = pool
+        self._discover = discover
+        self._given = pool.addresses  # these are never dropped
+        self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
+        self._requested = asyncio.Event()
+
+    def check_soon(self) -> None:
+        """Note an event that may stem from a membership change."""
+        self._requested.set()
+
+    async def run(self) -> None:
+        """Check the members until cancelled."""
+        pause_s = PAUSE_MIN_S
+        while self._discover != "none":
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._requested.wait()
+                await asyncio.sleep(SETTLE_S)
+            pause_s = PAUSE_MIN_S if self._requested.is_set() else min(2 * pause_s, PAUSE_MAX_S)
+            self._requested.clear()
+            if self._pool.cluster_id and not await self._check():
+                pause_s = min(pause_s, 2 * PAUSE_MIN_S)
+
+    async def _check(self) -> bool:
+        """Return whether one of the client's endpoints has answered, and serves."""
+        pool = self._pool
+        usable = [endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_in_other_cluster]
+        for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
+            if await self._learn_from(endpoint):
+                if endpoint.health is not Health.NOT_SERVING:
+                    return True
+                break
+        for address in self._advertised.keys() - set(pool.addresses):
+            stranger = pool.new_endpoint(address)
+            try:
+                if await self._learn_from(stranger):
+                    break
+            finally:
+                await stranger.channel.close()
+        return False
+
+    async def _learn_from(self, endpoint: Endpoint) -> bool:
+        response = await self._read(endpoint, linearizable=False)
+        if response is None:
+            return False
+        self._advertised = self._addresses_in(response)
+        if self._discover == "replacements" and self._has_lost_a_member(response):
+            response = await self._read(endpoint, linearizable=True)  # the node may merely lag
+            if response is not None and self._has_lost_a_member(response):
+                self._discover, self._advertised = "all", self._addresses_in(response)
+        if self._discover == "all":
+            await self._follow()
+        return True
+
+    def _has_lost_a_member(self, response: MemberListResponse) -> bool:
+        ids = {0, *(member.ID for member in response.members)}
+        return any(each.member_id not in ids and each.address not in self._advertised for each in self._pool.endpoints)
+
+    async def _follow(self) -> None:
+        pool = self._pool
+        for endpoint in pool.endpoints:
+            # A lagging node's list may lack a member, so one that serves stays.
+            is_gone = not endpoint.is_ready() or endpoint.health is Health.NOT_SERVING
+            if is_gone and endpoint.address not in (*self._given, *self._advertised):
+                pool.set_endpoints([other for other in pool.endpoints if other is not endpoint])
+                await endpoint.channel.close()
+        for address, member_id in self._advertised.items():
+            if all(address != each.address and (member_id != each.member_id or each.suspect or not each.is_ready())
+                   for each in pool.endpoints):  # fmt: skip
+                await self._add(address, member_id)
+
+    async def _add(self, address: str, member_id: int) -> None:
+        pool = self._pool
+        endpoint = pool.new_endpoint(address)
+        try:
+            response = await self._read(endpoint, linearizable=False)
+            if response is not None and response.header.member_id == member_id:
+                LOG.info("raftkv client: also using the member at %s", address)
+                pool.set_endpoints([*pool.endpoints, endpoint])
+        finally:
+            if endpoint not in pool.endpoints:
+                await endpoint.channel.close()
+
+    async def _read(self, endpoint: Endpoint, *, linearizable: bool) -> MemberListResponse | None:
+        """Return the member list, or None unless a node of our cluster answers. Only etcd asks for the token."""
+        request = MemberListRequest(linearizable=linearizable)
+        for metadata in dict.fromkeys(((), self._pool.login.metadata)):
+            try:
+                response = await endpoint.unary(MEMBER_LIST)(request, timeout=TIMEOUT_S, metadata=metadata)
+            except grpc.aio.AioRpcError as error:
+                if error.code() not in BAD_TOKEN_CODES:
+                    break
+            else:
+                return response if response.header.cluster_id == self._pool.cluster_id and response.members else None
+        return None
+
+    def _addresses_in(self, response: MemberListResponse) -> dict[str, int]:
+        is_local = any(map(is_loopback, self._given))  # otherwise, a loopback address means another machine
+        addresses = {}
+        for member in response.members:
+            for url in member.clientURLs:
+                with contextlib.suppress(ConfigError):
+                    address = parse_endpoint(url.rpartition("://")[2])  # the client's own settings decide on TLS
+                    if is_local or not is_loopback(address):
+                        addresses[address] = member.ID
+        return addresses
