@@ -55,6 +55,7 @@ __all__ = [
     "Guard",
     "HashKV",
     "InvalidRequest",
+    "Json",
     "Key",
     "KeyValue",
     "LeaderChanged",
@@ -104,10 +105,12 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> object:
-    if name in __all__:
-        return getattr(importlib.import_module("raftkv.client"), name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            return getattr(importlib.import_module("raftkv.client"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:

@@ -160,6 +160,7 @@ class WatchResponse(_message.Message):
     CANCEL_REASON_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
     watch_id: _builtins.int
     created: _builtins.bool
     """Sent once for each watch, before any of its events."""
@@ -169,6 +170,8 @@ class WatchResponse(_message.Message):
     cancel_reason: _builtins.str
     fragment: _builtins.bool
     """More of the same revision follows."""
+    history: _builtins.int
+    """Ours, with `created`: identifies the bootstrap, restore or recovery from which revisions count."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -184,10 +187,11 @@ class WatchResponse(_message.Message):
         cancel_reason: _builtins.str = ...,
         fragment: _builtins.bool = ...,
         events: _abc.Iterable[_common_pb2.Event] | None = ...,
+        history: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_reason", b"cancel_reason", "canceled", b"canceled", "compact_revision", b"compact_revision", "created", b"created", "events", b"events", "fragment", b"fragment", "header", b"header", "watch_id", b"watch_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel_reason", b"cancel_reason", "canceled", b"canceled", "compact_revision", b"compact_revision", "created", b"created", "events", b"events", "fragment", b"fragment", "header", b"header", "history", b"history", "watch_id", b"watch_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -20,7 +20,7 @@ import click
 from raftkv.cli import fields  # etcdctl's `fields` output format
 from raftkv.cli.completers import complete_keys
 from raftkv.cli.guards import guard_option
-from raftkv.cli.options import ClientCommand, LeaseId, Settings, client_command
+from raftkv.cli.options import ClientCommand, LeaseId, Settings, TimeToLive, client_command
 from raftkv.cli.ranges import argument_bytes, parse_key_range
 from raftkv.cli.user_input import confirm_delete_all, stdin_bytes
 
@@ -54,6 +54,7 @@ def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRe
 @click.argument("key", shell_complete=complete_keys)
 @click.argument("value", required=False)
 @click.option("--lease", type=LeaseId(), default=0, metavar="ID", help="Attach the key to this lease (hexadecimal).")
+@click.option("--ttl", type=TimeToLive(), help="Delete the key after this time, such as 30 or 5m.")
 @click.option("--prev-kv", is_flag=True, help="Show the previous key and value.")
 @click.option("--ignore-value", is_flag=True, help="Keep the key's value.")
 @click.option("--ignore-lease", is_flag=True, help="Keep the key's lease.")
@@ -70,7 +71,11 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import PUT
 
+    if options["ttl"] and (options["lease"] or options["ignore_lease"]):
+        raise click.UsageError("--ttl cannot be combined with --lease or --ignore-lease")
     request = put_request(key, _value_bytes(value, options), options)
+    if options["ttl"]:
+        request.lease = _grant_lease(settings, options["ttl"])
     if options["guards"]:
         response = _guarded_put(settings, request, options["guards"])
     else:
@@ -84,6 +89,20 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
             fields.print_lines(fields.format_put(response))
         case _:
             output.print_put(response, hex_=settings.hex)
+
+
+def _grant_lease(settings: Settings, ttl_s: float) -> int:
+    from raftkv.cli.calls import create_client, run_coroutine
+    from raftkv.client import OutcomeUnknown, Unavailable
+
+    async def grant() -> int:
+        async with create_client(settings) as client:
+            return (await client.grant_lease(ttl_s)).id
+
+    try:
+        return run_coroutine(grant())
+    except OutcomeUnknown as error:  # only the lease is in doubt
+        raise Unavailable(f"no lease was granted in time: {error.message}") from error
 
 
 def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:

@@ -201,6 +201,8 @@ def operation(line: str) -> kv_pb2.RequestOp:
         raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
     if params.get("guards"):
         raise click.UsageError(f"malformed request: {line}; --guard is for the whole transaction: raftkv txn --guard …")
+    if params.get("ttl"):
+        raise click.UsageError(f"malformed request: {line}; a transaction takes --lease, not --ttl")
     key = params["key"]
     match name:
         case "put":

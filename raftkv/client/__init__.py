@@ -19,6 +19,7 @@ from raftkv.client.blocking.coordination import (
 )
 from raftkv.client.calls.retry import Retry
 from raftkv.client.client import AsyncClient
+from raftkv.client.codecs import Json
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.events import AttemptFailed, BreakerChanged, ConnectionChanged, LeaderSeen
 from raftkv.client.connections.pool import ClientStats, ConnectionState
@@ -131,6 +132,7 @@ __all__ = [
     "Guard",
     "HashKV",
     "InvalidRequest",
+    "Json",
     "Key",
     "KeyValue",
     "LeaderChanged",

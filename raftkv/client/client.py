@@ -56,6 +56,7 @@ from raftkv.client.options import (
     Consistency,
     Default,
     Discovery,
+    Duration,
     Routing,
     Timeout,
     TimeoutArg,
@@ -96,7 +97,7 @@ class Connectivity:
 
 
 class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
-    """A client of a raftkv (or etcd) cluster, for asyncio.
+    """A client of a raftkv (or etcd) cluster. `AsyncClient` is for asyncio, and `Client` for threads.
 
     Args:
         endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. The default is RAFTKV_ENDPOINTS, or else
@@ -132,7 +133,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        timeout: float | Timeout | None = DEFAULT_TIMEOUT,
+        timeout: Duration | Timeout | None = DEFAULT_TIMEOUT,
         retry: Retry | None = DEFAULT_RETRY,
         namespace: Text | None = None,
         consistency: Consistency | None = None,
@@ -399,9 +400,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             callback, _ = self._before_close.popitem()
             await callback()
 
-    def delay_close(self, task: asyncio.Task[Any], timeout: float) -> None:
+    def delay_close(self, task: asyncio.Task[Any], timeout: Duration) -> None:
         """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""
-        check_seconds("timeout", timeout)
+        timeout = check_seconds("timeout", timeout)
         delays = self.root._close_delays
         delays[task] = timeout
         task.add_done_callback(lambda _: delays.pop(task, None))

@@ -118,7 +118,17 @@ class Unauthenticated(AuthError):
 
 
 class PermissionDenied(AuthError):
-    """No role of the user allows the request."""
+    """No role of the user allows the request.
+
+    Attributes:
+        keys: the request's first keys, with the namespace. The cluster does not say which of them it has refused.
+    """
+
+    keys: tuple[bytes, ...] = ()
+
+    def __str__(self) -> str:
+        keys = ", ".join(repr(key[:100].decode(errors="replace")) for key in self.keys)
+        return f"{super().__str__()}; the request is for {keys}" if keys else super().__str__()
 
 
 class ConditionFailed(RaftkvError):

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from collections.abc import Iterable
+from typing import Final, Protocol, TypeAlias
 
 from raftkv._pb import common_pb2
-from raftkv.client.errors import InvalidRequest
+from raftkv.client.errors import ConfigError, InvalidRequest
 from raftkv.client.results import KeyValue
 
 Text: TypeAlias = str | bytes
@@ -13,6 +14,34 @@ Text: TypeAlias = str | bytes
 
 FROM_KEY: Final = b"\0"
 """A range end that selects all keys from the start key on, as in etcd."""
+
+
+_HINTS: Final = {"value": "; `put_json` and `Json().dumps` encode other values"}
+
+
+class _HasId(Protocol):
+    @property
+    def id(self) -> int: ...
+
+
+LeaseArg: TypeAlias = int | _HasId
+"""A lease's id, or an object such as `Lease` that has one."""
+
+
+def lease_id_of(lease: LeaseArg) -> int:
+    """Return the id of `lease`. Raise ConfigError for a lease that is not granted, whose id 0 would mean no lease."""
+    if not hasattr(lease, "id"):
+        return lease
+    if not lease.id:
+        raise ConfigError("lease", "has not been granted; await it, or use it in a `with` statement")
+    return lease.id
+
+
+def key_list(keys: Iterable[Text]) -> list[Text]:
+    """Return `keys` as a list. Raise TypeError for a single key, which would count as its characters."""
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"keys must be a collection of keys, not one {type(keys).__name__}")
+    return list(keys)
 
 
 def to_bytes(value: Text, field: str) -> bytes:
@@ -31,7 +60,7 @@ def to_bytes(value: Text, field: str) -> bytes:
             raise encoding_error(error, f"{field}: ") from None
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
-    raise TypeError(f"{field} must be str or bytes, not {type(value).__name__}")
+    raise TypeError(f"{field} must be str or bytes, not {type(value).__name__}{_HINTS.get(field, '')}")
 
 
 def encoding_error(error: ValueError, message_prefix: str = "") -> InvalidRequest:

@@ -14,19 +14,24 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
 from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.turns import Turns
+from raftkv.client.codecs import Json
 from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination.expiry import ExpiryLeases
+from raftkv.client.coordination.lease import TTL_MAX_S, check_ttl, grant
+from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.errors import ConditionFailed, FutureRevision, InvalidRequest, LockLost
-from raftkv.client.keys import Text, encoding_error, to_bytes  # `Text` is str or bytes
+from raftkv.client.errors import ConditionFailed, ConfigError, FutureRevision, InvalidRequest, LockLost
+from raftkv.client.keys import LeaseArg, Text, encoding_error, key_list, lease_id_of, to_bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
-from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import CompactResult, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, set_age
 from raftkv.client.txn import (
     Branches,
@@ -58,6 +63,9 @@ SORT_TARGETS: Final = {
 # Bounds for the randomized exponential backoff after a conflict in `update`.
 CONFLICT_PAUSE_MIN_S: Final = 0.002
 CONFLICT_PAUSE_MAX_S: Final = 0.25
+TXN_OPS_MAX: Final = 128  # the default limit of raftkv and etcd
+TTL_SLACK_FRACTION: Final = 0.02  # so a client has about 50 leases for each `ttl`, however often it overwrites a key
+TTLS_MAX: Final = 256  # how many different values of `ttl` a client keeps a lease for
 
 
 class KV:
@@ -71,7 +79,7 @@ class KV:
         *,
         revision: int = 0,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue | None:
@@ -118,6 +126,25 @@ class KV:
         kvs = response.kvs
         return context.namespace.unprefixed_item(kvs[0]) if kvs else None
 
+    async def get_many(self, keys: Iterable[Text], *, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, ...]:
+        """Read any number of keys, linearizably and all at one revision.
+
+        Returns:
+            For each key, in their order, its item or None.
+        Raises:
+            Unavailable: the keys were not read within `timeout`.
+            Compacted: there were more than 128 keys, and their revision was compacted during the call.
+        """
+        budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
+        wanted, revision = key_list(keys), 0
+        items: list[KeyValue | None] = []
+        for start in range(0, len(wanted), TXN_OPS_MAX):
+            gets = tuple(Get(key, revision=revision) for key in wanted[start : start + TXN_OPS_MAX])
+            result = await self.commit(Branches(then=gets), timeout=budget.remaining())
+            items += [next(iter(read), None) for read in result.results if isinstance(read, RangeResult)]
+            revision = revision or result.revision
+        return tuple(items)
+
     async def range(
         self,
         key: Text,
@@ -134,7 +161,7 @@ class KV:
         min_create_revision: int = 0,
         max_create_revision: int = 0,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> RangeResult:
@@ -199,7 +226,7 @@ class KV:
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> AsyncIterator[KeyValue]:
@@ -237,7 +264,7 @@ class KV:
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> AsyncIterator[tuple[KeyValue, ...]]:
@@ -296,7 +323,8 @@ class KV:
         key: Text,
         value: Text,
         *,
-        lease: int = 0,
+        ttl: Duration | None = None,
+        lease: LeaseArg = 0,
         prev: bool = False,
         if_revision: int | None = None,
         if_absent: bool = False,
@@ -309,7 +337,9 @@ class KV:
 
         Args:
             key, value: text is encoded as UTF-8.
-            lease: bind the key to this lease; 0 unbinds it from its current lease.
+            ttl: delete the key after this many seconds, or up to 2% later. It is never less than the cluster's
+                minimum for leases. Keys that are written at about the same time share a lease.
+            lease: bind the key to this lease, given as an object or an id; 0 unbinds it from its current lease.
             prev: also return what the key held before.
             if_revision: only if the key's `mod_revision` is exactly this (0: only if it does not exist).
             if_absent: only if the key does not exist.
@@ -331,6 +361,13 @@ class KV:
         Same as etcd v3 `Put`; with a condition, a `Txn`.
         """
         context = self._context
+        if ttl is not None:
+            if lease or ignore_lease:
+                raise ConfigError("ttl", "cannot be combined with `lease` or `ignore_lease`")
+            put_with = partial(
+                self.put, key, value, prev=prev, if_revision=if_revision, if_absent=if_absent, ignore_value=ignore_value
+            )
+            return await self._put_expiring(check_ttl(ttl), partial(put_with, guards=guards), timeout)
         if if_absent or if_revision is not None:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
@@ -345,13 +382,59 @@ class KV:
             request.key = context.namespace.prefixed_key(key)
             request.value = value if type(value) is bytes else to_bytes(value, "value")
             if lease or prev or ignore_value or ignore_lease:
-                request.lease, request.prev_kv = lease, prev
+                request.lease, request.prev_kv = lease_id_of(lease), prev
                 request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
         except ValueError as error:
             raise encoding_error(error) from None
         response = await context.call(PUT, request, RoutingPurpose.WRITE, timeout)
         revision = response.header.revision
         return put_result(response, context.namespace, revision) if prev else PutResult(revision)
+
+    @cancel_on_caller_deadline
+    async def _put_expiring(
+        self, ttl_s: float, put: Callable[..., Awaitable[PutResult]], timeout: TimeoutArg
+    ) -> PutResult:
+        context = self._context
+        context.pool.ensure_open()
+        budget = TimeoutBudget(timeout_from(timeout, context.timeout))
+        leases: dict[float, ExpiryLeases] = context.pool.shared_objects.setdefault("expiry", {})
+        if ttl_s not in leases:
+            if len(leases) >= TTLS_MAX:
+                leases.clear()
+            leases[ttl_s] = ExpiryLeases(ttl_s, min(ttl_s * TTL_SLACK_FRACTION, TTL_MAX_S - ttl_s))
+        return await leases[ttl_s].write(
+            lambda lease_ttl_s: grant(context, lease_ttl_s, budget),
+            lambda lease: put(lease=lease.id, timeout=budget.remaining()),
+            budget.total_s,
+        )
+
+    async def put_json(
+        self,
+        key: Text,
+        value: object,
+        *,
+        ttl: Duration | None = None,
+        lease: LeaseArg = 0,
+        if_revision: int | None = None,
+        if_absent: bool = False,
+        guards: Sequence[Guard] = (),
+        timeout: TimeoutArg = DEFAULT,
+    ) -> PutResult:
+        """Write a value as JSON. It may be or contain dataclasses, pydantic models, dates and the like.
+
+        Read it with `item.json()`, or with `item.decode(Json(Order))` to get the type back. The other arguments and the
+        errors are those of `put`.
+        """
+        return await self.put(
+            key,
+            Json().dumps(value),
+            ttl=ttl,
+            lease=lease,
+            if_revision=if_revision,
+            if_absent=if_absent,
+            guards=guards,
+            timeout=timeout,
+        )
 
     async def _put_if(
         self, put: Put, expected_revision: int, guards: Sequence[Guard], timeout: TimeoutArg

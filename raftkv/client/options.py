@@ -5,9 +5,12 @@ from __future__ import annotations
 import enum
 import math
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Final, Literal, TypeAlias
 
 from raftkv.client.errors import ConfigError
+
+Duration: TypeAlias = float | timedelta  # a number counts seconds
 
 # How fresh a read must be. A "serializable" read may be stale. A "read-your-writes" read may be stale too, but is never
 # older than what this client has written or read.
@@ -56,17 +59,24 @@ class Timeout:
         for name in ("total", "attempt", "connect"):
             value = getattr(self, name)
             if value is not None:
-                check_seconds(f"timeout.{name}", value)
+                object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
 
 
-TimeoutArg: TypeAlias = float | Timeout | Default | None  # the type of a call's `timeout` argument
+TimeoutArg: TypeAlias = Duration | Timeout | Default | None  # the type of a call's `timeout` argument
 
 
-def check_seconds(field: str, value: object) -> None:
-    """Raise ConfigError for the option named `field`, unless `value` is a finite number of seconds above zero."""
-    is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
-    if not is_number or not math.isfinite(value) or value <= 0:  # type: ignore[arg-type, operator]
-        raise ConfigError(field, f"{value!r} is not a number of seconds above 0")
+def to_seconds(value: Duration) -> float:
+    """Convert a timedelta to seconds. Return anything else unchanged."""
+    return value.total_seconds() if isinstance(value, timedelta) else value
+
+
+def check_seconds(field: str, value: object, *, allow_zero: bool = False) -> float:
+    """Return `value` in seconds. Raise ConfigError for the option `field` unless it is finite and above zero."""
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, (int, float)) and not isinstance(seconds, bool):  # noqa: SIM102 - narrows the type
+        if 0 < seconds < math.inf or (allow_zero and seconds == 0):
+            return seconds
+    raise ConfigError(field, f"{value!r} is not a number of seconds {'from 0 on' if allow_zero else 'above 0'}")
 
 
 def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") -> Timeout:
@@ -79,7 +89,7 @@ def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") ->
     if isinstance(value, Timeout):
         return value
     if value is not None:
-        check_seconds(field, value)
+        value = check_seconds(field, value)
         if value == default.total:
             return default
     return Timeout(total=value, attempt=default.attempt, connect=default.connect)

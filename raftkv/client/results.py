@@ -5,7 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, TypeVar
+
+from raftkv.client.codecs import Decoder
+
+T = TypeVar("T")
 
 
 class _HasAge:
@@ -48,6 +52,11 @@ class KeyValue(_HasAge):
     """The lease that the key is bound to; 0 for none."""
 
     @property
+    def key_text(self) -> str:
+        """The key as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.key.decode()
+
+    @property
     def text(self) -> str:
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
@@ -55,6 +64,10 @@ class KeyValue(_HasAge):
     def json(self) -> Any:
         """Return the value parsed as JSON. Raise json.JSONDecodeError if it is not JSON."""
         return json.loads(self.value)
+
+    def decode(self, codec: Decoder[T]) -> T:
+        """Return the value as `codec` reads it, for example `item.decode(Json(Order))`."""
+        return codec.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +118,16 @@ class Event:
     def value(self) -> bytes:
         """The key's new value; b"" if it was deleted."""
         return self.item.value
+
+    @property
+    def key_text(self) -> str:
+        """The key as text."""
+        return self.item.key_text
+
+    @property
+    def text(self) -> str:
+        """The new value as text; "" if the key was deleted."""
+        return self.item.text
 
     @property
     def revision(self) -> int:

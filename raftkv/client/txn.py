@@ -16,7 +16,7 @@ from typing import Final, Generic, NoReturn, Self, TypeAlias, TypeVar
 
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
-from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
 
@@ -94,6 +94,26 @@ class _Field:
     def __gt__(self, other: int | Text) -> Comparison:
         return self._compare(">", other)
 
+    # The protocol has neither <= nor >=, so they become strict comparisons with the operand's neighbour.
+
+    def __le__(self, other: int | Text) -> Comparison:
+        operand = self._compare("<", other).operand
+        return self._compare("<", operand + b"\0" if isinstance(operand, bytes) else operand + 1)
+
+    def __ge__(self, other: int | Text) -> Comparison:
+        operand = self._compare(">", other).operand
+        if not isinstance(operand, bytes):
+            return self._compare(">", operand - 1)
+        if not operand:
+            return self._key.version > 0
+        if not operand[-1]:
+            return self._compare(">", operand[:-1])
+        # No value lies just below `operand`. Only one that continues this bound counts wrongly, and text never does.
+        return self._compare(">", operand[:-1] + bytes([operand[-1] - 1]) + b"\xff" * 64)
+
+    def __repr__(self) -> str:
+        return f"{self._key!r}.{self._name}"
+
     __hash__ = None  # type: ignore[assignment]
 
 
@@ -155,7 +175,7 @@ class Put:
 
     key: Text
     value: Text = b""
-    lease: int = 0
+    lease: LeaseArg = 0
     prev: bool = False  # whether to return the previous key-value pair
     ignore_value: bool = False
     ignore_lease: bool = False
@@ -165,7 +185,7 @@ class Put:
         return kv_pb2.PutRequest(
             key=namespace.prefixed_key(self.key),
             value=to_bytes(self.value, "value"),
-            lease=self.lease,
+            lease=lease_id_of(self.lease),
             prev_kv=self.prev,
             ignore_value=self.ignore_value,
             ignore_lease=self.ignore_lease,
@@ -259,6 +279,11 @@ class TxnBuilder(Generic[_CommitResult]):
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
         self._send = send  # the client's function that executes a transaction
         self._branches = Branches()
+
+    def __repr__(self) -> str:
+        branches = self._branches
+        counts = f"when={len(branches.when)} then={len(branches.then)} otherwise={len(branches.otherwise)}"
+        return f"<Txn {counts}, sent by commit()>"
 
     @property
     def branches(self) -> Branches:

@@ -54,13 +54,17 @@ _MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
-    except ModuleNotFoundError as error:
-        if error.name != "fcntl":  # `fcntl` is missing on Windows
-            raise
-        raise ImportError("the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker") from error
-    return getattr(module, name)
+if not TYPE_CHECKING:  # a type checker would accept every misspelt name
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        try:
+            module = import_module(f"{__name__}.{_MODULES.get(name, 'errors')}")
+        except ModuleNotFoundError as error:
+            if error.name != "fcntl":  # `fcntl` is missing on Windows
+                raise
+            raise ImportError(
+                "the nodes of raftkv need Linux or macOS; on Windows, run them in WSL or Docker"
+            ) from error
+        return getattr(module, name)

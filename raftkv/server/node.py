@@ -21,6 +21,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
+import google_crc32c
 import structlog
 import uvloop
 
@@ -100,6 +101,12 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     os.umask(umask_for(config.data_dir))
     for text in warnings:
         structlog.get_logger().warning("unknown_variable", detail=text)
+    if google_crc32c.implementation != "c":
+        structlog.get_logger().warning(
+            "slow_checksums",
+            detail="google-crc32c lacks its C extension, so this node is about ten times slower; "
+            "use a Python with glibc, or install the crc32c library and rebuild the package",
+        )
     try:
         # The previous process may have marked its state as corrupt, but exited before moving it.
         join_info = _set_aside_corrupt_state(config)

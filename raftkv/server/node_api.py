@@ -116,6 +116,11 @@ class NodeApi(Protocol):
     def cluster_id(self) -> int: ...
 
     @property
+    def history_id(self) -> int:
+        """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
+        ...
+
+    @property
     def machine(self) -> StateMachine:
         """The state machine. Installing a snapshot replaces it, so do not keep a reference across an `await`."""
         ...

@@ -48,6 +48,7 @@ from raftkv.raft.types import (
 )
 from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.replica.admission.history import LEGACY_ID
 from raftkv.replica.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, Persist
@@ -503,6 +504,11 @@ class Runtime:
                 )
             )
         return member_infos
+
+    @property
+    def history_id(self) -> int:
+        """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
+        return 0 if self.gate.history.id == LEGACY_ID else self.gate.history.id
 
     @property
     def disk_is_full(self) -> bool:

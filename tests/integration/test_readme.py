@@ -51,10 +51,11 @@ def test_the_readme_has_the_examples_meant_here() -> None:
 def test_script(number: int, raftkv_cluster: LocalCluster, tmp_path: Path) -> None:
     script = tmp_path / "example.py"
     script.write_text(SCRIPTS[number])
-    out = run(
-        [sys.executable, "-W", "error", str(script)], tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints)
-    )
-    assert out
+    endpoints = ",".join(raftkv_cluster.endpoints)
+    for _ in range(2):
+        out = run([sys.executable, "-W", "error", str(script)], tmp_path, RAFTKV_ENDPOINTS=endpoints)
+        assert out
+        assert "another process" not in out
 
 
 @pytest.mark.parametrize("number", range(len(TESTS)))
@@ -77,3 +78,13 @@ def test_commands(tmp_path: Path) -> None:
     out = run(["bash", "-c", script + "\n".join(adapted)], tmp_path)
     assert out.count("hello") >= 1
     assert "leader" in out
+
+
+def test_the_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path: Path) -> None:
+    (tmp_path / "example.py").write_text(SCRIPTS[1])
+    typed = "import datetime\nvalue: datetime.date = raftkv.Json(datetime.date).loads(b'')\n"
+    (tmp_path / "wrong.py").write_text(f"import raftkv, raftkv.local\nraftkv.Clinet\nraftkv.local.Lokal\n{typed}")
+    # In the checkout, mypy finds the cache that scripts/test has filled.
+    command = [sys.executable, "-m", "mypy", "--strict", *map(str, tmp_path.glob("*.py"))]
+    done = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, check=False)
+    assert re.findall(r"(\w+\.py:\d+): error", done.stdout) == ["wrong.py:2", "wrong.py:3"], done.stdout

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from raftkv.client.auth import Access, Auth, AuthStatus, Role, User  # `Access` is "read", "write" or "readwrite"
 from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's timeout
 from raftkv.client.quotas import Quota, Quotas
 
 
-class BlockingAuth:
+class BlockingAuth(Wrapper, twin=Auth):
     """Manages authentication, users and roles. Available as `auth` on the blocking client."""
 
     __slots__ = ("_loop_thread", "_wrapped")
@@ -98,7 +99,7 @@ class BlockingAuth:
         self._loop_thread.run(self._wrapped.revoke_permission(role, key, end, prefix=prefix, timeout=timeout))
 
 
-class BlockingQuotas:
+class BlockingQuotas(Wrapper, twin=Quotas):
     """Manages the quotas of key prefixes. Available as `quotas` on the blocking client."""
 
     __slots__ = ("_loop_thread", "_wrapped")

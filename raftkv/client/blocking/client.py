@@ -22,6 +22,7 @@ from raftkv._pb import maintenance_pb2
 from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.blocking.coordination import BlockingCoordination
 from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.calls.retry import Retry
 from raftkv.client.client import (
     DEFAULT_BREAKER,
@@ -32,16 +33,17 @@ from raftkv.client.client import (
     settings_from_url,
 )
 from raftkv.client.cluster import Cluster
+from raftkv.client.codecs import Json
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.events import Hook
 from raftkv.client.connections.pool import ClientStats
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS
-from raftkv.client.keys import Text  # str or bytes
+from raftkv.client.keys import LeaseArg, Text, key_list
 from raftkv.client.kv import Sort
 from raftkv.client.maintenance import Maintenance
 from raftkv.client.methods import Method, RequestT, ResponseT
-from raftkv.client.options import DEFAULT, Consistency, Default, Discovery, Routing, Timeout, TimeoutArg
+from raftkv.client.options import DEFAULT, Consistency, Default, Discovery, Duration, Routing, Timeout, TimeoutArg
 from raftkv.client.results import (
     Alarm,
     CompactResult,
@@ -65,7 +67,7 @@ BlockingTxn: TypeAlias = TxnBuilder[TxnResult]
 """The return type of `Client.txn()`. Its `commit` blocks and returns the result."""
 
 
-class BlockingCluster:
+class BlockingCluster(Wrapper, twin=Cluster):
     """The blocking version of `Cluster`, available as `client.cluster`."""
 
     __slots__ = ("_loop_thread", "_wrapped")
@@ -112,7 +114,7 @@ class BlockingCluster:
         self._loop_thread.run(self._wrapped.move_leader(target, timeout=timeout))
 
 
-class BlockingMaintenance:
+class BlockingMaintenance(Wrapper, twin=Maintenance):
     """The blocking version of `Maintenance`, available as `client.maintenance`."""
 
     __slots__ = ("_loop_thread", "_wrapped")
@@ -155,14 +157,13 @@ class BlockingMaintenance:
         return self._loop_thread.run(self._wrapped.save_snapshot(path, endpoint=endpoint, timeout=timeout))
 
 
-class Client(BlockingCoordination):
+class Client(BlockingCoordination, twin=AsyncClient):
     """A blocking, thread-safe client for a raftkv or etcd cluster.
 
-    Arguments, methods, results and errors are the same as for `AsyncClient`. Callbacks given in `event_hooks` or to
-    `client.state.on_change` run in the loop thread, which all blocking clients of the process share. A callback must
-    not use a blocking client, because that would deadlock the loop thread.
+    Callbacks given in `event_hooks` or to `client.state.on_change` run in the loop thread, which all blocking clients
+    of the process share. A callback must not use a blocking client, because that would deadlock the loop thread.
 
-    The methods for leases, watches, locks and elections are inherited from `BlockingCoordination`.
+    See `AsyncClient`.
     """
 
     _loop_thread: LoopThread
@@ -171,7 +172,7 @@ class Client(BlockingCoordination):
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        timeout: float | Timeout | None = DEFAULT_TIMEOUT,
+        timeout: Duration | Timeout | None = DEFAULT_TIMEOUT,
         retry: Retry | None = DEFAULT_RETRY,
         namespace: Text | None = None,
         consistency: Consistency | None = None,
@@ -274,7 +275,7 @@ class Client(BlockingCoordination):
 
     @property
     def state(self) -> Connectivity:
-        """See `AsyncClient.state`."""
+        """Whether the client can reach its cluster: `state.current`, and `state.on_change(listener)`."""
         return self._wrapped.state
 
     @property
@@ -329,7 +330,7 @@ class Client(BlockingCoordination):
         *,
         revision: int = 0,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue | None:
@@ -344,6 +345,10 @@ class Client(BlockingCoordination):
                 timeout=timeout,
             )
         )
+
+    def get_many(self, keys: Iterable[Text], *, timeout: TimeoutArg = DEFAULT) -> tuple[KeyValue | None, ...]:
+        """See `AsyncClient.get_many`."""
+        return self._loop_thread.run(self._wrapped.get_many(key_list(keys), timeout=timeout))
 
     def range(
         self,
@@ -361,7 +366,7 @@ class Client(BlockingCoordination):
         min_create_revision: int = 0,
         max_create_revision: int = 0,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> RangeResult:
@@ -395,7 +400,7 @@ class Client(BlockingCoordination):
         revision: int = 0,
         keys_only: bool = False,
         serializable: bool | None = None,
-        max_staleness: float | None = None,
+        max_staleness: Duration | None = None,
         min_revision: int = 0,
         timeout: TimeoutArg = DEFAULT,
     ) -> Iterator[KeyValue]:
@@ -418,7 +423,8 @@ class Client(BlockingCoordination):
         key: Text,
         value: Text,
         *,
-        lease: int = 0,
+        ttl: Duration | None = None,
+        lease: LeaseArg = 0,
         prev: bool = False,
         if_revision: int | None = None,
         if_absent: bool = False,
@@ -432,6 +438,7 @@ class Client(BlockingCoordination):
             self._wrapped.put(
                 key,
                 value,
+                ttl=ttl,
                 lease=lease,
                 prev=prev,
                 if_revision=if_revision,
@@ -441,6 +448,30 @@ class Client(BlockingCoordination):
                 guards=guards,
                 timeout=timeout,
             )
+        )
+
+    def put_json(
+        self,
+        key: Text,
+        value: object,
+        *,
+        ttl: Duration | None = None,
+        lease: LeaseArg = 0,
+        if_revision: int | None = None,
+        if_absent: bool = False,
+        guards: Sequence[Guard] = (),
+        timeout: TimeoutArg = DEFAULT,
+    ) -> PutResult:
+        """See `AsyncClient.put_json`."""
+        return self.put(
+            key,
+            Json().dumps(value),
+            ttl=ttl,
+            lease=lease,
+            if_revision=if_revision,
+            if_absent=if_absent,
+            guards=guards,
+            timeout=timeout,
         )
 
     def delete(
@@ -462,7 +493,7 @@ class Client(BlockingCoordination):
         )
 
     def txn(self, *, guards: Sequence[Guard] = ()) -> BlockingTxn:
-        """See `AsyncClient.txn`; `commit()` blocks and returns the result."""
+        """See `AsyncClient.txn`. Here, `commit()` blocks and returns the result."""
 
         def send(branches: Branches, timeout: TimeoutArg) -> TxnResult:
             return self.commit(branches, guards=guards, timeout=timeout)

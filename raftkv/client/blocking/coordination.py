@@ -20,14 +20,17 @@ notice that a lock's key was deleted.
 from __future__ import annotations
 
 import asyncio
+import functools
+import inspect
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from types import TracebackType
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, ParamSpec, Self, TypeVar
 
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.lost_event import LostEvent, lost_event_of
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.client import AsyncClient
 from raftkv.client.coordination.base_lock import BaseLock, LockState
 from raftkv.client.coordination.election import Election, Leadership
@@ -35,15 +38,17 @@ from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, Lease
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Filter, Watch
 from raftkv.client.deadline_scope import TimeIsUp
+from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Text  # str or bytes
-from raftkv.client.options import DEFAULT, Default, TimeoutArg
+from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_seconds
 from raftkv.client.results import Event, KeyValue, WatchBatch
 from raftkv.client.txn import Guard
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class BlockingLease:
+class BlockingLease(Wrapper, twin=Lease):
     """A blocking `Lease`. Use `with client.lease(10) as lease:` or `client.lease(10).grant()`."""
 
     def __init__(self, twin: Lease, call: LoopThread) -> None:
@@ -130,7 +135,7 @@ class BlockingLease:
             raise
 
 
-class BlockingWatch:
+class BlockingWatch(Wrapper, twin=Watch):
     """A blocking `Watch`. Use `with client.watch("config/", prefix=True) as watch:`, and iterate over `watch`."""
 
     def __init__(self, twin: Watch, call: LoopThread) -> None:
@@ -147,10 +152,12 @@ class BlockingWatch:
         """The address of the node that serves this watch. See `Watch.endpoint`."""
         return self._wrapped.endpoint
 
-    def get(self, timeout: float | None = None) -> Event | None:
+    def get(self, timeout: Duration | None = None) -> Event | None:
         """Return the next event, or None if `timeout` seconds pass or the watch was closed."""
         # If this call is interrupted, `_put_back` saves the event for the next call.
-        return self._loop_thread.run(self._get(timeout), undo=self._wrapped._put_back)
+        return self._loop_thread.run(
+            self._get(None if timeout is None else to_seconds(timeout)), undo=self._wrapped._put_back
+        )
 
     async def _get(self, timeout_s: float | None) -> Event | None:
         try:
@@ -190,7 +197,7 @@ async def as_coroutine(function: Callable[[], T]) -> T:
     return function()
 
 
-class BlockingBaseLock:
+class BlockingBaseLock(Wrapper, twin=BaseLock):
     """A blocking `BaseLock`, the base class of locks, leaderships and everything else that is held under a lease."""
 
     _release_finalizer: weakref.finalize[..., BlockingBaseLock] | None = None  # set by `__enter__`
@@ -266,6 +273,20 @@ class BlockingBaseLock:
         """
         self._loop_thread.schedule_release(self._wrapped.abandon)
 
+    def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
+        """Decorate a function, so that each call acquires the lock, as `with` does."""
+        runs_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+        if any(test(function) for test in runs_later):
+            raise ConfigError("function", f"{function!r} must be a plain function, or it would run after the release")
+        template, loop_thread = self._wrapped._unacquired_copy(), self._loop_thread
+
+        @functools.wraps(function)
+        def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            with BlockingBaseLock(template._unacquired_copy(), loop_thread):
+                return function(*args, **kwargs)
+
+        return call
+
     def __enter__(self) -> Self:
         # A signal handler can raise an exception just before the first statement of `__exit__`, which skips the
         # release. In that case this finalizer releases the lock when the object is garbage collected.
@@ -286,7 +307,7 @@ class BlockingBaseLock:
             raise
 
 
-class BlockingLock(BlockingBaseLock):
+class BlockingLock(BlockingBaseLock, twin=Lock):
     """A blocking `Lock`. Use `with client.lock("name") as lock:`."""
 
     def __init__(self, twin: Lock, call: LoopThread) -> None:
@@ -307,7 +328,7 @@ class BlockingLock(BlockingBaseLock):
         return self._loop_thread.run(as_coroutine(self._lock.hand_over))
 
 
-class BlockingLeadership(BlockingLock):
+class BlockingLeadership(BlockingLock, twin=Leadership):
     """A blocking `Leadership`, the lock that the winner of an election holds."""
 
     def __init__(self, twin: Leadership, call: LoopThread) -> None:
@@ -327,7 +348,7 @@ class BlockingLeadership(BlockingLock):
             raise
 
 
-class BlockingElection:
+class BlockingElection(Wrapper, twin=Election):
     """See `Election`."""
 
     def __init__(self, twin: Election, call: LoopThread) -> None:
@@ -347,13 +368,13 @@ class BlockingElection:
         return self._loop_thread.iterate(self._wrapped.observe())
 
 
-class BlockingCoordination:
+class BlockingCoordination(Wrapper, twin=AsyncClient):
     """The lease, watch, lock and election calls of `Client`, which inherits them and sets the two attributes below."""
 
     _wrapped: AsyncClient
     _loop_thread: LoopThread
 
-    def lease(self, ttl: float, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
+    def lease(self, ttl: Duration, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
         """See `AsyncClient.lease`."""
         return BlockingLease(self._wrapped.lease(ttl, keep_alive=keep_alive, timeout=timeout), self._loop_thread)
 
@@ -361,7 +382,7 @@ class BlockingCoordination:
         """Take over an existing lease. See `AsyncClient.keep_alive`."""
         return BlockingLease(self._wrapped.keep_alive(id, timeout=timeout), self._loop_thread)
 
-    def grant_lease(self, ttl: float, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
+    def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
         """Grant a lease without keeping it alive. See `AsyncClient.grant_lease`."""
         return self._loop_thread.run(self._wrapped.grant_lease(ttl, id=id, timeout=timeout))
 
@@ -405,11 +426,11 @@ class BlockingCoordination:
     def lock(
         self,
         name: Text,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         owner: Text | None = None,
         timeout: TimeoutArg = None,
-        lock_delay: float = 0.0,
+        lock_delay: Duration = 0.0,
     ) -> BlockingLock:
         """Works like `AsyncClient.lock`, but the `with` block keeps running if the lock is lost.
 
@@ -422,6 +443,6 @@ class BlockingCoordination:
         """Take over another process's lock, given the token from `hand_over`. See `AsyncClient.adopt_lock`."""
         return BlockingLock(self._wrapped.adopt_lock(token), self._loop_thread)
 
-    def election(self, name: Text, ttl: float = 10.0) -> BlockingElection:
+    def election(self, name: Text, ttl: Duration = 10.0) -> BlockingElection:
         """See `AsyncClient.election`."""
         return BlockingElection(self._wrapped.election(name, ttl), self._loop_thread)

@@ -185,8 +185,8 @@ class LoopThread:
         shared = self._shared
         return shared if shared is not None and shared.pid == os.getpid() and not shared.has_ended else None
 
-    def _run_in_exiting_thread(self, job: Callable[[], object]) -> bool:
-        """Hand `job` to the thread that waits for the clients to close at exit. Return False if there is none."""
+    def run_at_exit(self, job: Callable[[], object]) -> bool:
+        """Hand `job` to the thread that waits for the clients to close at exit. Return False before the exit."""
         if self._shared is None or self._shared.exit_jobs is None:
             return False
         self._shared.exit_jobs.put(job)

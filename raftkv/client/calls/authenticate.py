@@ -35,7 +35,7 @@ The dummy token is not sent to etcd, which may reject it even while authenticati
 
 async def authenticate(credentials: Credentials, pool: Pool) -> str:
     """Return a new token, or "" if no token should be sent. Raise Unauthenticated if the credentials are wrong."""
-    request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password)
+    request = auth_pb2.AuthenticateRequest(name=credentials.user, password=credentials.password, allow_stale=True)
     try:
         # Any node can check a password. So route the call like a stale read: to a follower, which is less busy than
         # the leader.

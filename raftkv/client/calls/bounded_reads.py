@@ -16,7 +16,7 @@ from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import ConfigError, FutureRevision
 from raftkv.client.methods import RANGE
-from raftkv.client.options import TimeoutArg, check_seconds
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
 
 AGE_UNKNOWN_US: Final = 2**64 - 1  # the `age_us` that a node reports if it does not know its staleness
 REVISION_MAX: Final = 2**63 - 1
@@ -26,7 +26,7 @@ async def read_with_bounded_staleness(
     context: ClientContext,
     request: RangeRequest,
     serializable: bool | None,
-    max_staleness: float | None,
+    max_staleness: Duration | None,
     min_revision: int,
     timeout: TimeoutArg,
 ) -> RangeResponse:
@@ -47,7 +47,7 @@ async def read_with_bounded_staleness(
     if type(min_revision) is not int or not 0 <= min_revision <= REVISION_MAX:
         raise ConfigError("min_revision", f"{min_revision!r} is not a whole number from 0 to {REVISION_MAX}")
     if max_staleness is not None:
-        check_seconds("max_staleness", max_staleness)
+        max_staleness = check_seconds("max_staleness", max_staleness)
         # Avoid 0, which means no bound, and `AGE_UNKNOWN_US`, which a node of unknown staleness would satisfy.
         request.max_staleness_us = max(1, int(min(max_staleness * 1e6, AGE_UNKNOWN_US - 1)))
     request.serializable = False

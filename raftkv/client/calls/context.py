@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 from weakref import WeakValueDictionary
 
-from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
 from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
@@ -17,10 +18,12 @@ from raftkv.client.calls.unary import invoke
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import current_scope, enforce_deadline
+from raftkv.client.errors import PermissionDenied
 from raftkv.client.keys import Namespace
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import DEFAULT, Consistency, Timeout, TimeoutArg, timeout_from
 
+KEYS_IN_ERROR_MAX: Final = 3
 KEY_BYTES_MAX: Final = 1_024
 """The longest key that may be read over a session stream (see `ClientContext.call`).
 
@@ -75,29 +78,41 @@ class ClientContext:
         # If `timeout` is a number or None, it overrides only `self.timeout.total`.
         timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
         pool = self.pool
-        if self.retry is not None and (
-            (purpose is RoutingPurpose.WRITE and method in STREAM_METHODS)
-            or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
-        ):
-            pool.ensure_open()
-            pipeline = get_or_create_pipeline(
-                pool, RoutingPurpose.STALE_READ if purpose is RoutingPurpose.STALE_READ else RoutingPurpose.SESSION
-            )
-            if not pipeline.unsupported:
-                try:
-                    response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
-                except SessionsUnsupported:
-                    pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
-                else:
-                    # Read-your-writes consistency needs the highest revision of all responses. Record it here, because
-                    # the pipeline reports only some response headers to the pool.
-                    revision = response.header.revision
-                    if revision > pool.highest_revision:
-                        pool.highest_revision = revision
-                    return response
-        return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
+        try:
+            if self.retry is not None and (
+                (purpose is RoutingPurpose.WRITE and method in STREAM_METHODS)
+                or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
+            ):
+                pool.ensure_open()
+                pipeline = get_or_create_pipeline(
+                    pool, RoutingPurpose.STALE_READ if purpose is RoutingPurpose.STALE_READ else RoutingPurpose.SESSION
+                )
+                if not pipeline.unsupported:
+                    try:
+                        response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
+                    except SessionsUnsupported:
+                        pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
+                    else:
+                        # For read-your-writes consistency. The pipeline reports only some headers to the pool.
+                        revision = response.header.revision
+                        if revision > pool.highest_revision:
+                            pool.highest_revision = revision
+                        return response
+            return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
+        except PermissionDenied as error:
+            error.keys = tuple(dict.fromkeys(_keys_of(request)))[:KEYS_IN_ERROR_MAX]
+            raise
 
     def read_purpose(self, serializable: bool | None) -> RoutingPurpose:
         """Return the routing purpose for a read. If `serializable` is None, use the client's default consistency."""
         allows_stale = self.consistency == "serializable" if serializable is None else serializable
         return RoutingPurpose.STALE_READ if allows_stale else RoutingPurpose.READ
+
+
+def _keys_of(request: object) -> Iterator[bytes]:
+    if isinstance(request, TxnRequest):
+        yield from (compare.key for compare in request.compare)
+        for op in (*request.success, *request.failure):
+            yield from _keys_of(getattr(op, op.WhichOneof("request") or "", None))
+    elif isinstance(key := getattr(request, "key", None), bytes):
+        yield key

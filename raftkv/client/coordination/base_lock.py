@@ -14,17 +14,20 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import copy
 import enum
-from collections.abc import Callable
+import functools
+import inspect
+from collections.abc import Callable, Coroutine
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client import callbacks
 from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT` selects the client's own timeout
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT` selects the client's own timeout
 from raftkv.client.txn import Guard
 
 KEY_GONE_REASON: Final = "its key is gone"  # a reason for losing a lock, used in error messages
@@ -226,6 +229,8 @@ class Acquisition(abc.ABC):
         self._stop_key_watch()
 
 
+P = ParamSpec("P")
+R = TypeVar("R")
 AcquisitionT = TypeVar("AcquisitionT", bound=Acquisition)
 
 
@@ -239,9 +244,9 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
     _lost_error_class: type[LockLost] = LockLost
     _noun_in_errors = "lock"  # what error messages call an object of this class
 
-    def __init__(self, name: Text, ttl_s: float, owner: Text) -> None:
+    def __init__(self, name: Text, ttl_s: Duration, owner: Text) -> None:
         # All users of one `name` compete for the same lock. `ttl_s` is the TTL of each acquisition's lease.
-        check_ttl(ttl_s)
+        ttl_s = check_ttl(ttl_s)
         self._name = name
         self._ttl_s = ttl_s
         self._owner = to_bytes(owner, "owner")  # the value of the lock's key
@@ -380,6 +385,25 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         acquisition.abandon()
         if acquisition.state is LockState.LOST:
             self._acquisition, self._loss_reported = acquisition, True  # `state` stays LOST until the next `acquire`
+
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        """Decorate an async function, so that each call acquires the lock, as `async with` does."""
+        if not inspect.iscoroutinefunction(function):
+            raise ConfigError("function", f"{function!r} must be an `async def`; for others, use raftkv.Client")
+        template = self._unacquired_copy()
+
+        @functools.wraps(function)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            async with template._unacquired_copy():
+                result: R = await function(*args, **kwargs)
+            return result
+
+        return call
+
+    def _unacquired_copy(self) -> Self:
+        lock = copy.copy(self)
+        lock._acquisition = lock._body_task = None
+        return lock
 
     async def __aenter__(self) -> Self:
         await self.acquire()

@@ -24,7 +24,7 @@ from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Compacted, ConfigError, NotLeading
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import TXN
-from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class ElectionCalls:
 
     _context: ClientContext  # the client's settings and connections
 
-    def election(self, name: Text, ttl: float = 10.0) -> Election:
+    def election(self, name: Text, ttl: Duration = 10.0) -> Election:
         """Return the election with the given name.
 
         Args:
@@ -49,13 +49,16 @@ class ElectionCalls:
 class Election:
     """An election, created by `client.election`."""
 
-    def __init__(self, context: ClientContext, name: Text, ttl_s: float) -> None:
-        check_ttl(ttl_s)
+    def __init__(self, context: ClientContext, name: Text, ttl_s: Duration) -> None:
+        ttl_s = check_ttl(ttl_s)
         if not to_bytes(name, "name").strip(b"/"):
             raise ConfigError("name", "must not be empty")
         self._context = context
         self._name = name
         self._ttl_s = ttl_s
+
+    def __repr__(self) -> str:
+        return f"<Election {self._name!r}>"
 
     def campaign(self, value: Text = b"", *, timeout: TimeoutArg = None) -> Leadership:
         """Create a candidacy. Use `async with election.campaign("me") as leadership:` or `await leadership.acquire()`.

@@ -50,7 +50,7 @@ from raftkv.client.errors import (
 )
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE_TIME_TO_LIVE
-from raftkv.client.options import DEFAULT, TimeoutArg, check_seconds, timeout_from
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg, check_seconds, timeout_from
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -96,7 +96,7 @@ class LeaseCalls:
 
     _context: ClientContext  # the client's settings and connection pool
 
-    def lease(self, ttl: float, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> Lease:
+    def lease(self, ttl: Duration, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> Lease:
         """Create an automatically renewed lease.
 
         Use `async with client.lease(10) as lease:` or `await client.lease(10)`.
@@ -107,7 +107,7 @@ class LeaseCalls:
                 lease expires after its ttl, and the client then marks it as lost.
             timeout: seconds to wait for the grant.
         """
-        check_ttl(ttl)
+        ttl = check_ttl(ttl)
         return Lease(self._context, ttl, keep_alive, timeout)
 
     def keep_alive(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> Lease:
@@ -127,7 +127,7 @@ class LeaseCalls:
             raise ConfigError("id", "must not be 0")
         return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=id)
 
-    async def grant_lease(self, ttl: float, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
+    async def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
         """Grant a lease without keeping it alive.
 
         Args:
@@ -140,7 +140,7 @@ class LeaseCalls:
 
         Same as etcd v3 `LeaseGrant`.
         """
-        check_ttl(ttl)
+        ttl = check_ttl(ttl)
         # A `TimeoutBudget` is one timeout that several consecutive calls share.
         return await grant(self._context, ttl, TimeoutBudget(timeout_from(timeout, self._context.timeout)), id)
 
@@ -494,11 +494,12 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
     return renewer
 
 
-def check_ttl(ttl: float, field: str = "ttl") -> None:
-    """Raise ConfigError unless `ttl` is a valid time to live."""
-    check_seconds(field, ttl)
+def check_ttl(ttl: Duration, field: str = "ttl") -> float:
+    """Return `ttl` in seconds. Raise ConfigError unless it is a valid time to live."""
+    ttl = check_seconds(field, ttl)
     if ttl > TTL_MAX_S:
         raise ConfigError(field, f"{ttl:g} s is more than {TTL_MAX_S} s")
+    return ttl
 
 
 async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:

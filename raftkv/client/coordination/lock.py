@@ -18,6 +18,7 @@ from __future__ import annotations
 import os
 import socket
 from dataclasses import replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Final, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
@@ -25,7 +26,7 @@ from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender, read_holder
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
-from raftkv.client.options import DEFAULT, Default, TimeoutArg, timeout_from
+from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, timeout_from, to_seconds
 from raftkv.client.results import KeyValue
 
 if TYPE_CHECKING:
@@ -43,13 +44,13 @@ class LockCalls:
     def lock(
         self,
         name: Text,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         owner: Text | None = None,
         timeout: TimeoutArg = None,
-        lock_delay: float = 0.0,
+        lock_delay: Duration = 0.0,
     ) -> Lock:
-        """Create a lock, for use as `async with client.lock("name") as lock: ...`.
+        """Create a lock, for use as `async with client.lock("name") as lock: ...`, or as a decorator.
 
         Args:
             name: the key's prefix; `etcdctl lock NAME` takes the same lock.
@@ -62,8 +63,6 @@ class LockCalls:
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
-        if owner is None:
-            owner = f"{socket.gethostname()}:{os.getpid()}"
         return Lock(self._context, name, ttl, owner, timeout, lock_delay)
 
     def adopt_lock(self, token: str) -> Lock:
@@ -87,12 +86,14 @@ class Lock(BaseLock[Contender]):
         self,
         context: ClientContext,
         name: Text,
-        ttl_s: float,
-        owner: Text,
+        ttl_s: Duration,
+        owner: Text | None,
         timeout: TimeoutArg,
-        lock_delay_s: float = 0.0,
+        lock_delay_s: Duration = 0.0,
     ) -> None:
-        super().__init__(name, ttl_s, owner)
+        super().__init__(name, ttl_s, b"" if owner is None else owner)
+        self._has_default_owner = owner is None
+        lock_delay_s = to_seconds(lock_delay_s)
         _check_lock_delay(lock_delay_s)
         if not to_bytes(name, "name").strip(b"/"):
             raise ConfigError("name", "must not be empty")
@@ -136,7 +137,7 @@ class Lock(BaseLock[Contender]):
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         """Convert a `timeout` argument, which may also be a `Timeout` object, to the total seconds to wait."""
-        if isinstance(timeout, (int, float)) and not isinstance(timeout, bool) and timeout == 0:
+        if timeout in (0, timedelta(0)) and not isinstance(timeout, bool):
             return 0.0  # `timeout_from` would reject 0
         return timeout_from(timeout, self._context.timeout).total
 
@@ -147,7 +148,7 @@ class Lock(BaseLock[Contender]):
             context,
             self._name,
             self._ttl_s,
-            self._owner,
+            f"{socket.gethostname()}:{os.getpid()}".encode() if self._has_default_owner else self._owner,
             lock_delay_s=self._lock_delay_s,
             lost_error_class=self._lost_error_class,
         )
@@ -184,6 +185,9 @@ class AdoptedLock(Lock):
             lock_delay_s=self._lock_delay_s,
             lease_id=self._lease_id,
         )
+
+    def _unacquired_copy(self) -> Self:
+        raise TypeError("a token can be adopted only once, so it cannot decorate a function")
 
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
         await acquisition.take_over(self._fence, self._adoptions)

@@ -66,7 +66,7 @@ class WatchCalls:
             timeout: seconds to wait for a node to create the watch. Once created, the watch runs until it is closed.
         Raises:
             Compacted: on iteration, if the next events have been compacted. `.compact_revision` is the oldest available
-                revision.
+                revision. Also if the cluster was wiped or restored (code HISTORY_REPLACED). Read the keys again.
             InvalidRequest: the server permanently rejected the watch.
             DeadlineExceeded: on entering, if no node created the watch in time. This is a subclass of `Unavailable`.
             Closed: the client was closed before the watch began. If it is closed later, the iteration ends.
@@ -115,6 +115,7 @@ class Watch:
         """
         self._pool = pool
         self._queue = WatchQueue(feed)
+        self._key = feed.key
         self._create_timeout_s = limit_s
         self._progress = progress
         self._events: list[Event] = []  # events that were taken from the queue but not read yet, in reverse order
@@ -131,6 +132,10 @@ class Watch:
         """The node that serves this watch now, as host:port; empty while the watch moves to another node."""
         stream = self._queue.stream
         return stream.address if stream is not None else ""
+
+    def __repr__(self) -> str:
+        state = "closed" if self._queue.failure else f"at revision {self._revision}" if self._started else "not started"
+        return f"<Watch {self._key!r} {state}>"
 
     def _start(self) -> None:
         if not self._started:

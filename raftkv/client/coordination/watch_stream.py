@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Final, Literal
 import grpc
 import grpc.aio
 
-from raftkv._pb import common_pb2, watch_pb2
+from raftkv._pb import common_pb2, kv_pb2, watch_pb2
 from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
@@ -43,12 +43,15 @@ from raftkv.client.calls.faults import (
 )
 from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
+from raftkv.client.calls.unary import invoke
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.errors import Closed, Compacted, InvalidRequest, RaftkvError
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
-from raftkv.client.methods import WATCH
+from raftkv.client.methods import RANGE, WATCH
+from raftkv.client.options import Timeout
 from raftkv.client.results import Event, KeyValue, WatchBatch
 
 if TYPE_CHECKING:
@@ -184,7 +187,9 @@ class WatchQueue:
         stream = self.stream
         assert stream is not None
         stream.remove(self)
-        compact_revision = failure.compact_revision if isinstance(failure, Compacted) else 0
+        compact_revision = (
+            failure.compact_revision if isinstance(failure, Compacted) and failure.code == "COMPACTED" else 0
+        )
         if stream.next_revision < compact_revision <= self.next_revision:
             try:
                 self._resume()
@@ -205,7 +210,7 @@ class WatchQueue:
         """Resume from `next_revision`, on the shared stream if possible, and otherwise on a new stream."""
         group = self._own_stream.group
         shared_stream = group.shared_stream if group is not None else None
-        if shared_stream is not None and shared_stream.can_deliver_from(self.next_revision):
+        if shared_stream is not None and shared_stream.can_deliver_from(self.next_revision, self._own_stream.history):
             shared_stream.add(self)
         else:
             self._own_stream = self._own_stream.copy_starting_at(self.next_revision)
@@ -232,6 +237,7 @@ class WatchStream:
     ) -> None:
         self.group = group
         self.next_revision = request.start_revision
+        self.key: Final = request.key.removeprefix(namespace.prefix)
         self.address = ""
         self.failure: RaftkvError | None = None
         self._pool = pool
@@ -247,13 +253,17 @@ class WatchStream:
         # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
         # because the cluster may move further ahead meanwhile.
         self._catch_up_revision: int | None = 0
+        self.history = 0  # the id of the history that the events stem from; 0 if no node has named one
+        self.known_revision = 0  # a revision that this history has certainly reached
 
     def copy_starting_at(self, next_revision: int) -> WatchStream:
         """Return a new stream for the same events that starts at `next_revision`."""
         request = watch_pb2.WatchCreateRequest()
         request.CopyFrom(self._request)
         request.start_revision = next_revision
-        return type(self)(self._pool, self._namespace, request, self.group)
+        stream = type(self)(self._pool, self._namespace, request, self.group)
+        stream.history, stream.known_revision = self.history, self.known_revision
+        return stream
 
     def start(self) -> None:
         """Start the background task, which runs until the last queue is removed or a permanent error occurs.
@@ -278,9 +288,9 @@ class WatchStream:
             self._stop_sharing()
             self._cancel()
 
-    def can_deliver_from(self, revision: int) -> bool:
+    def can_deliver_from(self, revision: int, history: int) -> bool:
         """Return whether this stream is connected and has not delivered `revision` yet."""
-        return self.address != "" and self.next_revision <= revision
+        return self.address != "" and self.next_revision <= revision and history in (0, self.history)
 
     async def _deliver(self, batch: WatchBatch) -> None:
         if len(self._queues) > 1:
@@ -313,7 +323,7 @@ class WatchStream:
         if group.shared_stream is None:
             if may_become_shared and self._queues:
                 group.shared_stream = self
-        elif group.shared_stream is not self and group.shared_stream.can_deliver_from(self.next_revision):
+        elif group.shared_stream is not self and group.shared_stream.can_deliver_from(self.next_revision, self.history):
             for queue in tuple(self._queues):
                 if queue.is_reader_keeping_up:
                     self.remove(queue)
@@ -391,6 +401,8 @@ class WatchStream:
         will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self._metadata)
         if fault.kind.is_final and not will_log_in:  # final: a retry would fail in the same way
             self.failure = error_from_fault(fault, endpoint=address, attempts=1)
+            if isinstance(self.failure, PermissionDenied):
+                self.failure.keys = (self._request.key,)
 
     async def _send_request(self, call: _Stream) -> None:
         """Send the request that creates the watch. This must happen before anything reads from `call`."""
@@ -425,10 +437,13 @@ class WatchStream:
                 )
             return False
         if response.created:
+            if not await self._is_same_history(response):
+                return False
             self._ended_stream_count = 0
             self.address = address
             self._on_created(response.header.revision)
             return True
+        self.known_revision = max(self.known_revision, response.header.revision)
         if response.events:
             self._fragments.extend(response.events)
             if response.fragment:
@@ -442,6 +457,31 @@ class WatchStream:
         elif response.header.revision >= self.next_revision:  # a progress notification
             self.next_revision = response.header.revision + 1
             await self._deliver(self.make_batch([], response.header.revision, response.header))
+        return True
+
+    async def _is_same_history(self, created: watch_pb2.WatchResponse) -> bool:
+        """Fail the watch if its cluster was wiped or restored. It would wait for revisions that mean something else."""
+        revision = created.header.revision
+        are_named = 0 not in (self.history, created.history)
+        is_replaced = are_named and self.history != created.history
+        if not are_named and revision < self.known_revision:
+            # etcd names no history. A linearizable read tells a node that lags from a cluster that has gone back.
+            request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
+            try:
+                read = await invoke(
+                    self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF
+                )
+            except Unavailable:
+                return False
+            revision = read.header.revision
+            is_replaced = revision < self.known_revision
+        if is_replaced:
+            self._pool.on_history_replaced(revision)
+            error = Compacted("the cluster has lost its history; it was wiped or restored", code="HISTORY_REPLACED")
+            error.compact_revision = revision
+            self.failure = error
+            return False
+        self.history, self.known_revision = created.history or self.history, max(self.known_revision, revision)
         return True
 
     def _on_created(self, store_revision: int) -> None:

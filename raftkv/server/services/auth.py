@@ -1,6 +1,7 @@
 """The Auth service, which manages users and roles and serves logins. It is compatible with etcd v3's Auth.
 
-Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads.
+Changes go through the Raft log and are applied by `raftkv.state.auth`. Queries and logins are linearizable reads,
+except for a login with `allow_stale` at a node without a leader.
 
 `node.machine` is the node's state machine. *Restriction* is the collective term for users, roles and quotas. The *auth
 revision* counts changes to users and roles. Each handler receives its serialized request as `raw`. A handler
@@ -9,6 +10,7 @@ parses even a request without fields, in order to reject malformed bytes.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from typing import Any
 
@@ -16,7 +18,7 @@ from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
 from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error
 from raftkv.server.auth.passwords import Passwords
-from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, PermissionNotGiven, RoleNameEmpty
+from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, NoLeader, PermissionNotGiven, RoleNameEmpty
 from raftkv.server.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
@@ -28,6 +30,7 @@ from raftkv.state.validate import check_size
 
 NAME_BYTES_MAX = 1024
 """The longest name of a user or a role. A JWT contains the user's name, and must fit into a header."""
+STALE_LOGIN_AFTER_S = 0.5  # longer than an election
 
 _CHANGES: tuple[tuple[str, Any, str], ...] = (
     ("AuthEnable", pb.AuthEnableRequest, "enable"),
@@ -81,7 +84,12 @@ class AuthService:
             await self._passwords.throttle(
                 self._passwords.attempt(context.peer_address, request.name, password_hash), request.password
             )
-        _, auth = await self._read_auth_state(context)
+        is_current = True
+        if request.allow_stale and self._node.machine.auth.enabled:
+            is_current = await self._try_to_catch_up(context)
+        else:
+            await self._read_auth_state(context)
+        auth = self._node.machine.auth
         if not auth.enabled:
             raise AuthNotEnabled
         # Read the auth revision before checking the password. If the password changes during the check, the token will
@@ -89,8 +97,21 @@ class AuthService:
         user, revision = _copy_user(auth, request.name), auth.revision
         attempt = self._passwords.attempt(context.peer_address, request.name, user.password_hash)
         if not await self._passwords.check(attempt, request.password):
-            raise AuthFailed
+            raise AuthFailed if is_current else NoLeader  # the password may be newer than this node's state
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
+
+    async def _try_to_catch_up(self, context: Context) -> bool:
+        """Wait for a read barrier. Return False instead once it is clear that this node has no leader."""
+        barrier = asyncio.ensure_future(self._node.read_barrier(deadline_of(context)))
+        try:
+            while not barrier.done():
+                await asyncio.wait([barrier], timeout=STALE_LOGIN_AFTER_S)
+                if not barrier.done() and not self._node.leader and not self._node.out_of_service:
+                    return False
+            barrier.result()
+            return True
+        finally:
+            barrier.cancel()
 
     async def status(self, raw: bytes, context: Context) -> bytes:
         """Report whether authentication is enabled."""

@@ -92,7 +92,9 @@ class WatchService:
         buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
         buffer.on_overfull, buffer.response_cost = stream.context.set_queued_bytes, stream.context.response_cost
         interval_s = self._node.config.watch_progress_notify_interval
-        watches = _Watches(self._hub, buffer, self._limits, interval_s, self.watches, caller.rate_limit_key)
+        watches = _Watches(
+            self._hub, buffer, self._limits, interval_s, self.watches, caller.rate_limit_key, self._node.history_id
+        )
         try:
             # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
             with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
@@ -175,6 +177,7 @@ class _Watches:
         progress_interval_s: float = 600.0,
         pool: CallPool | None = None,
         holder: Hashable = "",
+        history_id: int = 0,
     ) -> None:
         """
         Args:
@@ -183,6 +186,7 @@ class _Watches:
         """
         self._pool = pool or CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
         self._holder = holder
+        self._history_id = history_id
         self._limits = limits
         self._progress_interval_s = progress_interval_s
         self._hub = hub
@@ -255,7 +259,7 @@ class _Watches:
             self._refuse(reason)
             return
         watch_id = request.watch_id or self._allocate_id()
-        self._buffer.respond(revision, watch_id=watch_id, created=True)
+        self._buffer.respond(revision, watch_id=watch_id, created=True, history=self._history_id)
         filters = request.filters
         # `stop` is the exclusive end, or None for no end.
         key, stop = key_interval(request.key or b"\0", request.range_end)

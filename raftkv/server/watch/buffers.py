@@ -204,6 +204,7 @@ class StreamBuffer:
         canceled: bool = False,
         compact_revision: int = 0,
         cancel_reason: str = "",
+        history: int = 0,
     ) -> None:
         """Queue a response without events."""
         if self._is_closed:
@@ -214,6 +215,7 @@ class StreamBuffer:
             canceled=canceled,
             compact_revision=compact_revision,
             cancel_reason=cancel_reason,
+            history=history,
         )
         raw = self._encode_header(revision) + response.SerializeToString()
         self._queue.append(raw)

@@ -61,6 +61,7 @@ class FakeNode:
         self.config = NodeConfig(name="n1", data_dir=directory, **settings)
         self.node_id = self.config.member_id
         self.cluster_id = self.config.cluster_id
+        self.history_id = 0
         self.machine = StateMachine(MemoryStore())
         self.peer_urls_lock = asyncio.Lock()
         self._led_at = 0.0

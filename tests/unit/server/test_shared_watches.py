@@ -85,7 +85,7 @@ def tells_what_was_before(patch: pytest.MonkeyPatch) -> None:
 
 def moves_too_early(patch: pytest.MonkeyPatch) -> None:
     """A watch joins a shared stream before it has caught up with it."""
-    patch.setattr(WatchStream, "can_deliver_from", lambda self, revision: self.address != "")
+    patch.setattr(WatchStream, "can_deliver_from", lambda self, revision, history: self.address != "")
 
 
 def leaves_out_what_has_no_room(patch: pytest.MonkeyPatch) -> None:

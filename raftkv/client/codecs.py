@@ -1,0 +1,73 @@
+"""Codecs turn values into bytes and back. `Json` does so for typed values."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, Protocol, TypeVar, overload
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Decoder(Protocol[T_co]):
+    """Anything with `loads`, such as `Json(Order)` or the module `json`."""
+
+    def loads(self, data: bytes, /) -> T_co:
+        """Decode a stored value."""
+
+
+class Json(Generic[T]):
+    """A codec that stores values as JSON, and checks them against a type when it reads them.
+
+        await client.put_json("orders/17", Order(item="tea", due=date.today()))
+        order = (await client.get("orders/17")).decode(Json(Order))
+
+    It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. JSON has
+    no NaN and no infinity, so they are stored as null.
+
+    Args:
+        type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
+    """
+
+    @overload
+    def __init__(self, type: type[T]) -> None: ...
+    @overload
+    def __init__(self: Json[Any], type: Any = ...) -> None: ...
+    def __init__(self, type: Any = Any) -> None:
+        self._type = type
+
+    def dumps(self, value: T, /) -> bytes:
+        """Encode a value. Raise TypeError if JSON cannot hold it."""
+        import msgspec  # imported on first use, to keep the start of commands fast
+
+        return msgspec.json.encode(value, enc_hook=_from_model)
+
+    def loads(self, data: bytes, /) -> T:
+        """Decode a value. Raise ValueError, which names the field, if it is not JSON or does not fit the type."""
+        import msgspec
+
+        value: T = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=self._type, dec_hook=_to_model)
+        return value
+
+    def __repr__(self) -> str:
+        return f"Json({self._type.__name__ if isinstance(self._type, type) else self._type})"
+
+
+def to_plain(value: object) -> Any:
+    """Convert a value that `Json` can store to lists, dicts and scalars. The order of a set does not matter."""
+    import msgspec
+
+    return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
+
+
+def _from_model(value: Any) -> Any:
+    if not hasattr(value, "model_dump"):
+        raise TypeError(f"a {type(value).__name__} cannot be stored as JSON")
+    return value.model_dump(mode="json", by_alias=True, round_trip=True)
+
+
+def _to_model(kind: Any, value: object) -> Any:
+    import msgspec
+
+    if not hasattr(kind, "model_validate_json"):
+        raise TypeError(f"a {kind!r} cannot be read from JSON")
+    return kind.model_validate_json(msgspec.json.encode(value))  # strict models accept dates as text only in JSON

@@ -1,0 +1,81 @@
+"""`ExpiryLeases`: leases for keys that are to expire, shared so that not every write needs a lease of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple, TypeAlias, TypeVar
+
+from raftkv.client import clock
+from raftkv.client.coordination.lease import LeaseGrant
+from raftkv.client.errors import DeadlineExceeded, LeaseNotFound, OutcomeUnknown, PermissionDenied, Unavailable
+
+T = TypeVar("T")
+Grant: TypeAlias = Callable[[float], Awaitable[LeaseGrant]]
+KEYS_MAX: Final = 1_000  # the keys of a lease expire in one revision, which holds up all other writes
+
+
+class SharedLease(NamedTuple):
+    """A lease that nobody renews."""
+
+    id: int
+    requested_at: float  # a `clock.now()` time before the grant
+
+
+class ExpiryLeases:
+    """Provides leases that last at least another `ttl_s` seconds, and at most `slack_s` longer.
+
+    Keys that are written within `slack_s` of each other share a lease.
+    """
+
+    def __init__(self, ttl_s: float, slack_s: float) -> None:
+        self._ttl_s, self._slack_s = ttl_s, slack_s
+        self._grant_task: asyncio.Task[SharedLease] | None = None
+        self._usable_until = 0.0  # a key attached after this time would expire too early
+        self._key_count = 0
+
+    async def write(
+        self, grant: Grant, write: Callable[[SharedLease], Awaitable[T]], timeout_s: float | None = None
+    ) -> T:
+        """Return the result of `write` with the current lease. `grant` is called with a TTL if a new one is needed.
+
+        A lease may have been revoked, or may hold keys that the user has lost the right to write. The cluster then
+        rejects the write, which is tried once more with a new lease.
+
+        `timeout_s` limits the wait for a grant that another caller has started.
+        """
+        task = self._current(grant)
+        lease = await _lease_from(task, timeout_s)
+        try:
+            return await write(lease)
+        except (LeaseNotFound, PermissionDenied):
+            if self._grant_task is task:
+                self._grant_task = None
+        return await write(await _lease_from(self._current(grant), timeout_s))
+
+    def _current(self, grant: Grant) -> asyncio.Task[SharedLease]:
+        task, now = self._grant_task, clock.now()
+        has_failed = task is not None and task.done() and (task.cancelled() or task.exception() is not None)
+        if task is None or has_failed or now > self._usable_until or self._key_count >= KEYS_MAX:
+            self._usable_until, self._key_count = now + self._slack_s, 0
+            task = asyncio.create_task(self._grant(grant, now), name="raftkv lease", context=contextvars.Context())
+            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # its callers may have left
+            self._grant_task = task
+        self._key_count += 1
+        return task
+
+    async def _grant(self, grant: Grant, now: float) -> SharedLease:
+        try:
+            return SharedLease((await grant(self._ttl_s + self._slack_s)).id, now)
+        except OutcomeUnknown as error:  # only the lease is in doubt, not the caller's write
+            raise Unavailable(f"no lease was granted in time: {error.message}", code=error.code) from error
+
+
+async def _lease_from(task: asyncio.Task[SharedLease], timeout_s: float | None) -> SharedLease:
+    if not task.done():
+        # The margin lets the grant's own timeout come first, whose error names the cause.
+        await asyncio.wait([task], timeout=None if timeout_s is None else timeout_s + 0.05)
+    if not task.done():
+        raise DeadlineExceeded(f"no lease was granted within {timeout_s:g} s", code="DEADLINE_EXCEEDED")
+    return task.result()
