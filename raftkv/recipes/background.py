@@ -21,9 +21,9 @@ class BackgroundTasks:
         self._name = name
         self._tasks: set[asyncio.Task[Any]] = set()
 
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run `work` in a task."""
-        task = asyncio.create_task(work, name=self._name, context=contextvars.Context())
+    def start(self, work: Coroutine[Any, Any, T], context: contextvars.Context | None = None) -> asyncio.Task[T]:
+        """Run `work` in a task, by default with an empty context."""
+        task = asyncio.create_task(work, name=self._name, context=contextvars.Context() if context is None else context)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task

@@ -14,14 +14,14 @@ from __future__ import annotations
 
 from raftkv.client import DEFAULT, AsyncClient, ConditionFailed, DeadlineExceeded
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.client.options import TimeoutArg, check_seconds
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.client.keys import LeaseArg, Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
-class Barrier:
+class Barrier(Named):
     """A named barrier.
 
     Args:
@@ -35,7 +35,7 @@ class Barrier:
         self._name = name
         self._key = recipe_key_prefix(name, kind="barrier") + b"closed"
 
-    async def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
+    async def close(self, *, owner: Text = b"", lease: LeaseArg = 0, timeout: TimeoutArg = DEFAULT) -> bool:
         """Close the barrier. Return whether it was open before.
 
         Args:
@@ -67,7 +67,7 @@ class Barrier:
         return await self._client.get(self._key, serializable=False, timeout=timeout) is not None
 
     @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
-    async def wait(self, *, timeout: float | None = None) -> None:
+    async def wait(self, *, timeout: Duration | None = None) -> None:
         """Wait until the barrier is open. Even a brief opening ends the wait.
 
         Args:
@@ -77,7 +77,7 @@ class Barrier:
             Unavailable: the cluster was unreachable.
         """
         if timeout is not None:
-            check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout)
         async with raise_on_timeout(
             timeout, DeadlineExceeded, f"barrier {self._name!r} was not opened", code="BARRIER_CLOSED"
         ):

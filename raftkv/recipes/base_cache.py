@@ -11,7 +11,7 @@ Three rules prevent an outdated value from staying in the cache:
    that result. Later callers start a new load.
 2. A write invalidates the entry instead of updating it, because concurrent writers cannot tell which write the source
    applied last.
-3. The whole cache is cleared whenever the watch starts, or restarts after a compaction.
+3. The whole cache is cleared whenever the watch starts, or restarts after a compaction, a restore or a wipe.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from typing import Any, Final, Generic, Self, TypedDict
 from raftkv.client import AsyncClient, Closed, Compacted, ConfigError, Event, InvalidRequest, RaftkvError
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.deadlines import deadline
@@ -47,15 +47,15 @@ RELOAD_INTERVAL_S: Final = 1.0  # interval between attempts to reload a stale en
 class CacheOptions(TypedDict, total=False):
     """The keyword arguments of all caches; `BaseCache` explains them."""
 
-    ttl: float
-    miss_ttl: float
-    stale_ttl: float
+    ttl: Duration
+    miss_ttl: Duration
+    stale_ttl: Duration
     jitter: float
     max_items: int
     max_bytes: int
     size_of: Callable[[Any], int]
-    load_timeout: float
-    write_behind: float | None
+    load_timeout: Duration
+    write_behind: Duration | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,8 +102,8 @@ class BaseCache(abc.ABC, Generic[V]):
         max_items, max_bytes: the capacity of the cache. The same limits apply separately to the write-behind buffer.
         size_of: returns the size of a value in bytes.
         load_timeout: seconds allowed for each load.
-        write_behind: if set, writes are buffered and reach the source after this many seconds. If None, each write
-            waits for the source.
+        write_behind: if set, writes are buffered and reach the source after this many seconds. Closing the cache or
+            its client flushes them. If None, each write waits for the source.
     """
 
     def __init__(
@@ -111,21 +111,20 @@ class BaseCache(abc.ABC, Generic[V]):
         client: AsyncClient,
         prefix: bytes,
         *,
-        ttl: float = 60.0,
-        miss_ttl: float = 5.0,
-        stale_ttl: float = 0.0,
+        ttl: Duration = 60.0,
+        miss_ttl: Duration = 5.0,
+        stale_ttl: Duration = 0.0,
         jitter: float = 0.1,
         max_items: int = 100_000,
         max_bytes: int = 64 * 2**20,
         size_of: Callable[[Any], int] = estimate_size,
-        load_timeout: float = 30.0,
-        write_behind: float | None = None,
+        load_timeout: Duration = 30.0,
+        write_behind: Duration | None = None,
     ) -> None:
-        check_seconds("ttl", ttl)
-        check_seconds("load_timeout", load_timeout)
-        for field, seconds in (("miss_ttl", miss_ttl), ("stale_ttl", stale_ttl)):
-            if seconds != 0:
-                check_seconds(field, seconds)
+        ttl = check_seconds("ttl", ttl)
+        load_timeout = check_seconds("load_timeout", load_timeout)
+        miss_ttl = check_seconds("miss_ttl", miss_ttl, allow_zero=True)
+        stale_ttl = check_seconds("stale_ttl", stale_ttl, allow_zero=True)
         if type(jitter) not in (int, float) or not 0 <= jitter < 1:
             raise ConfigError("jitter", f"{jitter!r} must be a number that is at least 0 and less than 1")
         limits = check_count("max_items", max_items, sys.maxsize), check_count("max_bytes", max_bytes, sys.maxsize)
@@ -145,8 +144,8 @@ class BaseCache(abc.ABC, Generic[V]):
         self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
         self._write_behind: WriteBehind[V] | None = None
         if write_behind is not None:
-            check_seconds("write_behind", write_behind)
-            self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks)
+            write_behind = check_seconds("write_behind", write_behind)
+            self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks, client)
         self._watcher: asyncio.Task[RaftkvError] | None = None  # its result is the error that ended the watch
         self._watch_started_or_failed = asyncio.Event()
         self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
@@ -355,6 +354,9 @@ class BaseCache(abc.ABC, Generic[V]):
 
     # --- statistics and shutdown ------------------------------------------------------------------------------------
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._prefix!r} with {len(self._entries.by_key)} items>"
+
     def stats(self) -> CacheStats:
         """Return the current statistics."""
         return CacheStats(
@@ -373,6 +375,8 @@ class BaseCache(abc.ABC, Generic[V]):
         If a write fails, raise its error. Calling `close` again retries that write.
         """
         self._closed = True
+        if self._write_behind is not None:
+            self._write_behind.is_reported = True
         try:
             with no_deadline():  # flush even if the caller's `deadline` block has run out of time
                 await self.flush()

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 from raftkv.client import AsyncClient, ConfigError, KeyValue, Overloaded
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
+from raftkv.client.options import Duration
+from raftkv.recipes.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.semaphore import Semaphore
 from raftkv.recipes.sync_async_checks import check_client
 
 
-class Bulkhead:
+class Bulkhead(Named):
     """One service's access to a common budget.
 
     Args:
@@ -42,7 +43,7 @@ class Bulkhead:
         service: Text,
         share: int,
         max_waiting: int | None = None,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> None:
         check_client(client, AsyncClient)
         if max_waiting is not None and (type(max_waiting) is not int or max_waiting < 0):
@@ -54,7 +55,7 @@ class Bulkhead:
         self._budget = Semaphore(client, name, permits, ttl)
         self._share = _Share(client, name, self._service, check_count("share", share, maximum=permits))
 
-    def permit(self, *, owner: Text = b"", timeout: float | None = None) -> RecipeLock:
+    def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> RecipeLock:
         """Return a lock that stands for one permit. Acquire it with `async with` or `acquire()`.
 
         Args:
@@ -102,7 +103,7 @@ class _Permit(RecipeLock):
 
     _noun_in_errors = "bulkhead"  # what error messages call this object
 
-    def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: float | None) -> None:
+    def __init__(self, bulkhead: Bulkhead, owner: Text, timeout: Duration | None) -> None:
         super().__init__(bulkhead._client, bulkhead._name, bulkhead._ttl_s, owner, timeout)
         self._bulkhead = bulkhead
 

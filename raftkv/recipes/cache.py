@@ -33,6 +33,7 @@ from raftkv.client import (
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.cache_entries import V  # the type of the cached values
 from raftkv.recipes.names import recipe_key_prefix
@@ -59,11 +60,11 @@ class Cache(BaseCache[V]):
         load: Callable[[str], Awaitable[V | None]],
         *,
         store: Callable[[str, V | None], Awaitable[object]] | None = None,
-        writer_ttl: float = 5.0,
+        writer_ttl: Duration = 5.0,
         **options: Unpack[CacheOptions],
     ) -> None:
         super().__init__(client, recipe_key_prefix(name, kind="cache"), **options)
-        check_ttl(writer_ttl, "writer_ttl")
+        writer_ttl = check_ttl(writer_ttl, "writer_ttl")
         self._load_value = load
         self._store = store
         self._writer_ttl_s = writer_ttl

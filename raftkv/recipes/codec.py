@@ -11,7 +11,7 @@ VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must al
 
 
 class Codec(Protocol):
-    """Anything with `dumps` and `loads`, such as the modules `json`, `orjson` and `pickle`."""
+    """Anything with `dumps` and `loads`, such as `raftkv.Json(Order)` and the modules `json` and `pickle`."""
 
     def dumps(self, value: Any, /) -> str | bytes:
         """Encode `value`."""

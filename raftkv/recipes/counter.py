@@ -29,9 +29,9 @@ from raftkv.client import (
 )
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import TimeoutArg, check_seconds
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction; `AsyncClient.commit` executes it
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import Deadline
 
@@ -40,7 +40,7 @@ PAUSE_MIN_S: Final = 0.002
 PAUSE_MAX_S: Final = 0.25
 
 
-class Counter:
+class Counter(Named):
     """A named counter. Share one instance within a process: it runs its `add` calls one at a time, to avoid conflicts.
 
     Args:
@@ -72,7 +72,7 @@ class Counter:
         at_least: int | None = None,
         at_most: int | None = None,
         guards: Sequence[Guard] = (),
-        timeout: float | None = 30.0,
+        timeout: Duration | None = 30.0,
     ) -> int:
         """Add to the number. Return the number after this change.
 
@@ -90,7 +90,7 @@ class Counter:
             Unavailable: nothing was changed.
         """
         if timeout is not None:
-            check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout)
         deadline = Deadline(timeout)
         async with self._hold_mutex(deadline):
             current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())

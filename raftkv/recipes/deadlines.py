@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import Final
 
 from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 
 # A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
 from raftkv.recipes.wrapping import DualContextManager, FunctionT, wrap_in_context
@@ -28,7 +28,7 @@ __all__ = ["DeadlineBlock", "TimeIsUp", "as_failure", "deadline", "raise_if_expi
 TIMER_TOLERANCE_S: Final = 0.02  # an event loop's timer may fire early by its clock's resolution
 
 
-def deadline(seconds: float, *, interrupt: bool = False) -> DeadlineBlock:
+def deadline(seconds: Duration, *, interrupt: bool = False) -> DeadlineBlock:
     """Limit a block (`with`, `async with`), or each call of a function (as a decorator).
 
     At the deadline, an `async with` block or async function is cancelled and raises TimeIsUp. A plain `with` block or
@@ -38,7 +38,7 @@ def deadline(seconds: float, *, interrupt: bool = False) -> DeadlineBlock:
         seconds: the time from entering the block to the deadline.
         interrupt: make raftkv's own calls raise TimeIsUp at the deadline, so that they need no `time_left()`.
     """
-    check_seconds("seconds", seconds)
+    seconds = check_seconds("seconds", seconds)
     return DeadlineBlock(seconds, interrupt=interrupt)
 
 

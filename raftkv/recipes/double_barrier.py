@@ -22,6 +22,7 @@ from typing import Final, Literal
 
 from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
@@ -56,10 +57,10 @@ class DoubleBarrier(RecipeLock):
         client: AsyncClient,
         name: Text,
         parties: int,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         owner: Text = b"",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         super().__init__(client, name, ttl, owner, timeout)
         key_prefix = recipe_key_prefix(name, kind="double-barrier")

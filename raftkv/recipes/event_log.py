@@ -19,9 +19,10 @@ import asyncio
 import contextlib
 import copy
 import json
+import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import datetime
 from time import time_ns
 from typing import Any, Final, NamedTuple, TypeVar
@@ -48,11 +49,12 @@ from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.event_snapshots import LogState, SnapshotStore
 from raftkv.recipes.following import RETRY_DELAY_S
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.transactions import commit_with_retries, items_from_gets, pause_after_conflict
 
 StateT = TypeVar("StateT")
+LOG: Final = logging.getLogger("raftkv")
 # The maximum number of events per batch. So the batch that holds event n has a key with a version below n + BATCH_MAX.
 BATCH_MAX: Final = 1000
 PAGE_BYTES: Final = 1 << 20  # target size of one read
@@ -93,7 +95,7 @@ class _Head(NamedTuple):
         return b"%019d %019d" % self  # fixed widths, so that the cluster can compare the numbers as bytes
 
 
-class EventLog:
+class EventLog(Named):
     """One sequence of events. Instances are cheap, so every account or order can have its own log.
 
     Args:
@@ -239,6 +241,10 @@ class EventLog:
         """Yield past and future events after version `after`, in order and once each, until the client is closed.
 
         The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
+
+        Raises:
+            ConditionFailed: events that were already yielded are gone, because the log was removed or the cluster was
+                restored or wiped (code LOG_REPLACED). Rebuild what depends on them, and subscribe again.
         """
         async with contextlib.aclosing(self._subscribe_to_pages(after)) as pages:
             async for page in pages:
@@ -276,8 +282,10 @@ class EventLog:
             LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
         ]
 
-    async def _read_pages(self, after: int, until: int | None) -> AsyncGenerator[list[LogEvent], None]:
-        """Yield the events of `read` in lists, one list (*page*) per range request."""
+    async def _read_pages(
+        self, after: int, until: int | None, on_batch: Callable[[KeyValue], Awaitable[None]] | None = None
+    ) -> AsyncGenerator[list[LogEvent], None]:
+        """Yield the events of `read` in lists, one (*page*) per range request. `on_batch` gets its last batch."""
         _check_version("after", after)
         until = min(VERSION_MAX if until is None else _check_version("until", until), await self.version())
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
@@ -291,6 +299,8 @@ class EventLog:
                     raise
                 limit = 1
                 continue
+            if on_batch is not None:
+                await on_batch(batches[-1])
             page: list[LogEvent] = []
             for batch in batches:
                 page += self._decode(batch, after + len(page))
@@ -303,19 +313,39 @@ class EventLog:
             yield page
 
     async def _subscribe_to_pages(self, after: int) -> AsyncGenerator[list[LogEvent], None]:
+        _check_version("after", after)
         revision = 0
+        # The latest batch that was read. Its value is unique, so while it exists, the log is the same log.
+        anchor: KeyValue | None = None
+
+        async def move_anchor(batch: KeyValue | None) -> None:
+            nonlocal anchor
+            if anchor is not None:
+                stored = await self._client.get(anchor.key, serializable=False)
+                if stored is None or stored.value != anchor.value:
+                    raise self._replaced_error(after)
+            anchor = batch
+
         while True:
             try:
-                revision = (await self._client.range(self._head_key, serializable=False)).revision
-                async with contextlib.aclosing(self._read_pages(after, until=None)) as pages:
+                head_result = await self._client.range(self._head_key, serializable=False)
+                if not revision and after:
+                    anchor = await self._batch_of(after, _Head.from_item(next(iter(head_result), None)))
+                revision = head_result.revision
+                await move_anchor(anchor)
+                async with contextlib.aclosing(self._read_pages(after, None, move_anchor)) as pages:
                     async for page in pages:
                         after += len(page)
                         yield page
-                watch = self._client.watch(
-                    self._events_prefix, prefix=True, start_revision=revision + 1, filters=["nodelete"]
-                )
-                async with watch:
+                async with self._client.watch(self._events_prefix, prefix=True, start_revision=revision + 1) as watch:
                     async for change in watch:
+                        if anchor is not None and change.revision <= anchor.mod_revision:
+                            continue  # the read has seen it
+                        if change.kind == "delete":
+                            if anchor is not None and change.key == anchor.key:
+                                raise self._replaced_error(after)
+                            continue
+                        anchor = change.item
                         if page := self._decode(change.item, after):
                             after += len(page)
                             yield page
@@ -328,6 +358,17 @@ class EventLog:
                 if isinstance(error, Closed):
                     return
                 await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _batch_of(self, version: int, head: _Head) -> KeyValue | None:
+        if version > head.version:
+            text = "raftkv log %r: waiting for events after version %d, but the log has only %d; was it restored?"
+            LOG.warning(text, self._name, version, head.version)
+        start, end = self._batch_key(version), self._batch_key(version + BATCH_MAX)
+        return next(iter(await self._client.range(start, end, limit=1, serializable=False)), None)
+
+    def _replaced_error(self, version: int) -> ConditionFailed:
+        text = f"log {self._name!r} no longer has the events up to version {version}: it was removed or restored"
+        return ConditionFailed(text, code="LOG_REPLACED")
 
     # --- states -----------------------------------------------------------------------------------------------------
 

@@ -5,7 +5,8 @@
         ...
 
 `follow` reads the keys at revision n and then watches from revision n + 1, so it misses no change. The watch survives
-node failures. If unread events are compacted, `follow` reads the keys again and reports the differences.
+node failures. If unread events are compacted, or the cluster is wiped or restored, `follow` reads the keys again and
+reports the differences.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ import asyncio
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
+from raftkv.client.codecs import Decoder
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
 from raftkv.recipes.sync_async_checks import check_client
 
+T = TypeVar("T")
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a failed read
 
 
@@ -39,6 +42,10 @@ class FollowedKeys:
     def get(self, key: Text) -> KeyValue | None:
         """Return the item stored under `key`, or None if it does not exist."""
         return self.items.get(to_bytes(key, "key"))
+
+    def decode(self, codec: Decoder[T]) -> dict[str, T]:
+        """Return all values as `codec` reads them, by their keys as text: `config.decode(Json(Limits))`."""
+        return {item.key_text: item.decode(codec) for item in self.items.values()}
 
 
 async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:

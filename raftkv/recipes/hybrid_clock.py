@@ -15,7 +15,7 @@ from time import time_ns
 from typing import Final, NamedTuple
 
 from raftkv.client import ConditionFailed, ConfigError
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 
 COUNTER_MAX: Final = 99_999  # the string form of a timestamp has five digits for the counter
 _TIMESTAMP_PATTERN: Final = re.compile(r"([0-9]{14})-([0-9]{5})-([0-9a-f]{1,32})")
@@ -50,9 +50,9 @@ class HybridClock:
             limit. Without a limit, one wrong clock drags the timestamps of all machines into the future.
     """
 
-    def __init__(self, *, max_offset: float | None = 60.0) -> None:
+    def __init__(self, *, max_offset: Duration | None = 60.0) -> None:
         if max_offset is not None:
-            check_seconds("max_offset", max_offset)
+            max_offset = check_seconds("max_offset", max_offset)
         self._max_offset_s = max_offset
         self._random_id = secrets.token_hex(6)
         self._last_issued = (0, 0)  # (milliseconds, counter)

@@ -32,10 +32,11 @@ from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
 from raftkv.client import AsyncClient, ConditionFailed, ConfigError, DeadlineExceeded, InvalidRequest, LockTimeout
+from raftkv.client.codecs import to_plain
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.codec import Codec, encode
 from raftkv.recipes.names import id_as_text, recipe_key_prefix
@@ -63,9 +64,9 @@ def once(
     key: Selector,
     name: Text | None = None,
     fingerprint: Selector | None = None,
-    keep: float | None = KEEP_DEFAULT_S,
-    ttl: float = 10.0,
-    timeout: float | None = None,
+    keep: Duration | None = KEEP_DEFAULT_S,
+    ttl: Duration = 10.0,
+    timeout: Duration | None = None,
     codec: Codec = json,
     wait_until_stored: bool = True,
 ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
@@ -77,11 +78,11 @@ def once(
         key: selects the request id. Either a parameter name, or a callable that receives the call's arguments.
         name: functions with the same name share their answers. The default is the function's module and name.
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
-            The data must be JSON-serializable, and equal in all calls with the same id.
+            The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
         keep: seconds to keep an answer; None keeps it forever.
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
         timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
-        codec: encodes the answer. Every caller gets the decoded answer, including the first caller.
+        codec: encodes the answer, for example `Json(Receipt)`. Every caller gets the decoded answer, even the first.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
             The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
@@ -139,14 +140,14 @@ class OnceConfig:
         key: Selector,
         name: Text | None,
         fingerprint: Selector | None,
-        keep_s: float | None,
-        ttl_s: float,
-        timeout_s: float | None,
+        keep_s: Duration | None,
+        ttl_s: Duration,
+        timeout_s: Duration | None,
         codec: Codec,
     ) -> None:
-        check_ttl(ttl_s)
+        ttl_s = check_ttl(ttl_s)
         if timeout_s is not None:
-            check_seconds("timeout", timeout_s)
+            timeout_s = check_seconds("timeout", timeout_s)
         self.client = client
         self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
         if name is None:
@@ -176,7 +177,7 @@ class Request:
         self._must_release = False  # True from the claim until `store` takes over releasing the id
         self._fingerprint = ""
         if config.fingerprint_of is not None:
-            data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True)
+            data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True, default=to_plain)
             self._fingerprint = hashlib.sha256(data.encode()).hexdigest()[:32]
 
     @cancel_on_caller_deadline

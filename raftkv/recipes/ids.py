@@ -28,8 +28,9 @@ from raftkv.client import AsyncClient, ConfigError, LockLost, OutcomeUnknown, Ov
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import recipe_key_prefix, store_or_check_setting
+from raftkv.recipes.names import Named, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.ownership import Ownership, try_to_own
 from raftkv.recipes.shared_leases import in_background
 from raftkv.recipes.sync_async_checks import check_client
@@ -50,7 +51,7 @@ class IdParts(NamedTuple):
     sequence: int
 
 
-class Ids:
+class Ids(Named):
     """Generates ids that are unique across all processes using `name`. The ids of one instance strictly increase.
 
     Create one instance per process. The instance claims a worker number on first use, and keeps the number until the
@@ -61,12 +62,15 @@ class Ids:
         epoch: the zero point of the ids' timestamps. Must match in all processes. Timestamps overflow 69 years later.
     """
 
-    def __init__(self, client: AsyncClient, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = EPOCH) -> None:
-        check_ttl(ttl)
+    def __init__(
+        self, client: AsyncClient, name: Text = "ids", *, ttl: Duration = 10.0, epoch: datetime = EPOCH
+    ) -> None:
+        ttl = check_ttl(ttl)
         if getattr(epoch, "tzinfo", None) is None:
             raise ConfigError("epoch", f"{epoch!r} is not a datetime with a time zone")
         check_client(client, AsyncClient)
         self._client = client
+        self._name = name
         self._prefix = recipe_key_prefix(name, kind="ids")
         self._ttl_s = ttl
         self._epoch_ms = round(epoch.timestamp() * 1000)

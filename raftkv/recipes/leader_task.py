@@ -18,11 +18,23 @@ import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Self, TypeVar
 
-from raftkv.client import AsyncClient, Leadership, LockLost, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv.client import (
+    AsyncClient,
+    Closed,
+    ConfigError,
+    Leadership,
+    LockLost,
+    OutcomeUnknown,
+    RaftkvError,
+    Unavailable,
+)
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
+from raftkv.recipes.background import BackgroundTasks
+from raftkv.recipes.names import Named
 from raftkv.recipes.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
@@ -36,6 +48,7 @@ LOG: Final = logging.getLogger("raftkv")
 WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
+WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
 
 
 def is_outage(error: RaftkvError) -> bool:
@@ -43,8 +56,11 @@ def is_outage(error: RaftkvError) -> bool:
     return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
 
 
-class LeaderTask(Generic[T]):
+class LeaderTask(Named, Generic[T]):
     """Campaigns in an election, and runs `work` while this process is the leader.
+
+    Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
+    example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -64,7 +80,7 @@ class LeaderTask(Generic[T]):
         work: Callable[[Leadership], Awaitable[T]],
         *,
         value: Text = b"",
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> None:
         check_client(client, AsyncClient)
         check_runs_when_called("work", work)
@@ -74,6 +90,32 @@ class LeaderTask(Generic[T]):
         self._value = value
         self._leadership: Leadership | None = None
         self._times_led = 0
+        self._background: BackgroundTasks | None = None
+
+    async def __aenter__(self) -> Self:
+        if self._background is not None:
+            raise ConfigError("task", f"{self._name!r} is already running")
+        self._background = BackgroundTasks(f"raftkv leader task {self._name!r}")
+        self._background.start(self._run_until_done())
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        background, self._background = self._background, None
+        assert background is not None
+        await background.stop()
+
+    async def _run_until_done(self) -> None:
+        while True:
+            try:
+                await self.run()
+            except Closed:
+                return
+            except Exception:
+                LOG.exception(WORK_FAILED_LOG_FORMAT, self._name)
+                if not being_cancelled():
+                    await asyncio.sleep(PAUSE_MAX_S)
+                    continue
+            return
 
     @property
     def leading(self) -> bool:

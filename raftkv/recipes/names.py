@@ -17,6 +17,15 @@ WRITE_ATTEMPTS_MAX = 20  # how often an idempotent write is tried while its outc
 ID_BYTES_MAX = 1024
 
 
+class Named:
+    """A recipe that shows its name in its repr."""
+
+    _name: Text
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name!r}>"
+
+
 def recipe_key_prefix(name: Text, kind: str) -> bytes:
     """Return the prefix `<name>/.<kind>/` of a recipe's keys.
 

@@ -31,8 +31,9 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
+from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.txn import Branches, Comparison, Op  # `Branches` is an etcd transaction
-from raftkv.recipes.shared_leases import RetentionLeases, WorkerLease, in_background, worker_lease
+from raftkv.recipes.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
 from raftkv.recipes.transactions import commit_with_retries, items_from_gets
 from raftkv.recipes.waiting import is_delete, wait_for_event
 
@@ -60,6 +61,7 @@ async def try_to_own(
     *,
     only_if_new: bool = False,
     share_lease: bool = True,
+    ops: Sequence[Op] = (),
 ) -> Ownership | NotOwned:
     """Read a record, and claim it unless another worker owns it.
 
@@ -67,14 +69,15 @@ async def try_to_own(
         ttl_s: the TTL of the worker's lease.
         only_if_new: claim the record only if it does not exist yet.
         share_lease: use the same lease as the other ownerships of `client`. Pass False for a long-lived ownership.
+        ops: executed together with a successful claim.
     """
     while True:
         # A `WorkerLease` is reference-counted. Once it is `retired`, it is revoked as soon as the count drops to 0.
-        lease = worker_lease(client, ttl_s) if share_lease else WorkerLease(client, ttl_s)
+        lease = worker_lease(client, ttl_s, owner_key) if share_lease else WorkerLease(client, ttl_s)
         lease.retired = not share_lease  # an unshared lease ends with this ownership
         await lease.add_reference()  # also waits until the lease is granted
         try:
-            return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new)
+            return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new, ops)
         except LeaseNotFound:
             continue  # the lease was revoked without the client noticing; the next iteration gets a new lease
 
@@ -98,13 +101,13 @@ class Ownership:
         self.token: Final = secrets.token_hex(12)
         self.record: bytes | None = None
 
-    async def try_claim(self, only_if_new: bool) -> Ownership | NotOwned:
-        """Read the record, and claim it unless another worker owns it. See `try_to_own` for `only_if_new`."""
+    async def try_claim(self, only_if_new: bool, ops: Sequence[Op] = ()) -> Ownership | NotOwned:
+        """Read the record, and claim it unless another worker owns it. See `try_to_own` for the arguments."""
         must_be_absent = (self._owner_key, self._record_key) if only_if_new else (self._owner_key,)
         reads = Get(self._owner_key), Get(self._record_key)
         put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
         branches = Branches(
-            when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *reads), otherwise=reads
+            when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *ops, *reads), otherwise=reads
         )
         try:
             result = await commit_with_retries(self._client, branches)  # retries after a lost response
@@ -175,17 +178,15 @@ class Ownership:
         )
         guards = [condition for condition in conditions if isinstance(condition, Guard)]
         extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
-        record_lease_replaced = False
+
+        async def commit(lease: SharedLease) -> int:
+            put = Put(self._record_key, value, lease=lease.id)
+            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
+
         while True:
             try:
-                put = Put(self._record_key, value, lease=await retention_leases.lease_id() if retention_leases else 0)
-                revision = await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
+                revision = await (retention_leases.write(commit) if retention_leases else commit(NO_LEASE))
                 break
-            except LeaseNotFound:
-                if retention_leases is None or record_lease_replaced:
-                    raise  # the record has no lease or a brand-new one, so the missing lease is one that `ops` names
-                retention_leases.discard_current_lease()  # the next `lease_id` call grants a new lease
-                record_lease_replaced = True
             except (Unavailable, OutcomeUnknown) as error:
                 if error.code == "NO_SPACE":
                     raise  # waiting does not help

@@ -17,6 +17,11 @@ An item id is `<priority>/<revision before the put><random suffix>`. The priorit
     <name>/.queue/all/item/<item id>        an item
     <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
     <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
+    <name>/.queue/spare                     room for a claim under a quota; see `spare_room`
+    <name>/.queue/dlq/...                   the dead letters, with keys like those under `all/`
+
+Each claim also rewrites the item, so the item's version counts its deliveries. An item is delayed by a claim whose
+lease nobody renews.
 
 Each `put` first reads the cluster's revision linearizably, and includes that revision in the item's key. If put A
 completes before put B starts, A's item therefore sorts first among equal priorities. A shared counter would give the
@@ -29,11 +34,14 @@ of that lock watches for items, so a new item wakes just one consumer.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import copy
 import logging
+import math
 import secrets
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, Self, TypeVar
 
 from raftkv.client import (
     DEFAULT,
@@ -49,16 +57,20 @@ from raftkv.client import (
     LockTimeout,
     OutcomeUnknown,
     Put,
+    QuotaExceeded,
     RaftkvError,
     RangeResult,
 )
+from raftkv.client.codecs import Decoder
+from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import TimeoutArg, check_seconds
+from raftkv.client.keys import Text, prefix_end
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
 from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
-from raftkv.recipes.names import WRITE_ATTEMPTS_MAX, recipe_key_prefix
+from raftkv.recipes.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
-from raftkv.recipes.shared_leases import in_background
+from raftkv.recipes.shared_leases import RetentionLeases, in_background
+from raftkv.recipes.spare_room import keep_room
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import Deadline, wait_for_event
 
@@ -68,6 +80,12 @@ PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted
 LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
 RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock
+SPARE_BYTES: Final = 256  # enough for a claim whose `owner` has 200 bytes
+QUOTA_POLL_S: Final = 0.25  # room may come from keys that the queue does not watch
+QUOTA_WARNING_AFTER_S: Final = 10.0
+DELAY_SLACK: Final = 0.02
+OPS_WITH_SPARE_MAX: Final = 100  # a larger transaction may have no room for further operations
+DELIVERIES_MAX: Final = 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,53 +101,87 @@ class Item:
         """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.value.decode()
 
+    def decode(self, codec: Decoder[T]) -> T:
+        """Return the value as `codec` reads it, for example `item.decode(Json(Order))`."""
+        return codec.loads(self.value)
 
-class Queue:
+
+class Queue(Named):
     """A named queue.
 
     Args:
         client: a client of a raftkv or etcd cluster.
         name: processes that use the same name share the queue.
+        retry_delay: after a consumer has failed or released its claim, the item waits this many seconds while later
+            items are handed out.
+        max_deliveries: an item that was taken this often without success moves to `dead_letters`. None is no limit.
     """
 
     _key_kind = "queue"  # part of the key prefix
 
-    def __init__(self, client: AsyncClient, name: Text) -> None:
+    def __init__(
+        self, client: AsyncClient, name: Text, *, retry_delay: Duration = 0.0, max_deliveries: int | None = None
+    ) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
-        key_prefix = recipe_key_prefix(name, kind=self._key_kind)
-        self._watch_prefix = key_prefix + b"all/"  # items and claims, so that one watch sees both
-        self._items_prefix = key_prefix + b"all/item/"
-        self._claims_prefix = key_prefix + b"all/claim/"
-        self._line_lock_name = key_prefix + b"line"
+        self._retry_delay_s = check_seconds("retry_delay", retry_delay, allow_zero=True)
+        self._max_deliveries = max_deliveries
+        if max_deliveries is not None:
+            check_count("max_deliveries", max_deliveries, DELIVERIES_MAX)
+        self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
+        self._spare_key = self._key_prefix + b"spare"
+        self._use_keys(b"all/", b"line")
         # Strong references to the tasks that release the line lock.
         self._release_tasks: set[asyncio.Task[None]] = set()
 
-    async def put(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> bytes:
+    def _use_keys(self, part: bytes, line: bytes) -> None:
+        self._watch_prefix = self._key_prefix + part  # items and claims, so that one watch sees both
+        self._items_prefix = self._watch_prefix + b"item/"
+        self._claims_prefix = self._watch_prefix + b"claim/"
+        self._line_lock_name = self._key_prefix + line
+
+    @property
+    def dead_letters(self) -> Self:
+        """The queue of the items that have used up `max_deliveries`. They keep their ids, and stay until taken."""
+        queue = copy.copy(self)
+        queue._max_deliveries = None
+        queue._use_keys(b"dlq/", b"dlq-line")  # as long as "all/", so that a move needs no room under a quota
+        return queue
+
+    async def put(self, value: Text, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
         """Add an item. Return its id.
 
+        Args:
+            delay: hand out the item only after this many seconds, or up to 2% later.
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
         """
-        return await self._put(priority=b"0", value=value, timeout=timeout)
+        return await self._put(b"0", value, delay, timeout)
 
-    async def _put(self, priority: bytes, value: Text, timeout: TimeoutArg) -> bytes:
+    async def _put(self, priority: bytes, value: Text, delay: Duration, timeout: TimeoutArg) -> bytes:
+        delay_s = check_seconds("delay", delay, allow_zero=True)
         read_result = await self._client.range(self._items_prefix, count_only=True, serializable=False, timeout=timeout)
         id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
-        await self._client.put(self._items_prefix + id, value, timeout=timeout)
+        ops = (Put(self._items_prefix + id, value), keep_room(self._spare_key, SPARE_BYTES))
+
+        async def write(lease: SharedLease) -> None:
+            delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
+            await self._client.commit(Branches(then=(*ops, *delaying)), timeout=timeout)
+
+        await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
         return id
 
     async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
-        """Return how many items there are, including those that are claimed."""
+        """Return how many items there are, including those that are claimed or delayed."""
         read_result = await self._client.range(
             self._items_prefix, prefix=True, count_only=True, serializable=False, timeout=timeout
         )
         return read_result.count
 
     @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
-    async def get(self, *, timeout: float | None = None) -> Item:
+    async def get(self, *, timeout: Duration | None = None) -> Item:
         """Remove the first item and return it.
 
         If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
@@ -143,7 +195,7 @@ class Queue:
             Unavailable: the cluster was unreachable. Nothing was removed.
         """
         if timeout is not None:
-            check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout)
 
         removal: asyncio.Task[Item | None] | None = None
 
@@ -165,7 +217,8 @@ class Queue:
         """Remove and return an item. Return None if another consumer has claimed or removed it."""
         exists = Key(item.key).create_revision == item.create_revision
         is_free = Key(self.claim_of(item.key)).create_revision == 0
-        result = await self._client.commit(Branches(when=(exists, is_free), then=(Get(item.key), Delete(item.key))))
+        ops = (Get(item.key), Delete(item.key), Delete(self._spare_key))
+        result = await self._client.commit(Branches(when=(exists, is_free), then=ops))
         if not result.succeeded:
             return None
         read_result = result.results[0]
@@ -186,7 +239,7 @@ class Queue:
 
         self._client.delay_close(in_background(restore()), PUT_BACK_WAIT_S)
 
-    def take(self, *, ttl: float = 10.0, owner: Text = b"", timeout: float | None = None) -> Claim:
+    def take(self, *, ttl: Duration = 10.0, owner: Text = b"", timeout: Duration | None = None) -> Claim:
         """Claim the first free item. Use the result in `async with`, or call its `acquire` and then its `done`.
 
         Args:
@@ -220,6 +273,19 @@ class Queue:
             place: for `take`, the *acquisition* (the lease and key) of the `Claim` that is waiting for an item. If that
                 lease is lost, `obtain` raises LockLost. `get` passes None.
         """
+        try:
+            return await self._obtain_in_line(attempt, deadline, place)
+        except QuotaExceeded:
+            if place is not None and not place.may_wait:
+                raise
+        # A place in the line is a key too, and would take the room that a claim needs.
+        result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=True)
+        assert result is not None, "there is no line lock to lose"
+        return result
+
+    async def _obtain_in_line(
+        self, attempt: Callable[[KeyValue], Awaitable[T | None]], deadline: Deadline, place: RecipeAcquisition | None
+    ) -> T:
         item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
         if attempt_result is None and place is not None and not place.may_wait:
@@ -251,17 +317,30 @@ class Queue:
         deadline: Deadline,
         acquisition: RecipeAcquisition | None,
         line_lost: asyncio.Event,
+        *,
+        is_full: bool = False,
     ) -> T | None:
         """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
 
         Args:
             acquisition: the `place` argument of `obtain`.
             line_lost: set when the line lock is lost.
+            is_full: a quota has refused a key. Wait for room instead of raising QuotaExceeded.
         """
+        warn_at = asyncio.get_running_loop().time() + QUOTA_WARNING_AFTER_S
         while not line_lost.is_set():
             item, revision = await self._first_free_item()
             if item is not None:
-                attempt_result = await attempt(item)
+                try:
+                    attempt_result = await attempt(item)
+                except QuotaExceeded as error:
+                    if not is_full:
+                        raise
+                    if asyncio.get_running_loop().time() > warn_at:
+                        warn_at = math.inf
+                        LOG.warning("raftkv queue %r: waiting for room to claim an item: %s", self._name, error)
+                    await asyncio.sleep(QUOTA_POLL_S)
+                    continue
                 if attempt_result is not None:
                     return attempt_result
                 continue
@@ -283,7 +362,9 @@ class Queue:
 
     def _may_free_item(self, event: Event) -> bool:
         """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
-        return event.key.startswith(self._items_prefix if event.kind == "put" else self._claims_prefix)
+        if event.kind == "put":
+            return event.item.version == 1 and event.key.startswith(self._items_prefix)  # later puts come with a claim
+        return event.key.startswith(self._claims_prefix)
 
     def _no_item_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"timed out waiting for an item from queue {self._name!r}", code="QUEUE_EMPTY")
@@ -312,11 +393,27 @@ async def _release_line_lock(line_lock: Lock) -> None:
         return  # the lock was already lost, or will expire with its lease
 
 
+class _ClaimAcquisition(RecipeAcquisition):
+    """The lease and key of a claim. Releasing it means that the item was not processed."""
+
+    on_failure: Callable[[_ClaimAcquisition, TimeoutArg], Awaitable[None]]
+
+    async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
+        self._stop_holding()
+        try:
+            with no_deadline(), contextlib.suppress(RaftkvError):  # the item is then free without a delay
+                await self.on_failure(self, timeout)
+        except BaseException:
+            self.lease.abandon()
+            raise
+        await super().release(timeout)
+
+
 class Claim(RecipeLock):
     """A claim on an item, created by `Queue.take`: while it is held, no other consumer gets the item.
 
     If the `async with` body ends without an error, the item is removed. After an error, or if the claim is lost, the
-    item is free again.
+    item is free again. `Queue` can delay it, or move it to the dead letters.
 
     A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
     """
@@ -324,12 +421,14 @@ class Claim(RecipeLock):
     _noun_in_errors = "queue"  # as in "queue 'jobs' was not free"
 
     def __init__(
-        self, client: AsyncClient, queue: Queue, name: Text, ttl_s: float, owner: Text, timeout: float | None
+        self, client: AsyncClient, queue: Queue, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         self._queue = queue
         self._item: Item | None = None  # None until an item was claimed
         self._item_key = b""  # the key that holds `_item`; the claim has a key of its own
+        self._deliveries = 0
+        self._next_item_key = b""  # of the item after ours, if there was one
 
     @property
     def item(self) -> Item:
@@ -343,6 +442,20 @@ class Claim(RecipeLock):
         """The item's value."""
         return self.item.value
 
+    @property
+    def deliveries(self) -> int:
+        """How often the item was taken, including this time."""
+        self._current_acquisition()
+        return self._deliveries
+
+    def _unacquired_copy(self) -> Self:
+        raise TypeError("a claim cannot decorate a function, which would not get the item")
+
+    def _new_acquisition(self) -> RecipeAcquisition:
+        acquisition = _ClaimAcquisition(self._client, self._ttl_s, self._owner)
+        acquisition.on_failure = self._on_failure
+        return acquisition
+
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
         """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
 
@@ -354,13 +467,24 @@ class Claim(RecipeLock):
 
     async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
         acquisition.raise_if_lost()
-        acquisition.key = self._queue.claim_of(item.key)
+        queue = self._queue
+        acquisition.key = queue.claim_of(item.key)
         exists = Key(item.key).create_revision == item.create_revision
         is_free = Key(acquisition.key).create_revision == 0
-        reads = (Get(acquisition.key), Get(item.key))
-        put = Put(acquisition.key, acquisition.value, lease=acquisition.lease.id)
-        result = await acquisition.commit(Branches(when=(exists, is_free), then=(put, *reads), otherwise=reads))
-        claim, item_result = result.results[-2:]
+        if self._is_last_delivery(item.version - 1):  # that consumer has died, or was cancelled
+            if (stored := await self._client.get(item.key, serializable=False)) is not None:
+                await acquisition.commit(Branches(when=(exists, is_free), then=self._move_to_dead_letters(stored)))
+            return False
+        get_next = Get(item.key + b"\0", prefix_end(queue._items_prefix), limit=1, keys_only=True)
+        reads = (get_next, Get(acquisition.key), Get(item.key))
+        writes = (
+            Put(acquisition.key, acquisition.value, lease=acquisition.lease.id),
+            Put(item.key, ignore_value=True, ignore_lease=True),
+            Delete(queue._spare_key),
+        )
+        result = await acquisition.commit(Branches(when=(exists, is_free), then=(*writes, *reads), otherwise=reads))
+        next_result, claim, item_result = result.results[-3:]
+        assert isinstance(next_result, RangeResult), "a Get must return a RangeResult"
         assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
         assert isinstance(item_result, RangeResult), "a Get must return a RangeResult"
         # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
@@ -369,8 +493,38 @@ class Claim(RecipeLock):
             return False
         acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
         self._item = self._queue.item(item_result.items[0])
-        self._item_key = item.key
+        self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
+        self._next_item_key = next_result.items[0].key if next_result else b""
         return True
+
+    def _is_last_delivery(self, deliveries: int) -> bool:
+        return self._queue._max_deliveries is not None and deliveries >= self._queue._max_deliveries
+
+    def _move_to_dead_letters(self, stored: KeyValue | Item) -> tuple[Op, ...]:
+        queue = self._queue
+        item = stored if isinstance(stored, Item) else queue.item(stored)
+        LOG.warning("raftkv queue %r: item %r has failed too often, and becomes a dead letter", self._name, item.id)
+        return Delete(queue._items_prefix + item.id), Put(queue.dead_letters._items_prefix + item.id, item.value)
+
+    def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
+        """Return the operation that turns the claim's room into a spare. A queue above its quota has no other."""
+        spare_key = self._queue._spare_key
+        return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))
+
+    async def _on_failure(self, acquisition: RecipeAcquisition, timeout: TimeoutArg) -> None:
+        """End the claim on an item that stays unprocessed."""
+        assert self._item is not None, "a held claim must have an item"
+        is_last = self._is_last_delivery(self._deliveries)
+        moves = self._move_to_dead_letters(self._item) if is_last else ()
+
+        async def write(lease: SharedLease) -> None:
+            claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
+            ops: tuple[Op, ...] = (Delete(acquisition.key), self._room_of(acquisition), *moves)
+            ops = (Put(acquisition.key, lease=lease.id),) if lease.id else ops
+            await self._client.commit(Branches(when=(claim_is_ours,), then=ops), timeout=timeout)
+
+        delay_s = None if is_last else self._queue._retry_delay_s or None
+        await RetentionLeases(self._client, delay_s, DELAY_SLACK).write(write)
 
     async def done(self, *ops: Op) -> None:
         """Remove the item and execute `ops` in one transaction: `await job.done(Put("result", ...))`.
@@ -400,6 +554,11 @@ class Claim(RecipeLock):
 
     async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
         claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
+        spare: Op = Delete(self._queue._spare_key)  # an empty queue has no keys
+        if self._next_item_key:
+            has_next = Key(self._next_item_key).version > 0
+            spare = Branches(when=(has_next,), then=(self._room_of(acquisition),), otherwise=(spare,))
+        ops = (*ops, spare) if len(ops) <= OPS_WITH_SPARE_MAX else ops
         branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
         unknown_outcome: OutcomeUnknown | None = None
         for _ in range(WRITE_ATTEMPTS_MAX):

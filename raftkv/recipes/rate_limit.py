@@ -13,17 +13,22 @@ waiting call. It then borrows a new batch, whose size depends on the recent dema
 The bucket stores the time of its last refill. A process reads its wall clock only once, and then counts time with a
 monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
 and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
+
+The key has a lease, so an idle bucket goes away once it is full anyway. The lease is also the clock that tells a new
+process how much time has passed since a bucket was written by a process whose clock is ahead.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import random
 import secrets
 import threading
 import time
+from functools import partial
 from typing import Final, NamedTuple
 
 from raftkv.client import (
@@ -31,18 +36,22 @@ from raftkv.client import (
     ConditionFailed,
     ConfigError,
     DeadlineExceeded,
+    InvalidRequest,
+    LeaseNotFound,
     OutcomeUnknown,
     Retry,
     Unavailable,
     clock,  # `clock.now()` is the monotonic time in seconds
 )
 from raftkv.client.calls.retry import backoff_s
+from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import check_count, recipe_key_prefix
+from raftkv.recipes.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.token_bucket import TokenBucket
 from raftkv.recipes.waiting import raise_on_timeout
@@ -55,6 +64,9 @@ BATCH_INTERVAL_S: Final = 0.1
 RETURN_UNUSED_AFTER_S: Final = 0.25  # unused tokens are returned after this time
 BATCH_TTL_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
 BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand since the last exchange
+KEEP_MIN_S: Final = 600  # an idle bucket stays at least this long, so a busy one needs a new lease once a minute
+KEEP_MAX_S: Final = 10**9  # a bucket that takes longer to fill has no lease
+CLOCK_AHEAD_S: Final = 0.25  # a bucket's time that is further ahead than this is checked against its lease
 CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
 
 
@@ -63,12 +75,13 @@ class _StoredBucket(NamedTuple):
 
     value: bytes
     revision: int
+    lease: int = 0
 
 
 _NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key that does not exist
 
 
-class RateLimit:
+class RateLimit(Named):
     """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
 
     Args:
@@ -87,13 +100,13 @@ class RateLimit:
         name: Text,
         rate: int,
         *,
-        per: float = 1.0,
+        per: Duration = 1.0,
         burst: int | None = None,
-        timeout: float = 2.0,
+        timeout: Duration = 2.0,
         fail_open: bool = False,
     ) -> None:
-        check_seconds("per", per)
-        check_seconds("timeout", timeout)
+        per = check_seconds("per", per)
+        timeout = check_seconds("timeout", timeout)
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
@@ -102,6 +115,8 @@ class RateLimit:
         self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
         # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
         self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
+        keep_s = max(KEEP_MIN_S, self._burst / self._rate + BATCH_TTL_S)
+        self._leases = RetentionLeases(client, keep_s if keep_s < KEEP_MAX_S else None)
         self._timeout_s = timeout
         self._fail_open = fail_open
         self._clock_offset_s = time.time() - clock.now()  # the process's time is `clock.now() + _clock_offset_s`
@@ -135,7 +150,7 @@ class RateLimit:
         return await self._decide_by_exchange(cost) if local_decision is None else local_decision
 
     @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
-    async def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
+    async def acquire(self, cost: int = 1, *, timeout: Duration | None = None) -> None:
         """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
 
         Raises:
@@ -144,7 +159,7 @@ class RateLimit:
         """
         check_count("cost", cost, self._burst)
         if timeout is not None:
-            check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout)
         message = f"the rate limit {self._name!r} did not allow the call"
         async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
             while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
@@ -245,13 +260,12 @@ class RateLimit:
         conflicts = 0
         while True:
             try:
-                batch_size = await self._exchange(holder_id, unused_tokens, requested_tokens)
+                exchange = partial(self._exchange, holder_id, unused_tokens, requested_tokens)
+                batch_size = await self._leases.write(exchange, self._timeout_s)
             except ConditionFailed as conflict:
                 self._is_unreachable = False
-                current_item = conflict.current
-                self._cached_bucket = (
-                    _NO_BUCKET if current_item is None else _StoredBucket(current_item.value, current_item.mod_revision)
-                )
+                item = conflict.current
+                self._cached_bucket = _StoredBucket(item.value, item.mod_revision, item.lease) if item else _NO_BUCKET
                 if clock.now() > retry_deadline:
                     # Heavy contention means overload, not an outage: deny even with `fail_open`.
                     self._resolve_waiters([(waiter, False) for _, waiter in self._waiters])
@@ -271,21 +285,30 @@ class RateLimit:
                 self._is_unreachable = False
                 return batch_size > 0
 
-    async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int) -> int:
+    async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int, lease: SharedLease) -> int:
         """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
+        bucket = self._decode_bucket(clock.now())
+        if (
+            bucket.expires
+            and self._cached_bucket.lease
+            and bucket.time > clock.now() + self._clock_offset_s + CLOCK_AHEAD_S
+        ):
+            await self._set_clock_by_lease(bucket.expires)
         now = clock.now()
-        bucket = self._decode_bucket(now)
         self._clock_offset_s = max(self._clock_offset_s, bucket.time - now)
         bucket.advance(now + self._clock_offset_s)  # refills the bucket
         bucket.close_batch(holder_id, unused_tokens)  # returns the rest of our previous batch
         decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
         # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
         size = bucket.lend(holder_id, requested_tokens, BATCH_TTL_S) if all(allowed for _, allowed in decisions) else 0
+        lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
+        expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
+        bucket.expires = max(expires, bucket.expires) if lease.id == self._cached_bucket.lease else expires
         value = bucket.encode().encode()  # to text, then to bytes
         put_result = await self._client.put(
-            self._key, value, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
+            self._key, value, lease=lease.id, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
         )
-        self._cached_bucket = _StoredBucket(value, put_result.revision)
+        self._cached_bucket = _StoredBucket(value, put_result.revision, lease.id)
         with self._lock:
             self._batch_tokens, self._bucket_tokens, self._last_exchange_sent_at = size, bucket.tokens, now
             self._last_response_at = clock.now()
@@ -294,6 +317,15 @@ class RateLimit:
         self._resolve_waiters(decisions)
         return size
 
+    async def _set_clock_by_lease(self, expires: float) -> None:
+        """Advance our clock to what the last writer's clock shows at least. A lease never counts down too fast."""
+        with contextlib.suppress(LeaseNotFound, InvalidRequest):
+            remaining_s = (
+                await self._client.lease_info(self._cached_bucket.lease, timeout=self._timeout_s)
+            ).remaining_s
+            remaining_s += 1.0 if remaining_s.is_integer() else 0.001  # etcd rounds down to seconds
+            self._clock_offset_s = max(self._clock_offset_s, expires - remaining_s - clock.now())
+
     @staticmethod
     def _resolve_waiters(decisions: list[tuple[asyncio.Future[bool], bool]]) -> None:
         for waiter, allowed in decisions:
@@ -301,7 +333,7 @@ class RateLimit:
                 waiter.set_result(allowed)
 
     def _decode_bucket(self, now: float) -> TokenBucket:
-        value, revision = self._cached_bucket
+        value, revision, _ = self._cached_bucket
         if not revision:
             return TokenBucket(self._rate, self._burst, tokens=self._burst, time=now + self._clock_offset_s)
         try:

@@ -17,13 +17,14 @@ from __future__ import annotations
 
 from raftkv.client import AsyncClient
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.client.options import Duration
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_delete
 
 
-class ReadWriteLock:
+class ReadWriteLock(Named):
     """A named read-write lock.
 
     Args:
@@ -32,18 +33,18 @@ class ReadWriteLock:
         ttl: seconds after which an unresponsive holder loses the lock.
     """
 
-    def __init__(self, client: AsyncClient, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, client: AsyncClient, name: Text, ttl: Duration = 10.0) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
         self._key_prefix = recipe_key_prefix(name, kind="rwlock")
         self._ttl_s = ttl
 
-    def read(self, *, owner: Text = b"", timeout: float | None = None) -> ReadLock:
+    def read(self, *, owner: Text = b"", timeout: Duration | None = None) -> ReadLock:
         """Return the lock for a reader. Takes the arguments of `write`."""
         return ReadLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)
 
-    def write(self, *, owner: Text = b"", timeout: float | None = None) -> WriteLock:
+    def write(self, *, owner: Text = b"", timeout: Duration | None = None) -> WriteLock:
         """Return the lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
 
         Args:
@@ -67,7 +68,7 @@ class _ReadOrWriteLock(RecipeLock):
     _noun_in_errors = "read-write lock"
 
     def __init__(
-        self, client: AsyncClient, root: bytes, name: Text, ttl_s: float, owner: Text, timeout: float | None
+        self, client: AsyncClient, root: bytes, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         self._key_prefix = root  # the prefix of the keys of all readers and writers

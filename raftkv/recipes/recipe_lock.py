@@ -29,7 +29,7 @@ from raftkv.client import (
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Default, check_seconds
+from raftkv.client.options import Default, Duration, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.sync_async_checks import check_client
@@ -189,13 +189,12 @@ class RecipeAcquisition(Acquisition):
 class RecipeLock(BaseLock[RecipeAcquisition]):
     """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
 
-    def __init__(self, client: AsyncClient, name: Text, ttl_s: float, owner: Text, timeout: float | None) -> None:
+    def __init__(self, client: AsyncClient, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None) -> None:
         check_client(client, AsyncClient)
         # All users of one `name` share the lock. `ttl_s` is our lease's TTL, and `owner` becomes the value of our key.
         super().__init__(name, ttl_s, owner)
-        _check_timeout(timeout)
         self._client = client
-        self._timeout_s = timeout
+        self._timeout_s = _check_timeout(timeout)
 
     @abc.abstractmethod
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
@@ -204,7 +203,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         The lease is granted before this call. Raises LockLost if the lease is lost.
         """
 
-    async def acquire(self, *, timeout: float | Default | None = DEFAULT) -> Self:
+    async def acquire(self, *, timeout: Duration | Default | None = DEFAULT) -> Self:
         """Wait for the lock, and hold it until `release`.
 
         Args:
@@ -215,8 +214,7 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
             LockLost: the lease expired during the wait.
             Unavailable: the cluster did not respond in time.
         """
-        timeout_s = self._timeout_s if isinstance(timeout, Default) else timeout
-        _check_timeout(timeout_s)
+        timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
         await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
         return self
 
@@ -243,6 +241,5 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         acquisition.mark_held()  # also starts monitoring the lease and the key
 
 
-def _check_timeout(timeout_s: float | None) -> None:
-    if timeout_s is not None and (timeout_s != 0 or timeout_s is False):
-        check_seconds("timeout", timeout_s)
+def _check_timeout(timeout: Duration | None) -> float | None:
+    return None if timeout is None else check_seconds("timeout", timeout, allow_zero=True)

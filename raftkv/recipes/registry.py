@@ -46,10 +46,10 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.client.options import TimeoutArg  # the value `DEFAULT` selects the client's own timeout
+from raftkv.client.options import Duration, TimeoutArg  # the value `DEFAULT` selects the client's own timeout
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
 from raftkv.recipes.following import follow
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.recipe_lock import RecipeAcquisition
 from raftkv.recipes.sync_async_checks import check_client
 
@@ -74,7 +74,7 @@ class Instance:
         return json.dumps({"address": self.address, "metadata": dict(self.metadata)}, sort_keys=True).encode()
 
 
-class Registry:
+class Registry(Named):
     """A named service registry.
 
     Args:
@@ -85,6 +85,7 @@ class Registry:
     def __init__(self, client: AsyncClient, name: Text = "services") -> None:
         check_client(client, AsyncClient)
         self._client = client
+        self._name = name
         self._key_prefix = recipe_key_prefix(name, kind="registry")
 
     def register(
@@ -94,7 +95,7 @@ class Registry:
         *,
         id: str | None = None,
         metadata: Mapping[str, str] | None = None,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> Registration:
         """Register an instance: `async with registry.register("billing", "10.0.0.7:8080"):`.
 
@@ -169,8 +170,8 @@ class Registration:
             failures of the same class are logged once.
     """
 
-    def __init__(self, client: AsyncClient, key: bytes, instance: Instance, ttl_s: float) -> None:
-        check_ttl(ttl_s)
+    def __init__(self, client: AsyncClient, key: bytes, instance: Instance, ttl_s: Duration) -> None:
+        ttl_s = check_ttl(ttl_s)
         self._client = client
         self._key = key
         self._instance = instance

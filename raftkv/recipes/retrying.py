@@ -26,7 +26,7 @@ from typing import Final, Self
 from raftkv.client import ConfigError, OutcomeUnknown, Retry, Unavailable
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import Action, decide_retry
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.deadlines import DeadlineBlock, TimeIsUp, remaining_s
 from raftkv.recipes.wrapping import (
@@ -51,8 +51,8 @@ def retry(
     *,
     on: ExceptionFilter = (),
     idempotent: bool = False,
-    timeout: float | None = 30.0,
-    attempt_timeout: float | None = None,
+    timeout: Duration | None = 30.0,
+    attempt_timeout: Duration | None = None,
     breaker: CircuitBreaker | None = None,
     interrupt: bool = False,
 ) -> Retrying:
@@ -74,15 +74,12 @@ def retry(
     """
     if type(policy) is not Retry:
         raise ConfigError("policy", f"{policy!r} is not a raftkv.Retry; as a decorator, write @retry()")
-    for field, seconds in (("timeout", timeout), ("attempt_timeout", attempt_timeout)):
-        if seconds is not None:
-            check_seconds(field, seconds)
     return Retrying(
         policy,
         exception_predicate(on),
         idempotent,
-        timeout or math.inf,
-        attempt_timeout or math.inf,
+        math.inf if timeout is None else check_seconds("timeout", timeout),
+        math.inf if attempt_timeout is None else check_seconds("attempt_timeout", attempt_timeout),
         breaker,
         interrupt,
     )

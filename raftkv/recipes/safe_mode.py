@@ -20,7 +20,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.deadlines import as_failure
 from raftkv.recipes.names import check_count
 from raftkv.recipes.sync_async_checks import is_async
@@ -58,17 +58,17 @@ class SafeMode:
         self,
         name: str,
         *,
-        slow: float = 2.0,
+        slow: Duration = 2.0,
         bad_calls: int = 3,
-        within: float | None = None,
-        healthy: float = 10.0,
-        probe_every: float = 1.0,
+        within: Duration | None = None,
+        healthy: Duration = 10.0,
+        probe_every: Duration = 1.0,
         on: ExceptionFilter = Exception,
     ) -> None:
-        for field, seconds in (("slow", slow), ("healthy", healthy), ("probe_every", probe_every)):
-            check_seconds(field, seconds)
+        slow, healthy = check_seconds("slow", slow), check_seconds("healthy", healthy)
+        probe_every = check_seconds("probe_every", probe_every)
         if within is not None:
-            check_seconds("within", within)
+            within = check_seconds("within", within)
         self.name = name
         self._slow_s, self._within_s, self._healthy_s, self._probe_every_s = slow, within, healthy, probe_every
         self._is_failure = exception_predicate(on)

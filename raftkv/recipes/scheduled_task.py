@@ -24,13 +24,12 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
-from typing import Final, NoReturn, TypeVar
+from datetime import UTC, datetime, tzinfo
+from typing import Final, NoReturn, Self, TypeVar
 
 from raftkv.client import (
     AsyncClient,
     ConditionFailed,
-    ConfigError,
     Guard,
     Leadership,
     LockLost,
@@ -39,16 +38,15 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration
 from raftkv.recipes.leader_task import LeaderTask  # runs a function while this process leads an election
-from raftkv.recipes.names import recipe_key_prefix
+from raftkv.recipes.names import Named, recipe_key_prefix
 from raftkv.recipes.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.timetables import Timetable, timetable
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
-UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # scheduled times are counted from here
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule: the work for %s failed"
-EVERY_MIN_S: Final = 0.01
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
 
@@ -68,40 +66,29 @@ class Schedule:
 
     The thread-based version of `ScheduledTask` uses this class too.
 
-    `name`, `every_s` and `offset_s` are the task's `name`, `every` and `offset`. A `guard` argument is the leader's
-    guard, as in `ScheduledRun`.
+    A `guard` argument is the leader's guard, as in `ScheduledRun`.
 
     Attributes:
         election_name: the name of the election whose leader does the work.
     """
 
-    def __init__(self, client: AsyncClient, name: Text, every_s: float, offset_s: float) -> None:
-        check_client(client, AsyncClient)
-        check_seconds("every", every_s)
-        if every_s < EVERY_MIN_S:
-            raise ConfigError("every", f"{every_s!r} is less than {EVERY_MIN_S:g} s")
-        if not 0 <= offset_s < every_s:
-            raise ConfigError("offset", f"{offset_s!r} must be at least 0 and less than `every`")
+    def __init__(self, client: AsyncClient, name: Text, times_around: Timetable) -> None:
         prefix = recipe_key_prefix(name, kind="schedule")
         self.election_name: Final = prefix + b"leader"
         self._client = client
         self._name = name
         self._key = prefix + b"done"
-        self._interval = timedelta(seconds=every_s)
-        self._first_time = UNIX_EPOCH + timedelta(seconds=offset_s)
+        self._times_around = times_around
 
     def time_to_run(self, last_done_time: datetime) -> datetime | None:
         """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
-        scheduled_time = self._latest_scheduled_time()
-        # After a change of `offset`, the nearest scheduled time stands for the run that was done.
-        return scheduled_time if scheduled_time - last_done_time > self._interval / 2 else None
+        times = self._times_around(now())
+        # After a schedule has moved, the nearest scheduled time stands for the run that was done.
+        return times.latest if times.latest - last_done_time > (times.latest - times.previous) / 2 else None
 
     def seconds_until_next_check(self) -> float:
         """Return how long to sleep before the next call of `time_to_run`."""
-        return min(SLEEP_MAX_S, (self._latest_scheduled_time() + self._interval - now()).total_seconds())
-
-    def _latest_scheduled_time(self) -> datetime:
-        return self._first_time + (now() - self._first_time) // self._interval * self._interval
+        return min(SLEEP_MAX_S, (self._times_around(now()).next - now()).total_seconds())
 
     async def read_last_done_time(self, guard: Guard) -> datetime:
         """Return the last time marked as done. For a new schedule, all past times count as done.
@@ -112,7 +99,7 @@ class Schedule:
         """
         item = await _retry_until_response(lambda: self._client.get(self._key, serializable=False))
         if item is None:
-            last_done_time = self._latest_scheduled_time()
+            last_done_time = self._times_around(now()).latest
             await self.mark_done(last_done_time, guard)
             return last_done_time
         try:
@@ -123,7 +110,7 @@ class Schedule:
             error.key = self._key
             error.current = item
             raise error from None
-        if last_done_time > now() + self._interval:
+        if last_done_time > self._times_around(now()).next:
             LOG.warning(
                 "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked that "
                 "time as done; delete the key %r to resume immediately", self._name, last_done_time, self._key
@@ -136,8 +123,10 @@ class Schedule:
         await _retry_until_response(lambda: self._client.put(self._key, time.isoformat(), guards=[guard]))
 
 
-class ScheduledTask:
+class ScheduledTask(Named):
     """Work that is done once per scheduled time by one of many processes.
+
+    Await `run`, or use `async with ScheduledTask(...):` to run the task in the background until the block ends.
 
     Args:
         client: a raftkv or etcd client.
@@ -146,6 +135,9 @@ class ScheduledTask:
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
+        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI".
+        timezone: of `cron`, such as "Europe/Berlin"; the default is UTC. A fixed time that the clocks skip runs right
+            after the change, and one that they repeat runs once.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         owner: the label that this process publishes in the election `<name>/.schedule/leader`.
@@ -158,13 +150,17 @@ class ScheduledTask:
         name: Text,
         work: Callable[[ScheduledRun], Awaitable[object]],
         *,
-        every: float,
-        offset: float = 0.0,
+        every: Duration | None = None,
+        offset: Duration = 0.0,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
         at_least_once: bool = False,
         owner: Text = b"",
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> None:
-        self._schedule = Schedule(client, name, every, offset)
+        check_client(client, AsyncClient)
+        self._schedule = Schedule(client, name, timetable(every, offset, cron, timezone))
+        self._name = name
         check_runs_when_called("work", work)
         self._work = work
         self._at_least_once = at_least_once
@@ -172,10 +168,17 @@ class ScheduledTask:
             client, self._schedule.election_name, self._run_as_leader, value=owner, ttl=ttl
         )
 
+    async def __aenter__(self) -> Self:
+        await self._leader_task.__aenter__()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._leader_task.__aexit__()
+
     async def run(self) -> NoReturn:
         """Run `work` at each scheduled time while this process is the leader, until cancelled.
 
-        Runs never overlap. Scheduled times are missed if a run takes longer than `every`, or if no process is available
+        Runs never overlap. Scheduled times are missed if a run takes too long, or if no process is available
         for a while. `work` then runs only once, for the latest missed time.
 
         If `work` raises LockLost, this process campaigns again before it does any more work. Any other exception is

@@ -18,8 +18,9 @@ from typing import Final
 
 from raftkv.client import AsyncClient, Key, KeyValue, Put
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
-from raftkv.recipes.names import check_count, recipe_key_prefix, store_or_check_setting
+from raftkv.recipes.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.waiting import is_any_event, is_delete
@@ -27,7 +28,7 @@ from raftkv.recipes.waiting import is_any_event, is_delete
 PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all holders in one request
 
 
-class Semaphore:
+class Semaphore(Named):
     """A named semaphore.
 
     Args:
@@ -38,7 +39,7 @@ class Semaphore:
         ttl: seconds after which an unresponsive holder loses its permit.
     """
 
-    def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: float = 10.0) -> None:
+    def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: Duration = 10.0) -> None:
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
@@ -47,7 +48,7 @@ class Semaphore:
         self._ttl_s = ttl
         self._is_count_verified = False
 
-    def permit(self, *, owner: Text = b"", timeout: float | None = None) -> Permit:
+    def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> Permit:
         """Return one permit: `async with semaphore.permit() as permit:`, or `await semaphore.permit().acquire()`.
 
         Args:
@@ -96,9 +97,9 @@ class Permit(RecipeLock):
         client: AsyncClient,
         semaphore: Semaphore,
         name: Text,
-        ttl_s: float,
+        ttl_s: Duration,
         owner: Text,
-        timeout: float | None,
+        timeout: Duration | None,
     ) -> None:
         super().__init__(client, name, ttl_s, owner, timeout)
         self._semaphore = semaphore

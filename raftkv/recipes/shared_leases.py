@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Coroutine
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftkv.client import AsyncClient, Lease, clock
+from raftkv.client import DEFAULT, AsyncClient, Lease
+from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.options import Duration
 from raftkv.recipes.background import BackgroundTasks
 
 T = TypeVar("T")
 REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse
 RETENTION_SLACK_FRACTION: Final = 0.1  # the fraction by which a key may outlive `keep_s`; see `RetentionLeases`
-RETENTION_KEYS_MAX: Final = 1_000  # the keys of a lease expire in one revision, which holds up all other writes
+RETENTION_TIMES_MAX: Final = 256
+NO_LEASE: Final = SharedLease(0, 0.0)
 
 _background: Final = BackgroundTasks(name="raftkv recipe")
 
@@ -73,66 +76,48 @@ class WorkerLease:
         self.lease.abandon()  # revokes the lease in the background
 
 
-# `client.root` -> TTL in seconds -> lease. `root` is the original client, from which `with_options` makes clones.
-_worker_leases: Final[weakref.WeakKeyDictionary[AsyncClient, dict[float, WorkerLease]]] = weakref.WeakKeyDictionary()
+# root client -> (recipe, TTL in seconds) -> lease
+_worker_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[bytes, float], WorkerLease]]()
 
 
-def worker_lease(client: AsyncClient, ttl_s: float) -> WorkerLease:
-    """Return the worker lease with this TTL, which is shared by `client` and its `with_options` clones."""
-    leases = _worker_leases.setdefault(client.root, {})
-    if ttl_s not in leases or not leases[ttl_s].usable:
-        leases[ttl_s] = WorkerLease(client, ttl_s)
-    return leases[ttl_s]
+def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
+    """Return the worker lease for `key`, which all keys of the same recipe's name share.
+
+    Renewing a lease needs the right to write all its keys. So with one lease for several names, a permission that is
+    revoked for one of them would end the work of all.
+    """
+    leases, scope = _worker_leases.setdefault(client.root, {}), (client.namespace + key.partition(b"/.")[0], ttl_s)
+    if scope not in leases or not leases[scope].usable:
+        lease = leases[scope] = WorkerLease(client, ttl_s)
+        lease.lease.on_lost(lambda: None if leases.get(scope) is not lease else leases.__delitem__(scope))
+    return leases[scope]
 
 
-@dataclass(slots=True)
-class _RetentionLease:
-    """The current lease for new keys. There is one such lease per retention time."""
-
-    grant_task: asyncio.Task[int] | None = None  # returns the lease id
-    usable_until: float = 0.0  # a key attached after this time would expire too early
-    key_count: int = 0
-
-
-# root client -> retention time in seconds -> lease
-_retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[float | None, _RetentionLease]]()
+# root client -> (retention time, slack) -> leases
+_retention_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[float, float], ExpiryLeases]]()
 
 
 class RetentionLeases:
-    """Provides leases for keys that should expire after `keep_s` seconds (the *retention time*).
+    """Writes keys that expire after `keep` (the *retention time*), or up to the fraction `slack` later.
 
-    If `keep_s` is None, the keys never expire.
-
-    Keys that are written at about the same time share a lease. For example, with `keep_s=100`, a lease lasts 110
-    seconds and accepts new keys during the first 10 seconds, up to `RETENTION_KEYS_MAX` of them.
+    None keeps them forever.
     """
 
-    def __init__(self, client: AsyncClient, keep_s: float | None) -> None:
-        if keep_s is not None:
-            check_ttl(keep_s, field="keep")  # `field` is the argument's name in the error message
-            check_ttl(keep_s * (1 + RETENTION_SLACK_FRACTION), field="keep")  # the leases' actual TTL
+    def __init__(self, client: AsyncClient, keep: Duration | None, slack: float = RETENTION_SLACK_FRACTION) -> None:
         self._client = client
-        self._keep_s = keep_s
-        self._shared_lease = _retention_leases.setdefault(client.root, {}).setdefault(keep_s, _RetentionLease())
+        self.keep_s: Final = None if keep is None else check_ttl(keep, field="keep")
+        self._leases: ExpiryLeases | None = None
+        if self.keep_s is not None:
+            slack_s = self.keep_s * slack
+            check_ttl(self.keep_s + slack_s, field="keep")
+            leases = _retention_leases.setdefault(client.root, {})
+            if len(leases) >= RETENTION_TIMES_MAX:  # callers may compute a new one for each write
+                leases.clear()
+            self._leases = leases.setdefault((self.keep_s, slack), ExpiryLeases(self.keep_s, slack_s))
 
-    async def lease_id(self) -> int:
-        """Return the id of a lease that lasts at least another `keep_s` seconds, or 0 if keys never expire."""
-        if self._keep_s is None:
-            return 0
-        lease = self._shared_lease
-        if lease.grant_task is None or clock.now() > lease.usable_until or lease.key_count >= RETENTION_KEYS_MAX:
-            lease.usable_until, lease.key_count = clock.now() + self._keep_s * RETENTION_SLACK_FRACTION, 0
-            lease.grant_task = in_background(self._grant(self._keep_s * (1 + RETENTION_SLACK_FRACTION)))
-        lease.key_count += 1
-        return await asyncio.shield(lease.grant_task)
-
-    async def _grant(self, ttl_s: float) -> int:
-        try:
-            return (await self._client.grant_lease(ttl_s)).id
-        except BaseException:
-            self.discard_current_lease()
-            raise
-
-    def discard_current_lease(self) -> None:
-        """Use a new lease from now on."""
-        self._shared_lease.grant_task = None
+    async def write(self, write: Callable[[SharedLease], Awaitable[T]], timeout_s: float | None = None) -> T:
+        """Return the result of `write`, which attaches its key to the given lease. It may be called twice."""
+        if self._leases is None:
+            return await write(NO_LEASE)
+        grant = partial(self._client.grant_lease, timeout=DEFAULT if timeout_s is None else timeout_s)
+        return await self._leases.write(grant, write, timeout_s)

@@ -22,6 +22,7 @@ class TokenBucket:
     tokens: float  # the tokens available now, excluding batches
     time: float  # the Unix time of the last refill
     batches: dict[str, tuple[int, float]] = field(default_factory=dict)  # holder id -> (batch size, expiry time)
+    expires: float = 0.0  # the lease of the bucket's key lasts at least until this time; 0 if unknown
 
     @classmethod
     def decode(cls, value: bytes) -> TokenBucket:
@@ -31,9 +32,8 @@ class TokenBucket:
             batches = {
                 holder: (int(size), float(expires_at)) for holder, (size, expires_at) in fields["batches"].items()
             }
-            return cls(
-                float(fields["rate"]), int(fields["burst"]), float(fields["tokens"]), float(fields["time"]), batches
-            )
+            rate, tokens, time = float(fields["rate"]), float(fields["tokens"]), float(fields["time"])
+            return cls(rate, int(fields["burst"]), tokens, time, batches, float(fields.get("expires", 0)))
         except (KeyError, TypeError, AttributeError, OverflowError) as error:
             raise ValueError(repr(error)) from None
 

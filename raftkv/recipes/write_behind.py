@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import warnings
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, Generic
 
-from raftkv.client import Closed, InvalidRequest, QuotaExceeded, Unauthenticated
-from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client import AsyncClient, Closed, InvalidRequest, QuotaExceeded, Unauthenticated
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.recipes.background import BackgroundTasks
 from raftkv.recipes.cache_entries import CacheEntry, EntryTable, V  # `V` is the type of the cached values
 
 LOG: Final = logging.getLogger("raftkv")
 CONCURRENT_WRITES_MAX: Final = 16  # maximum number of concurrent writes, each to a different key
 RETRY_DELAY_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 30.0  # for the writes that are pending when the client is closed
 # InvalidRequest normally means that a write can never succeed. After these subclasses of it, a retry may succeed.
 TRANSIENT_REJECTIONS: Final = (QuotaExceeded, Unauthenticated)
 
@@ -31,13 +34,16 @@ class WriteBehind(Generic[V]):
         delay_s: float,
         pending: EntryTable[V],
         tasks: BackgroundTasks,
+        client: AsyncClient,
     ) -> None:
         self.pending = pending  # a table of entries by key, bounded by count and size
         self._write = write  # writes one key and its value to the source
         self._delay_s = delay_s
         self._tasks = tasks
+        self._client = client
         self._flush_mutex = asyncio.Lock()  # prevents two writes of the same key from being reordered
         self._delayed_flush_task: asyncio.Task[None] | None = None
+        self.is_reported = False  # whether the program learns by other means that writes are still pending
         # A permanently rejected write is dropped. `flush` raises its error later.
         self._dropped_write_error: InvalidRequest | None = None
 
@@ -59,7 +65,31 @@ class WriteBehind(Generic[V]):
         self.pending.add(key, entry)
         if self._delayed_flush_task is None or self._delayed_flush_task.done():
             self._delayed_flush_task = self._tasks.start(self._write_later())
+            remove_callback = self._client.before_close(partial(self._flush_before_close))
+            self._delayed_flush_task.add_done_callback(lambda _: self._on_flusher_done(remove_callback))
         return None
+
+    def _on_flusher_done(self, remove_callback: Callable[[], object]) -> None:
+        remove_callback()
+        task = self._delayed_flush_task
+        if task is not None and task.cancelled() and not self.is_reported:  # the event loop is ending
+            self._warn_of_loss("neither the cache nor its client was closed")
+
+    async def _flush_before_close(self) -> None:
+        error: Exception | None
+        try:
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                with no_deadline():
+                    error = await self._write_all()
+        except TimeoutError:
+            error = TimeoutError(f"the source took more than {CLOSE_TIMEOUT_S:g} s")
+        self._warn_of_loss(repr(error))
+
+    def _warn_of_loss(self, reason: str) -> None:
+        # Not a log record, because the program may have no handler, or may have shut logging down already.
+        if count := len(self.pending.by_key):
+            self.is_reported = True
+            warnings.warn(f"raftkv cache: {count} buffered writes are lost: {reason}", RuntimeWarning, stacklevel=1)
 
     async def flush(self) -> None:
         """Apply all buffered writes. If a write fails, raise its error."""

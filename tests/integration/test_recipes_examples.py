@@ -1,4 +1,4 @@
-"""Every example is run as it stands there."""
+"""Every example is run as it stands there, twice against one cluster."""
 
 from __future__ import annotations
 
@@ -74,8 +74,9 @@ def test_the_page_has_every_recipe_and_every_example() -> None:
 
 @pytest.mark.parametrize("name", ON_A_CLUSTER)
 def test_example(name: str, raftkv_cluster: LocalCluster) -> None:
-    out = run(name, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
-    assert out.splitlines()[-1] == ON_A_CLUSTER[name]
+    for _ in range(2):
+        out = run(name, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
+        assert out.splitlines()[-1] == ON_A_CLUSTER[name]
 
 
 @pytest.mark.slow

@@ -11,12 +11,16 @@ import asyncio
 import contextvars
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractContextManager
+from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
 from raftkv.client import Client
+from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes import cache, key_cache
 from raftkv.recipes.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.blocking.context_adapter import blocking_context
@@ -31,16 +35,35 @@ _this_thread: Final = threading.local()  # `pool` is set in the threads of a `_P
 class _Pool:
     """Runs functions in threads. One that waits for a cache gives up its slot, which the awaited load may need."""
 
-    def __init__(self) -> None:
+    def __init__(self, loop_thread: LoopThread) -> None:
+        self._loop_thread = loop_thread
         self._slots = asyncio.Semaphore(THREADS_MAX)
         self.executor = ThreadPoolExecutor(THREADS_MAX**2, "raftkv-cache", lambda: setattr(_this_thread, "pool", self))
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         context = contextvars.copy_context()
         await self._slots.acquire()
-        future = asyncio.wrap_future(self.executor.submit(context.run, call_synchronous, function, *args))
+        future = asyncio.wrap_future(self._submit(partial(context.run, call_synchronous, function, *args)))
         future.add_done_callback(self._release)
         return await asyncio.shield(future)  # a cancelled function goes on running, so it keeps its slot
+
+    def _submit(self, job: Callable[[], T]) -> Future[T]:
+        future: Future[T] = Future()
+
+        def run_job() -> None:
+            try:
+                future.set_result(job())
+            except Exception as error:  # noqa: BLE001 - the caller gets it
+                future.set_exception(error)
+
+        # At exit, Python starts no more threads, but buffered writes must still be stored.
+        if self._loop_thread.run_at_exit(run_job):
+            return future
+        try:
+            return self.executor.submit(job)
+        except RuntimeError as error:
+            future.set_exception(error)
+            return future
 
     def _release(self, future: asyncio.Future[Any]) -> None:
         self._slots.release()
@@ -55,7 +78,7 @@ class _Pool:
             await self._slots.acquire()
 
 
-class BlockingBaseCache(Generic[V]):
+class BlockingBaseCache(Wrapper, Generic[V]):
     """A blocking wrapper for `BaseCache`. `V` is the type of the cached values."""
 
     def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
@@ -128,14 +151,14 @@ class Cache(BlockingBaseCache[V]):
         load: Callable[[str], V | None],
         *,
         store: Callable[[str, V | None], object] | None = None,
-        writer_ttl: float = 5.0,
+        writer_ttl: Duration = 5.0,
         **options: Unpack[CacheOptions],
     ) -> None:
         check_client(client, Client)
         check_synchronous("load", load)
         if store is not None:
             check_synchronous("store", store)
-        pool = self._pool = _Pool()
+        pool = self._pool = _Pool(client.loop_thread)
 
         async def load_in_thread(key: str) -> V | None:
             return await pool.run(load, key)

@@ -14,17 +14,31 @@ Common parameters:
 
 from __future__ import annotations
 
+import copy
 import logging
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from datetime import tzinfo
 from functools import partial
 from types import TracebackType
-from typing import Final, Generic, Self, TypeVar
+from typing import ClassVar, Final, Generic, Self, TypeVar
 
-from raftkv.client import DEFAULT, AsyncClient, Client, Guard, KeyValue, LockLost, NotLeading, RaftkvError
+from raftkv.client import (
+    DEFAULT,
+    AsyncClient,
+    Client,
+    Closed,
+    ConfigError,
+    Guard,
+    KeyValue,
+    LockLost,
+    NotLeading,
+    RaftkvError,
+)
 from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, as_coroutine
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Default, TimeoutArg
+from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.keys import LeaseArg, Text  # `Text` is `str | bytes`
+from raftkv.client.options import Default, Duration, TimeoutArg
 from raftkv.client.txn import Op
 from raftkv.recipes import (
     barrier,
@@ -39,8 +53,10 @@ from raftkv.recipes import (
     semaphore,
 )
 from raftkv.recipes import priority_queue as priority_queues
+from raftkv.recipes.names import Named
 from raftkv.recipes.recipe_lock import RecipeLock
 from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.timetables import timetable
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -58,20 +74,20 @@ class BlockingHolding(BlockingBaseLock):
         super().__init__(twin, client.loop_thread)
         self._recipe_lock = twin
 
-    def acquire(self, *, timeout: float | Default | None = DEFAULT) -> Self:
+    def acquire(self, *, timeout: Duration | Default | None = DEFAULT) -> Self:
         """Wait up to `timeout` seconds for the lock, and hold it until `release`. Wraps `RecipeLock.acquire`."""
         self._acquire(lambda: self._recipe_lock.acquire(timeout=timeout))
         return self
 
 
-class Semaphore:
+class Semaphore(Wrapper, twin=semaphore.Semaphore):
     """See `raftkv.recipes.Semaphore`."""
 
-    def __init__(self, client: Client, name: Text, permits: int, ttl: float = 10.0) -> None:
+    def __init__(self, client: Client, name: Text, permits: int, ttl: Duration = 10.0) -> None:
         self._client = client
         self._wrapped = semaphore.Semaphore(_async_client(client), name, permits, ttl)
 
-    def permit(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
+    def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> BlockingHolding:
         """See `raftkv.recipes.Semaphore.permit`."""
         return BlockingHolding(self._client, self._wrapped.permit(owner=owner, timeout=timeout))
 
@@ -85,30 +101,30 @@ class Semaphore:
         return self._client.loop_thread.run(self._wrapped.holders())
 
 
-class ReadWriteLock:
+class ReadWriteLock(Wrapper, twin=read_write_lock.ReadWriteLock):
     """See `raftkv.recipes.ReadWriteLock`."""
 
-    def __init__(self, client: Client, name: Text, ttl: float = 10.0) -> None:
+    def __init__(self, client: Client, name: Text, ttl: Duration = 10.0) -> None:
         self._client = client
         self._wrapped = read_write_lock.ReadWriteLock(_async_client(client), name, ttl)
 
-    def read(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
+    def read(self, *, owner: Text = b"", timeout: Duration | None = None) -> BlockingHolding:
         """See `raftkv.recipes.ReadWriteLock.read`."""
         return BlockingHolding(self._client, self._wrapped.read(owner=owner, timeout=timeout))
 
-    def write(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
+    def write(self, *, owner: Text = b"", timeout: Duration | None = None) -> BlockingHolding:
         """See `raftkv.recipes.ReadWriteLock.write`."""
         return BlockingHolding(self._client, self._wrapped.write(owner=owner, timeout=timeout))
 
 
-class Barrier:
+class Barrier(Wrapper, twin=barrier.Barrier):
     """See `raftkv.recipes.Barrier`."""
 
     def __init__(self, client: Client, name: Text) -> None:
         self._wrapped = barrier.Barrier(_async_client(client), name)
         self._loop_thread = client.loop_thread
 
-    def close(self, *, owner: Text = b"", lease: int = 0, timeout: TimeoutArg = DEFAULT) -> bool:
+    def close(self, *, owner: Text = b"", lease: LeaseArg = 0, timeout: TimeoutArg = DEFAULT) -> bool:
         """See `raftkv.recipes.Barrier.close`. If `lease` is not 0, the barrier opens when that lease expires."""
         return self._loop_thread.run(self._wrapped.close(owner=owner, lease=lease, timeout=timeout))
 
@@ -120,12 +136,12 @@ class Barrier:
         """See `raftkv.recipes.Barrier.is_closed`."""
         return self._loop_thread.run(self._wrapped.is_closed(timeout=timeout))
 
-    def wait(self, *, timeout: float | None = None) -> None:
+    def wait(self, *, timeout: Duration | None = None) -> None:
         """See `raftkv.recipes.Barrier.wait`."""
         self._loop_thread.run(self._wrapped.wait(timeout=timeout))
 
 
-class DoubleBarrier(BlockingHolding):
+class DoubleBarrier(BlockingHolding, twin=double_barrier.DoubleBarrier):
     """See `raftkv.recipes.DoubleBarrier`."""
 
     def __init__(
@@ -133,10 +149,10 @@ class DoubleBarrier(BlockingHolding):
         client: Client,
         name: Text,
         parties: int,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         *,
         owner: Text = b"",
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> None:
         party = double_barrier.DoubleBarrier(_async_client(client), name, parties, ttl, owner=owner, timeout=timeout)
         super().__init__(client, party)
@@ -147,23 +163,36 @@ class DoubleBarrier(BlockingHolding):
         self._loop_thread.run(self._party.leave())
 
 
-class Queue:
+class Queue(Wrapper, twin=queue.Queue):
     """See `raftkv.recipes.Queue`."""
 
-    def __init__(self, client: Client, name: Text) -> None:
+    _twin_class: ClassVar[type[queue.Queue]] = queue.Queue
+
+    def __init__(
+        self, client: Client, name: Text, *, retry_delay: Duration = 0.0, max_deliveries: int | None = None
+    ) -> None:
         self._client = client
-        self._wrapped = queue.Queue(_async_client(client), name)
+        self._wrapped = self._twin_class(
+            _async_client(client), name, retry_delay=retry_delay, max_deliveries=max_deliveries
+        )
 
-    def put(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> bytes:
+    @property
+    def dead_letters(self) -> Self:
+        """See `raftkv.recipes.Queue.dead_letters`."""
+        dead_letters = copy.copy(self)
+        dead_letters._wrapped = self._wrapped.dead_letters
+        return dead_letters
+
+    def put(self, value: Text, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
         """See `raftkv.recipes.Queue.put`."""
-        return self._client.loop_thread.run(self._wrapped.put(value, timeout=timeout))
+        return self._client.loop_thread.run(self._wrapped.put(value, delay=delay, timeout=timeout))
 
-    def get(self, *, timeout: float | None = None) -> queue.Item:
+    def get(self, *, timeout: Duration | None = None) -> queue.Item:
         """See `raftkv.recipes.Queue.get`."""
         # `undo` puts the item back if this thread is interrupted, for example by Ctrl-C.
         return self._client.loop_thread.run(self._wrapped.get(timeout=timeout), undo=self._wrapped._put_back)
 
-    def take(self, *, ttl: float = 10.0, owner: Text = b"", timeout: float | None = None) -> BlockingClaim:
+    def take(self, *, ttl: Duration = 10.0, owner: Text = b"", timeout: Duration | None = None) -> BlockingClaim:
         """See `raftkv.recipes.Queue.take`."""
         return BlockingClaim(self._client, self._wrapped.take(ttl=ttl, owner=owner, timeout=timeout))
 
@@ -172,21 +201,25 @@ class Queue:
         return self._client.loop_thread.run(self._wrapped.size(timeout=timeout))
 
 
-class PriorityQueue(Queue):
+class PriorityQueue(Queue, twin=priority_queues.PriorityQueue):
     """See `raftkv.recipes.PriorityQueue`."""
 
-    def __init__(self, client: Client, name: Text) -> None:
-        super().__init__(client, name)
-        self._wrapped = self._priority_queue = priority_queues.PriorityQueue(_async_client(client), name)
+    _twin_class = priority_queues.PriorityQueue
+    _wrapped: priority_queues.PriorityQueue
 
     def put(
-        self, value: Text, *, priority: int = priority_queues.PRIORITY_DEFAULT, timeout: TimeoutArg = DEFAULT
+        self,
+        value: Text,
+        *,
+        priority: int = priority_queues.PRIORITY_DEFAULT,
+        delay: Duration = 0.0,
+        timeout: TimeoutArg = DEFAULT,
     ) -> bytes:
         """See `raftkv.recipes.PriorityQueue.put`."""
-        return self._client.loop_thread.run(self._priority_queue.put(value, priority=priority, timeout=timeout))
+        return self._client.loop_thread.run(self._wrapped.put(value, priority=priority, delay=delay, timeout=timeout))
 
 
-class BlockingClaim(BlockingHolding):
+class BlockingClaim(BlockingHolding, twin=queue.Claim):
     """See `raftkv.recipes.Claim`."""
 
     def __init__(self, client: Client, twin: queue.Claim) -> None:
@@ -203,12 +236,17 @@ class BlockingClaim(BlockingHolding):
         """See `raftkv.recipes.Claim.value`."""
         return self._claim.value
 
+    @property
+    def deliveries(self) -> int:
+        """See `raftkv.recipes.Claim.deliveries`."""
+        return self._claim.deliveries
+
     def done(self, *ops: Op) -> None:
         """See `raftkv.recipes.Claim.done`."""
         self._loop_thread.run(self._claim.done(*ops))
 
 
-class Counter:
+class Counter(Wrapper, twin=counter.Counter):
     """See `raftkv.recipes.Counter`."""
 
     def __init__(self, client: Client, name: Text) -> None:
@@ -226,7 +264,7 @@ class Counter:
         at_least: int | None = None,
         at_most: int | None = None,
         guards: Sequence[Guard] = (),
-        timeout: float | None = 30.0,
+        timeout: Duration | None = 30.0,
     ) -> int:
         """See `raftkv.recipes.Counter.add`."""
         return self._loop_thread.run(
@@ -238,7 +276,7 @@ class Counter:
         self._loop_thread.run(self._wrapped.set(value, guards=guards, timeout=timeout))
 
 
-class LeaderTask(Generic[T]):
+class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
     """See `raftkv.recipes.LeaderTask`. `work` is synchronous, and must check for lost leadership itself.
 
     After lost leadership or a failed campaign, this process waits `pause_s` seconds before campaigning again.
@@ -251,7 +289,7 @@ class LeaderTask(Generic[T]):
         work: Callable[[BlockingLeadership], T],
         *,
         value: Text = b"",
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
         pause_s: float = 0.5,
     ) -> None:
         check_client(client, Client)
@@ -266,6 +304,32 @@ class LeaderTask(Generic[T]):
         self._client = client
         self._candidate: BlockingLeadership | None = None  # the newest candidacy; used only in the loop thread
         self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None  # runs the task during a `with` block
+
+    def __enter__(self) -> Self:
+        """Run the task in a thread until the block ends. The end of the block waits for `work` to return."""
+        if self._thread is not None:
+            raise ConfigError("task", f"{self._name!r} has already been started")
+        self._thread = threading.Thread(target=self._run_until_done, name="raftkv-leader-task", daemon=True)
+        self._thread.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        assert self._thread is not None
+        self.stop()
+        self._thread.join()
+
+    def _run_until_done(self) -> None:
+        while True:
+            try:
+                self.run()
+            except Closed:
+                return
+            except Exception:
+                LOG.exception(leader_task.WORK_FAILED_LOG_FORMAT, self._name)
+                if not self._stopped.wait(leader_task.PAUSE_MAX_S):
+                    continue
+            return
 
     @property
     def leading(self) -> bool:
@@ -336,14 +400,8 @@ class LeaderTask(Generic[T]):
                 return None
 
 
-class ScheduledTask:
-    """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and is not cancelled if leadership is lost.
-
-    Args:
-        every: seconds from one scheduled time to the next, counted from 1970-01-01 00:00 UTC.
-        offset: shifts all scheduled times by this many seconds.
-        at_least_once: whether the next leader repeats a run that was interrupted.
-    """
+class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
+    """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and is not cancelled if leadership is lost."""
 
     def __init__(
         self,
@@ -351,19 +409,31 @@ class ScheduledTask:
         name: Text,
         work: Callable[[scheduled_task.ScheduledRun], object],
         *,
-        every: float,
-        offset: float = 0.0,
+        every: Duration | None = None,
+        offset: Duration = 0.0,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
         at_least_once: bool = False,
         owner: Text = b"",
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> None:
-        self._schedule = scheduled_task.Schedule(_async_client(client), name, every, offset)
+        self._schedule = scheduled_task.Schedule(_async_client(client), name, timetable(every, offset, cron, timezone))
+        self._name = name
         check_synchronous("work", work)
         self._loop_thread = client.loop_thread
         self._work = work
         self._at_least_once = at_least_once
         self._stopped = threading.Event()
         self._leader_task = LeaderTask(client, self._schedule.election_name, self._run_as_leader, value=owner, ttl=ttl)
+
+    def __enter__(self) -> Self:
+        """Run the task in a thread until the block ends. The end of the block waits for `work` to return."""
+        self._leader_task.__enter__()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._stopped.set()
+        self._leader_task.__exit__()
 
     def run(self) -> None:
         """Works like `raftkv.recipes.ScheduledTask.run`, until `stop` is called."""
@@ -396,7 +466,7 @@ class ScheduledTask:
             last_done_time = scheduled_time
 
 
-class Registration:
+class Registration(Wrapper, twin=registry.Registration):
     """See `raftkv.recipes.Registration`."""
 
     def __init__(self, client: Client, twin: registry.Registration) -> None:
@@ -420,12 +490,12 @@ class Registration:
 
     @property
     def losses(self) -> int:
-        """See `raftkv.recipes.Registration.losses`."""
+        """How many times the registration was lost."""
         return self._wrapped.losses
 
     @property
     def failure(self) -> RaftkvError | None:
-        """See `raftkv.recipes.Registration.failure`."""
+        """The error that has ended the attempts to register again, if any."""
         return self._wrapped.failure
 
     def update(self, *, address: str | None = None, metadata: Mapping[str, str] | None = None) -> None:
@@ -448,7 +518,7 @@ class Registration:
             raise
 
 
-class Registry:
+class Registry(Wrapper, twin=registry.Registry):
     """See `raftkv.recipes.Registry`."""
 
     def __init__(self, client: Client, name: Text = "services") -> None:
@@ -462,7 +532,7 @@ class Registry:
         *,
         id: str | None = None,
         metadata: Mapping[str, str] | None = None,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> Registration:
         """See `raftkv.recipes.Registry.register`."""
         return Registration(self._client, self._wrapped.register(service, address, id=id, metadata=metadata, ttl=ttl))

@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Any, TypeVar
 
 from raftkv.client import Client, Guard
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.recipes import event_log
 from raftkv.recipes.attempt import Attempt
@@ -23,7 +24,7 @@ from raftkv.recipes.sync_async_checks import check_client, check_synchronous
 StateT = TypeVar("StateT")
 
 
-class EventLog:
+class EventLog(Wrapper):
     """An append-only sequence of numbered events. An event's number is its *version*.
 
     All instances with the same `name` share one log. A *snapshot* is a saved result of `rebuild`: a `LogState`, which

@@ -12,6 +12,7 @@ from typing import ParamSpec, TypeVar, cast
 
 from raftkv.client import Client
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes.codec import Codec
 from raftkv.recipes.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
 from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
@@ -26,9 +27,9 @@ def once(
     key: Selector,
     name: Text | None = None,
     fingerprint: Selector | None = None,
-    keep: float | None = KEEP_DEFAULT_S,
-    ttl: float = 10.0,
-    timeout: float | None = None,
+    keep: Duration | None = KEEP_DEFAULT_S,
+    ttl: Duration = 10.0,
+    timeout: Duration | None = None,
     codec: Codec = json,
     wait_until_stored: bool = True,
 ) -> Callable[[Callable[P, R]], Callable[P, R]]:

@@ -11,12 +11,14 @@ from time import perf_counter
 from typing import Self
 
 from raftkv.client import Client
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes import ids
 from raftkv.recipes.sync_async_checks import check_client
 
 
-class Ids:
+class Ids(Wrapper):
     """Blocking version of `raftkv.recipes.Ids`. Instances are thread-safe.
 
     Args:
@@ -25,7 +27,9 @@ class Ids:
         epoch: the zero point of the ids' timestamps. Must match in all processes.
     """
 
-    def __init__(self, client: Client, name: Text = "ids", *, ttl: float = 10.0, epoch: datetime = ids.EPOCH) -> None:
+    def __init__(
+        self, client: Client, name: Text = "ids", *, ttl: Duration = 10.0, epoch: datetime = ids.EPOCH
+    ) -> None:
         check_client(client, Client)  # rejects an async client
         self._loop_thread = client.loop_thread
         self._wrapped = ids.Ids(client.async_client, name, ttl=ttl, epoch=epoch)

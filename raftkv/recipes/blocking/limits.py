@@ -8,7 +8,9 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 
 from raftkv.client import Client, KeyValue
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes import bulkhead, rate_limit, shared_breaker
 from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.blocking.coordination import BlockingHolding
@@ -16,7 +18,7 @@ from raftkv.recipes.circuit_breaker import CircuitBreaker
 from raftkv.recipes.sync_async_checks import check_client
 
 
-class RateLimit:
+class RateLimit(Wrapper):
     """Allows `rate` tokens every `per` seconds across all processes. See `raftkv.recipes.RateLimit`.
 
     `allow` runs in the calling thread. It uses the client's event-loop thread only if it must contact the cluster.
@@ -34,9 +36,9 @@ class RateLimit:
         name: Text,
         rate: int,
         *,
-        per: float = 1.0,
+        per: Duration = 1.0,
         burst: int | None = None,
-        timeout: float = 2.0,
+        timeout: Duration = 2.0,
         fail_open: bool = False,
     ) -> None:
         check_client(client, Client)
@@ -50,7 +52,7 @@ class RateLimit:
         local_decision = self._wrapped._decide_locally(cost)  # None if the cluster must be asked
         return self._loop_thread.run(self._wrapped.allow(cost)) if local_decision is None else local_decision
 
-    def acquire(self, cost: int = 1, *, timeout: float | None = None) -> None:
+    def acquire(self, cost: int = 1, *, timeout: Duration | None = None) -> None:
         """Wait until `cost` tokens are available, and spend them."""
         self._loop_thread.run(self._wrapped.acquire(cost, timeout=timeout))
 
@@ -59,7 +61,7 @@ class RateLimit:
         return self._wrapped.retry_after(cost)
 
 
-class Bulkhead:
+class Bulkhead(Wrapper):
     """One service's access to a common budget of permits. See `raftkv.recipes.Bulkhead`.
 
     Args:
@@ -80,7 +82,7 @@ class Bulkhead:
         service: Text,
         share: int,
         max_waiting: int | None = None,
-        ttl: float = 10.0,
+        ttl: Duration = 10.0,
     ) -> None:
         check_client(client, Client)
         self._client = client
@@ -88,7 +90,7 @@ class Bulkhead:
             client.async_client, name, permits, service=service, share=share, max_waiting=max_waiting, ttl=ttl
         )
 
-    def permit(self, *, owner: Text = b"", timeout: float | None = None) -> BlockingHolding:
+    def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> BlockingHolding:
         """Return a permit, to be acquired and released like a lock. `owner` identifies its holder."""
         return BlockingHolding(self._client, self._wrapped.permit(owner=owner, timeout=timeout))
 

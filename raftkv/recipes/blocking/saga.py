@@ -18,8 +18,10 @@ from typing import Any, Final
 
 from raftkv.client import Client
 from raftkv.client.blocking.coordination import as_coroutine
+from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
 from raftkv.recipes.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga import saga
@@ -33,7 +35,7 @@ from raftkv.recipes.sync_async_checks import call_synchronous, check_client, che
 POLL_MAX_S: Final = 3600.0  # `SimpleQueue.get` rejects an infinite timeout
 
 
-class Saga:
+class Saga(Wrapper):
     """Works like `raftkv.recipes.Saga`, with synchronous functions as steps.
 
     See the methods of `raftkv.recipes.Saga` for details.
@@ -45,7 +47,13 @@ class Saga:
     """
 
     def __init__(
-        self, client: Client, name: Text, steps: Sequence[Step] = (), *, ttl: float = 10.0, keep: float | None = None
+        self,
+        client: Client,
+        name: Text,
+        steps: Sequence[Step] = (),
+        *,
+        ttl: Duration = 10.0,
+        keep: Duration | None = None,
     ) -> None:
         check_client(client, Client)
         self._loop_thread = client.loop_thread
@@ -139,13 +147,17 @@ class Saga:
         """Yield the states of all sagas."""
         return self._loop_thread.iterate(self._wrapped.states())
 
-    def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
+    def wait(self, id: SagaId, *, timeout: Duration | None = None) -> SagaState:
         """Wait until a saga is completed, compensated or stuck."""
         return self._loop_thread.run(self._wrapped.wait(id, timeout=timeout))
 
     def stuck(self) -> tuple[SagaState, ...]:
         """Return the sagas that cannot proceed without an operator's decision."""
         return self._loop_thread.run(self._wrapped.stuck())
+
+    def delete_finished(self, *, older_than: Duration = 0.0) -> int:
+        """Delete the sagas that finished at least `older_than` seconds ago, and return how many."""
+        return self._loop_thread.run(self._wrapped.delete_finished(older_than=older_than))
 
     def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
         """Record an operator's decision about a stuck saga.

@@ -82,14 +82,19 @@ class Backlog:
         self._ignored_ids.add(id)
         self.refresh(id)
 
-    async def take(self) -> bytes:
-        """Wait for an available saga, remove it from the backlog, and return its id.
-
-        The saga returns to the backlog when an owner releases it, or when `refresh` is called for it.
-        """
+    async def wait(self) -> None:
+        """Wait until a saga is available."""
         while not self._available_ids:
             self._changed.clear()
             await self._changed.wait()
+
+    def take(self) -> bytes | None:
+        """Remove an available saga from the backlog, and return its id; None if there is none.
+
+        The saga returns to the backlog when an owner releases it, or when `refresh` is called for it.
+        """
+        if not self._available_ids:
+            return None
         id = random.choice(list(islice(self._available_ids, CANDIDATES_MAX)))
         del self._available_ids[id]
         return id

@@ -38,6 +38,7 @@ TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assu
 
 StepCaller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt], Awaitable[object]]
 """Calls a step's function: in the event loop, or in a thread."""
+Sleep: TypeAlias = Callable[[float], Awaitable[None]]
 
 
 class Execution:
@@ -50,12 +51,14 @@ class Execution:
         steps: Mapping[str, Step],
         retention_leases: RetentionLeases,
         call_step: StepCaller,
+        sleep: Sleep,
     ) -> None:
         self._ownership = ownership  # this worker's exclusive right to write the saga's state
         self._keys = keys
         self._steps = steps
         self._retention_leases = retention_leases  # these leases make finished sagas expire
         self._call_step = call_step
+        self._sleep = sleep
         # None for a new saga. `ownership.record` is the value of the saga's state key.
         self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
 
@@ -100,7 +103,7 @@ class Execution:
             if state.failures:  # the number of failed attempts at this step
                 # The upper bound of the random backoff starts at `step.pause` seconds and doubles with each retry.
                 max_backoff_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
-                await asyncio.sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
+                await self._sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
             outcome = await self._attempt(state, function)
             if isinstance(outcome, SagaState):
                 return outcome
@@ -155,11 +158,11 @@ class Execution:
 
     async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
         """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
+        index_ops = self._keys.index_update_ops(self.stored_state, new_state, self._retention_leases.keep_s)
         with no_deadline():  # start the write even if the step finished just after the caller's deadline
             was_saved = await self._ownership.write(
                 saga_state.to_json(new_state),
-                # `index_update_ops` updates the keys that list the open sagas and the stuck sagas.
-                (*self._keys.index_update_ops(self.stored_state, new_state), *(attempt._queued_ops if attempt else ())),
+                (*index_ops, *(attempt._queued_ops if attempt else ())),
                 attempt._conditions if attempt else (),
                 release=not new_state.open,
                 retention_leases=self._retention_leases if new_state.finished else None,

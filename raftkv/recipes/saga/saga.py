@@ -18,7 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import inspect
+import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import replace
 from typing import Final, Literal, TypeAlias, get_args
@@ -30,27 +32,32 @@ from raftkv.client import (
     ConditionFailed,
     ConfigError,
     DeadlineExceeded,
+    Delete,
     Get,
     Key,
     LockLost,
     Put,
     RaftkvError,
+    TxnResult,
 )
 from raftkv.client.cancelling import being_cancelled
+from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope, enforce_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import check_seconds
+from raftkv.client.keys import Text, prefix_end
+from raftkv.client.options import Duration, check_seconds
 from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.background import BackgroundTasks
 from raftkv.recipes.following import follow
-from raftkv.recipes.names import check_count, id_as_text
+from raftkv.recipes.names import Named, check_count, id_as_text
 from raftkv.recipes.ownership import NotOwned, try_to_own
 from raftkv.recipes.saga import state as saga_state
 from raftkv.recipes.saga.backlog import Backlog
-from raftkv.recipes.saga.execution import LOG, Execution, StepCaller
+from raftkv.recipes.saga.execution import LOG, Execution, Sleep, StepCaller
 from raftkv.recipes.saga.state import SagaKeys, SagaState
 from raftkv.recipes.saga.steps import Step, StepAttempt
-from raftkv.recipes.shared_leases import RetentionLeases
+from raftkv.recipes.shared_leases import NO_LEASE, RetentionLeases
+from raftkv.recipes.spare_room import keep_room
 from raftkv.recipes.sync_async_checks import check_client
 from raftkv.recipes.transactions import commit_with_retries, items_from_gets
 from raftkv.recipes.waiting import raise_on_timeout
@@ -58,10 +65,13 @@ from raftkv.recipes.waiting import raise_on_timeout
 SagaId: TypeAlias = str | int | UUID
 Resolution: TypeAlias = Literal["retry", "done", "compensate"]
 CONCURRENCY_MAX: Final = 1000
+OWNED_MAX: Final = 10_000  # sagas of one worker, including those that wait between attempts
+SPARE_BYTES: Final = 2048  # room for an owner key, and for a saga's state to grow
+DELETE_PAGE_SIZE: Final = 50
 ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a cluster error
 
 
-class Saga:
+class Saga(Named):
     """Starts, runs and inspects the sagas stored under one name.
 
     All processes that use the same `name` share its sagas, and must pass the same steps.
@@ -78,12 +88,13 @@ class Saga:
         name: Text,
         steps: Sequence[Step] = (),
         *,
-        ttl: float = 10.0,
-        keep: float | None = None,
+        ttl: Duration = 10.0,
+        keep: Duration | None = None,
     ) -> None:
-        check_ttl(ttl)
+        ttl = check_ttl(ttl)
         check_client(client, AsyncClient)
         self._client = client
+        self._name = name
         self._keys = SagaKeys(name)
         self._ttl_s = ttl
         self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
@@ -122,7 +133,11 @@ class Saga:
             return await self._run(self._initial_state(id, data), _call_in_loop)
 
     async def work(self, *, concurrency: int = 16) -> None:
-        """Run sagas that have no owner, up to `concurrency` at a time, until cancelled or the client is closed."""
+        """Run sagas that have no owner, until cancelled or the client is closed.
+
+        Args:
+            concurrency: how many sagas run at a time. Those that wait between attempts do not count.
+        """
         await self._work(concurrency, _call_in_loop)
 
     async def state(self, id: SagaId) -> SagaState | None:
@@ -136,10 +151,10 @@ class Saga:
             yield saga_state.from_json(item.value)
 
     @cancel_on_caller_deadline
-    async def wait(self, id: SagaId, *, timeout: float | None = None) -> SagaState:
+    async def wait(self, id: SagaId, *, timeout: Duration | None = None) -> SagaState:
         """Wait until a saga exists and is completed, compensated or stuck. Raise DeadlineExceeded after `timeout`."""
         if timeout is not None:
-            check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout)
         async with (
             raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
@@ -190,6 +205,27 @@ class Saga:
         if stored_state is None or our_history_entry not in stored_state.history:
             raise ConditionFailed(f"saga {id!r} was already resolved by another call", code="NOT_STUCK")
 
+    async def delete_finished(self, *, older_than: Duration = 0.0) -> int:
+        """Delete the sagas that finished at least `older_than` seconds ago, and return how many. Their ids are free."""
+        cutoff, count = time.time() - check_seconds("older_than", older_than, allow_zero=True), 0
+        start, end = self._keys.states_prefix, prefix_end(self._keys.states_prefix)
+        while page := await self._client.range(start, end, limit=DELETE_PAGE_SIZE, serializable=False):
+            deletes = tuple(
+                Branches(when=(Key(item.key).mod_revision == item.mod_revision,), then=(Delete(item.key),))
+                for item in page
+                if (state := saga_state.from_json(item.value)).finished and state.history[-1].time <= cutoff
+            )
+            count += sum(map(bool, (await self._client.commit(Branches(then=deletes))).results))
+            start = page.items[-1].key + b"\0"
+        return count
+
+    async def _retention_of(self, state: SagaState) -> RetentionLeases:
+        """Return our retention. An operator's `Saga` may have none, and then takes that of the stuck saga's worker."""
+        if self._retention_leases.keep_s is not None:
+            return self._retention_leases
+        item = await self._client.get(self._keys.stuck_prefix + state.id.encode(), serializable=False)
+        return RetentionLeases(self._client, float(item.value) if item and item.value else None)
+
     def _state_key(self, id: SagaId) -> bytes:
         return self._keys.states_prefix + id_as_text(id, parameter="id").encode()
 
@@ -207,18 +243,16 @@ class Saga:
     ) -> SagaState | None:
         """Store `new_state` if the saga is unchanged since `revision`. Return the state that is stored afterwards."""
         key = self._state_key(new_state.id)
-        put = Put(
-            key,
-            saga_state.to_json(new_state),
-            lease=await self._retention_leases.lease_id() if new_state.finished else 0,
-        )
-        # `index_update_ops` updates the keys that list the open and the stuck sagas.
-        branches = Branches(
-            when=(Key(key).mod_revision == revision,),
-            then=(put, *self._keys.index_update_ops(old_state, new_state)),
-            otherwise=(Get(key),),
-        )
-        result = await commit_with_retries(self._client, branches)
+        ops = self._keys.index_update_ops(old_state, new_state)
+        if old_state is None:
+            ops = (*ops, keep_room(self._keys.spare, SPARE_BYTES))
+
+        async def commit(lease: SharedLease) -> TxnResult:
+            put = Put(key, saga_state.to_json(new_state), lease=lease.id)
+            branches = Branches(when=(Key(key).mod_revision == revision,), then=(put, *ops), otherwise=(Get(key),))
+            return await commit_with_retries(self._client, branches)
+
+        result = await ((await self._retention_of(new_state)).write(commit) if new_state.finished else commit(NO_LEASE))
         if result.succeeded:
             return new_state
         (item,) = items_from_gets(result)
@@ -238,7 +272,7 @@ class Saga:
                 await outcome.wait_for_release(self._client)
 
     async def _claim_and_run(
-        self, id: bytes, new_state: SagaState | None, call_step: StepCaller
+        self, id: bytes, new_state: SagaState | None, call_step: StepCaller, sleep: Sleep = asyncio.sleep
     ) -> SagaState | NotOwned:
         """Claim and run a saga, unless another worker owns it. `new_state` is used if the saga does not exist yet."""
         ownership = await try_to_own(
@@ -246,11 +280,12 @@ class Saga:
             owner_key=self._keys.owners_prefix + id,
             record_key=self._keys.states_prefix + id,
             ttl_s=self._ttl_s,
+            ops=(Delete(self._keys.spare),) if new_state is None else (),
         )
         if isinstance(ownership, NotOwned):
             return ownership
         try:
-            execution = Execution(ownership, self._keys, self._steps, self._retention_leases, call_step)
+            execution = Execution(ownership, self._keys, self._steps, self._retention_leases, call_step, sleep)
             state = execution.stored_state or new_state
             if state is None:
                 raise LookupError("its state was deleted")
@@ -263,32 +298,81 @@ class Saga:
         check_count("concurrency", concurrency, CONCURRENCY_MAX)
         self._check_steps()
         backlog = Backlog(self._client, self._keys)  # tracks the open sagas that have no owner
-        tasks = [asyncio.create_task(self._process_backlog(backlog, call_step)) for _ in range(concurrency)]
-        tasks.append(asyncio.create_task(backlog.keep_up_to_date()))
+        runs = BackgroundTasks(f"raftkv saga {self._name!r}")
+        # Ends `work` when a run finds the client closed, or fails in a way that it cannot handle.
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        tasks = [
+            asyncio.create_task(self._dispatch(backlog, asyncio.Semaphore(concurrency), runs, ended, call_step)),
+            asyncio.create_task(backlog.keep_up_to_date()),
+        ]
         try:
-            finished_tasks, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            finished, _ = await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
+            await runs.stop()
             await asyncio.wait(tasks)
-        for task in finished_tasks:
-            task.result()
+        for future in finished:
+            future.result()
 
-    async def _process_backlog(self, backlog: Backlog, call_step: StepCaller) -> None:
-        while not being_cancelled():  # a step may have swallowed the cancellation
-            id = await backlog.take()
+    async def _dispatch(
+        self,
+        backlog: Backlog,
+        slots: asyncio.Semaphore,
+        runs: BackgroundTasks,
+        ended: asyncio.Future[None],
+        call_step: StepCaller,
+    ) -> None:
+        """Start a task for each saga of the backlog. It has one of the `slots`, except while it waits to retry."""
+        owned = asyncio.Semaphore(OWNED_MAX)
+
+        async def run(id: bytes) -> None:
+            has_slot = True
+
+            async def sleep(seconds: float) -> None:
+                nonlocal has_slot
+                has_slot = False
+                slots.release()
+                await asyncio.sleep(seconds)
+                await slots.acquire()
+                has_slot = True
+
             try:
-                await self._claim_and_run(id, new_state=None, call_step=call_step)
-            except Closed:
-                return
-            except (ConfigError, LookupError, TypeError, ValueError) as error:
-                # The saga has steps that this worker does not know, or its state is missing or unreadable.
-                LOG.warning("leaving saga %r to other workers: %s", id, error)
-                backlog.ignore(id)
-            except RaftkvError as error:
-                LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
-                await asyncio.sleep(ERROR_PAUSE_S)
-                backlog.refresh(id)  # offer the saga again
+                await self._resume(id, backlog, call_step, sleep)
+            except (Closed, asyncio.CancelledError):
+                if not ended.done():
+                    ended.set_result(None)
+            except Exception as error:  # noqa: BLE001 - `work` raises it
+                if not ended.done():
+                    ended.set_exception(error)
+            finally:
+                owned.release()
+                if has_slot:
+                    slots.release()
+
+        while True:
+            await owned.acquire()
+            await backlog.wait()
+            await slots.acquire()
+            if (id := backlog.take()) is None:  # other workers were faster
+                slots.release()
+                owned.release()
+            else:
+                runs.start(run(id), context=contextvars.copy_context())
+
+    async def _resume(self, id: bytes, backlog: Backlog, call_step: StepCaller, sleep: Sleep) -> None:
+        try:
+            await self._claim_and_run(id, None, call_step, sleep)
+        except Closed:
+            raise
+        except (ConfigError, LookupError, TypeError, ValueError) as error:
+            # The saga has steps that this worker does not know, or its state is missing or unreadable.
+            LOG.warning("leaving saga %r to other workers: %s", id, error)
+            backlog.ignore(id)
+        except RaftkvError as error:
+            LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
+            await asyncio.sleep(ERROR_PAUSE_S)  # with its slot, so that an outage slows the worker down
+            backlog.refresh(id)  # offer the saga again
 
 
 async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:

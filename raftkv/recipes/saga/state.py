@@ -13,7 +13,8 @@ decision, the saga is pending again, unless the decision has finished it.
 
 Sagas with the same steps are stored under a *name* that the user chooses. All their keys are under `<name>/.saga/`.
 `states/<id>` holds a saga's state as JSON. Two index keys are updated in the same transaction as the state:
-`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck.
+`work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck. The latter
+holds the worker's `keep`, for an operator who finishes the saga. `spare` is room for a claim; see `spare_room`.
 """
 
 from __future__ import annotations
@@ -171,16 +172,18 @@ class SagaKeys:
         prefix = recipe_key_prefix(name, kind="saga")
         self.states_prefix: Final = prefix + b"states/"
         self.stuck_prefix: Final = prefix + b"stuck/"
+        self.spare: Final = prefix + b"spare"
         self.work_prefix: Final = prefix + b"work/"  # lets one watch cover both prefixes below
         self.open_prefix: Final = self.work_prefix + b"open/"
         self.owners_prefix: Final = self.work_prefix + b"owners/"  # a key exists while a worker owns the saga
 
-    def index_update_ops(self, old: SagaState | None, new: SagaState) -> tuple[Op, ...]:
+    def index_update_ops(self, old: SagaState | None, new: SagaState, keep_s: float | None = None) -> tuple[Op, ...]:
         """Return the operations that update the index keys when state `new` replaces state `old`."""
         old_key, new_key = self._index_key(old), self._index_key(new)
         if old_key == new_key:
             return ()
-        return (*([Delete(old_key)] if old_key else []), *([Put(new_key)] if new_key else []))
+        value = str(keep_s) if keep_s and new.status == "stuck" else ""
+        return (*([Delete(old_key)] if old_key else []), *([Put(new_key, value)] if new_key else []))
 
     def _index_key(self, state: SagaState | None) -> bytes:
         if state is None or state.finished:

@@ -13,7 +13,7 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
 from raftkv.client import ConfigError, Guard
-from raftkv.client.options import check_seconds
+from raftkv.client.options import Duration, check_seconds
 from raftkv.recipes.attempt import Attempt
 from raftkv.recipes.names import check_count
 from raftkv.recipes.saga.state import SagaState
@@ -75,14 +75,14 @@ class Step:
     attempts: int = 5
     """The maximum number of attempts. If the action uses them up, the saga is compensated. If the compensation uses
     them up, the saga gets stuck and waits for an operator."""
-    pause: float = 0.2
+    pause: Duration = 0.2
     """The maximum backoff before the first retry, in seconds. It doubles with each retry, up to a minute."""
 
     def __post_init__(self) -> None:
         for field, function in (("action", self.action), ("compensate", self.compensate or self.action)):
             check_runs_when_called(field, function)
         check_count("attempts", self.attempts, ATTEMPTS_MAX)
-        check_seconds("pause", self.pause)
+        object.__setattr__(self, "pause", check_seconds("pause", self.pause))
         name = self.name or getattr(self.action, "__name__", "<lambda>")
         if name == "<lambda>":
             raise ConfigError("name", "the action has no name of its own, so the step needs one")

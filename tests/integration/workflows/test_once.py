@@ -13,8 +13,8 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, InvalidRequest, Key, LockLost, LockTimeout, Put
 from raftkv.client.calls.context import ClientContext
-from raftkv.recipes import blocking, current_attempt, once, shared_leases
-from raftkv.recipes.shared_leases import worker_lease
+from raftkv.recipes import blocking, current_attempt, once
+from raftkv.recipes.shared_leases import _worker_leases
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration
@@ -55,7 +55,7 @@ async def test_concurrent_callers_wait_for_the_first(client: AsyncClient, other:
 
 
 async def test_only_so_many_answers_share_a_lease(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shared_leases, "RETENTION_KEYS_MAX", 4)
+    monkeypatch.setattr("raftkv.client.coordination.expiry.KEYS_MAX", 4)
     call = once(client, key="id")(Work().do)
     await asyncio.gather(*(call(id) for id in range(12)))
     keys_by_lease = Counter(item.lease for item in await client.range("", prefix=True) if item.lease)
@@ -151,7 +151,8 @@ async def test_when_the_caller_waits_for_the_store(client: AsyncClient, reason: 
         elif reason == "require":
             current_attempt().require(Key("k").version == 0)
         elif reason == "overdue renewal":
-            worker_lease(client, 600).lease.confirmed -= 301
+            for lease in _worker_leases[client.root].values():
+                lease.lease.confirmed -= 301
 
     gate, completed = hold_back_stores(client)
     gate.set()

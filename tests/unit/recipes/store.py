@@ -68,9 +68,15 @@ class Store:
         return all(compare(getattr(item, comparison.field), comparison.operand) for item in found)
 
     def run(self, op: Any, revision: int) -> Any:
+        if isinstance(op, Branches):
+            succeeded = all(self.holds(comparison) for comparison in op.when)
+            ops = op.then if succeeded else op.otherwise
+            return TxnResult(succeeded, revision, tuple(self.run(each, revision) for each in ops))
         key = to_bytes(op.key, "key")
         if isinstance(op, Get):
             found = self.span(key, op.prefix)
+            if op.end is not None:
+                found = [self.items[name] for name in sorted(self.items) if key <= name < op.end]
             shown = [] if op.count_only else found[: op.limit or None]
             return RangeResult(tuple(shown), len(found), len(shown) < len(found), revision)
         if isinstance(op, Delete):
@@ -84,7 +90,8 @@ class Store:
         if lease and lease not in self.leases:
             raise LeaseNotFound("no such lease", code="LEASE_NOT_FOUND")
         created, version = (old.create_revision, old.version + 1) if old else (revision, 1)
-        self.items[key] = item = KeyValue(key, to_bytes(op.value, "value"), created, revision, version, lease)
+        value = old.value if op.ignore_value else to_bytes(op.value, "value")
+        self.items[key] = item = KeyValue(key, value, created, revision, version, lease)
         self.history.append(Event("put", item))
         return PutResult(revision)
 

@@ -10,8 +10,10 @@ from typing import Any
 
 import pytest
 
+from raftkv import AsyncClient
 from raftkv.client import ConditionFailed, ConfigError, LockLost
 from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore, scheduled_task
+from raftkv.recipes.timetables import timetable
 from tests.unit.recipes.conftest import quiet
 from tests.unit.recipes.store import FakeClient, Store
 
@@ -192,4 +194,49 @@ async def test_a_time_in_the_future_is_reported(make: Make, clock: Clock, caplog
 async def test_invalid_times_are_refused(settings: dict[str, float], field: str, make: Make) -> None:
     with pytest.raises(ConfigError) as caught:
         ScheduledTask(make(), "job", Runs(), **settings)
+    assert caught.value.field == field
+
+
+def times_run(cron, start, hours, last_done=None):
+    """Look at a schedule in Berlin every ten minutes, and return the times for which it runs."""
+    schedule = scheduled_task.Schedule(AsyncClient("127.0.0.1:1"), "s", timetable(None, 0, cron, "Europe/Berlin"))
+    done = [last_done or start]
+    with pytest.MonkeyPatch.context() as patch:
+        for step in range(hours * 6):
+            patch.setattr(scheduled_task, "now", lambda step=step: start + timedelta(minutes=10 * step))
+            assert schedule.seconds_until_next_check() > 0
+            done += filter(None, [schedule.time_to_run(done[-1])])
+    return [f"{time:%d %H:%M}" for time in done[1:]]
+
+
+def test_cron_runs_once_a_day_when_the_clocks_change():
+    assert times_run("30 2 * * *", datetime(2026, 3, 28, tzinfo=UTC), 52, datetime(2026, 3, 27, 1, 30, tzinfo=UTC)) == [
+        "28 01:30",
+        "29 01:00",
+        "30 00:30",
+    ]
+    assert times_run(
+        "30 2 * * *", datetime(2026, 10, 24, 12, tzinfo=UTC), 40, datetime(2026, 10, 24, 0, 30, tzinfo=UTC)
+    ) == ["25 00:30", "26 01:30"]
+    assert times_run("0 * * * *", datetime(2026, 10, 24, 23, tzinfo=UTC), 4) == ["25 00:00", "25 01:00", "25 02:00"]
+
+
+def test_a_cron_schedule_that_moves_does_not_run_twice():
+    assert times_run("0 4 * * *", datetime(2026, 1, 5, 1, 30, tzinfo=UTC), 30) == ["06 03:00"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field"),
+    [
+        ((None, 0, None, None), "every"),
+        ((60, 0, "* * * * *", None), "cron"),
+        ((60, 0, None, "UTC"), "timezone"),
+        ((None, 0, "0 0 30 2 *", None), "cron"),
+        ((None, 0, 5, None), "cron"),
+        ((None, 0, "* * * * *", "Berlin"), "timezone"),
+    ],
+)
+def test_a_wrong_schedule_names_its_argument(arguments, field):
+    with pytest.raises(ConfigError) as caught:
+        timetable(*arguments)
     assert caught.value.field == field
