@@ -45,6 +45,14 @@ def test_a_joining_node_forgets_that_another_history_has_turned_it_away() -> Non
     run_operator_seed(7511319)
 
 
+def test_a_node_that_awaits_a_backups_state_does_not_lead_without_it() -> None:
+    run_operator_seed(8002504)
+
+
+def test_a_node_that_is_starting_over_keeps_its_store_id() -> None:
+    run_operator_seed(8014214)
+
+
 def test_a_seed_decides_everything() -> None:
     assert run_operator_seed(3) == run_operator_seed(3)
 

@@ -413,7 +413,7 @@ class Gate:
             if other.id == self.history.id:
                 self._save(replace(self.history, is_superseded=True))
             return
-        if greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
+        if not self._is_starting_over and greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
             raft.adopt_store(self._host.renew_store(sender))
             self._host.redial()
         if not raft.store_records and (greeting.is_formed or greeting.yours.store):
@@ -557,7 +557,8 @@ class Gate:
             self._greeted_as_formed = self._is_formed
             self._host.greet_again()
         is_unbound_beside_backup = self._has_met_backup and not (self.history.id or self.history.origin)
-        is_barred = self._is_stopped or self._must_not_form() or is_unbound_beside_backup
+        lacks_backup = raft.log.last < self.history.base  # it has heard from a restored leader, but has no snapshot yet
+        is_barred = self._is_stopped or self._must_not_form() or is_unbound_beside_backup or lacks_backup
         raft.bar("its data must not be used to lead" if is_barred else "")
         is_plain = self.history.id and not self._is_stopped and not self._is_waiting_for_greetings()
         self._trusted_id = self.history.id if is_plain else -1
