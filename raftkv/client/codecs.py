@@ -45,7 +45,10 @@ class Json(Generic[T]):
         """Decode a value. Raise ValueError, which names the field, if it is not JSON or does not fit the type."""
         import msgspec
 
-        value: T = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=self._type, dec_hook=_to_model)
+        try:
+            value: T = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=self._type, dec_hook=_to_model)
+        except msgspec.DecodeError as error:
+            raise ValueError(f"the value does not fit {self!r}: {error}") from error
         return value
 
     def __repr__(self) -> str:

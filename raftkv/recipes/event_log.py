@@ -300,7 +300,7 @@ class EventLog(Named):
                 limit = 1
                 continue
             if on_batch is not None:
-                await on_batch(batches[-1])
+                await on_batch(next((batch for batch in batches if self._version_of(batch) >= until), batches[-1]))
             page: list[LogEvent] = []
             for batch in batches:
                 page += self._decode(batch, after + len(page))

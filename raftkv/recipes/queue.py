@@ -79,7 +79,7 @@ LOG: Final = logging.getLogger("raftkv")
 PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted `get` to put its item back
 LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
-RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock
+RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock, or of a claim after a cancellation
 SPARE_BYTES: Final = 256  # enough for a claim whose `owner` has 200 bytes
 QUOTA_POLL_S: Final = 0.25  # room may come from keys that the queue does not watch
 QUOTA_WARNING_AFTER_S: Final = 10.0
@@ -153,7 +153,7 @@ class Queue(Named):
         """Add an item. Return its id.
 
         Args:
-            delay: hand out the item only after this many seconds, or up to 2% later.
+            delay: hand out the item only after this many seconds, or up to 2% later. The minimum is that of leases.
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.
@@ -396,17 +396,26 @@ async def _release_line_lock(line_lock: Lock) -> None:
 class _ClaimAcquisition(RecipeAcquisition):
     """The lease and key of a claim. Releasing it means that the item was not processed."""
 
-    on_failure: Callable[[_ClaimAcquisition, TimeoutArg], Awaitable[None]]
+    end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
 
     async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
         self._stop_holding()
+        await self._end(has_failed=True, timeout=timeout)
+
+    async def release_after_body(self, error: BaseException | None) -> None:
+        if not isinstance(error, asyncio.CancelledError):
+            return await super().release_after_body(error)
+        self._stop_holding()
+        return self._client.delay_close(in_background(self._end(False, RELEASE_TIMEOUT_S)), RELEASE_TIMEOUT_S)
+
+    async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
         try:
-            with no_deadline(), contextlib.suppress(RaftkvError):  # the item is then free without a delay
-                await self.on_failure(self, timeout)
+            with no_deadline(), contextlib.suppress(RaftkvError):  # the revocation frees the item too
+                await self.end_claim(self, has_failed, timeout)
         except BaseException:
             self.lease.abandon()
             raise
-        await super().release(timeout)
+        await self.lease.revoke(timeout=timeout)
 
 
 class Claim(RecipeLock):
@@ -453,7 +462,7 @@ class Claim(RecipeLock):
 
     def _new_acquisition(self) -> RecipeAcquisition:
         acquisition = _ClaimAcquisition(self._client, self._ttl_s, self._owner)
-        acquisition.on_failure = self._on_failure
+        acquisition.end_claim = self._end_claim
         return acquisition
 
     async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
@@ -511,10 +520,10 @@ class Claim(RecipeLock):
         spare_key = self._queue._spare_key
         return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))
 
-    async def _on_failure(self, acquisition: RecipeAcquisition, timeout: TimeoutArg) -> None:
-        """End the claim on an item that stays unprocessed."""
+    async def _end_claim(self, acquisition: RecipeAcquisition, has_failed: bool, timeout: TimeoutArg) -> None:
+        """End the claim on an item that stays unprocessed, because the work has failed or was cancelled."""
         assert self._item is not None, "a held claim must have an item"
-        is_last = self._is_last_delivery(self._deliveries)
+        is_last = has_failed and self._is_last_delivery(self._deliveries)
         moves = self._move_to_dead_letters(self._item) if is_last else ()
 
         async def write(lease: SharedLease) -> None:
@@ -523,7 +532,7 @@ class Claim(RecipeLock):
             ops = (Put(acquisition.key, lease=lease.id),) if lease.id else ops
             await self._client.commit(Branches(when=(claim_is_ours,), then=ops), timeout=timeout)
 
-        delay_s = None if is_last else self._queue._retry_delay_s or None
+        delay_s = None if is_last or not has_failed else self._queue._retry_delay_s or None
         await RetentionLeases(self._client, delay_s, DELAY_SLACK).write(write)
 
     async def done(self, *ops: Op) -> None:

@@ -12,5 +12,6 @@ from raftkv.client.txn import Branches
 
 
 def keep_room(spare_key: bytes, size: int) -> Branches:
-    """Return the operation that puts the spare key, with a value of `size` bytes, unless it exists."""
-    return Branches(when=(Key(spare_key).version == 0,), then=(Put(spare_key, b"." * size),))
+    """Return the operation that puts the spare key with a value of `size` bytes, unless it has at least that many."""
+    value = b"." * size
+    return Branches(when=(Key(spare_key).value > value[:-1],), otherwise=(Put(spare_key, value),))

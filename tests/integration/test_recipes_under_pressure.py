@@ -140,9 +140,25 @@ async def test_a_queue_above_its_quota_is_drained_and_leaves_no_key(client):
     await client.quotas.set("q/", max_keys=1, max_bytes=1)
     for number in range(5):
         await fail(queue)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(None) as cancellation, queue.take(timeout=30):
+                cancellation.reschedule(0)
+                await asyncio.Event().wait()
         async with queue.take(timeout=30) as job:
             assert job.item.text == str(number)
     assert not await client.range("q/", prefix=True)
+    await client.quotas.delete("q/")
+
+
+async def test_a_short_owner_leaves_room_for_a_long_one(client):
+    await client.quotas.set("q/", max_bytes=2000)
+    queue = Queue(client, "q")
+    for owner in ("a", "b" * 200):
+        with contextlib.suppress(QuotaExceeded):
+            while await queue.put(""):
+                pass
+        async with queue.take(owner=owner, timeout=30):
+            pass
     await client.quotas.delete("q/")
 
 
@@ -268,6 +284,16 @@ def test_buffered_writes_are_stored_at_the_end_or_their_loss_is_told(raftkv_clie
     assert errors.count("1 buffered writes are lost") == (how == "exit")
 
 
+async def test_a_subscriber_gets_what_is_appended_while_it_catches_up(client):
+    log = EventLog(client, "l")
+    for _ in range(20):
+        await log.append(1, 2, 3)
+    async with contextlib.aclosing(log.subscribe()) as events, asyncio.timeout(60):
+        await anext(events)
+        await log.append(4)
+        assert [(await anext(events)).version for _ in range(60)] == list(range(2, 62))
+
+
 async def test_a_subscriber_is_told_when_its_log_is_removed(client):
     log = EventLog(client, "l")
     await log.append("a")
@@ -313,7 +339,7 @@ async def test_nobody_keeps_what_a_wiped_cluster_has_lost(tmp_path):
 
 
 async def test_a_user_works_on_after_losing_one_prefix_and_reads_on_without_a_quorum(raftkv_cluster_factory):
-    cluster = raftkv_cluster_factory(3, arguments=["--auth-token-ttl=2", "--bcrypt-cost=4"])
+    cluster = raftkv_cluster_factory(3, arguments=["--auth-token-ttl=2", "--bcrypt-cost=4", "--request-timeout-s=60"])
     with Client(cluster.endpoints, user="root", password="r", timeout=30) as root:
         root.auth.add_user("root", "r")
         root.auth.grant_role("root", "root")
@@ -348,7 +374,8 @@ async def test_a_user_works_on_after_losing_one_prefix_and_reads_on_without_a_qu
 
             await client.put("app/price", "3")
             cluster.kill("followers")
-            assert (await client.get("app/price", max_staleness=600)).text == "3"
+            # The request timeout of a node is longer, so the call must not wait for it.
+            assert (await client.get("app/price", max_staleness=600, timeout=20)).text == "3"
     async with AsyncClient(cluster.endpoints, user="web", password="wrong", timeout=1.5) as client:
         with pytest.raises(Unavailable):
             await client.get("app/price", max_staleness=600)

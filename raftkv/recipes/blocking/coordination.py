@@ -495,7 +495,7 @@ class Registration(Wrapper, twin=registry.Registration):
 
     @property
     def failure(self) -> RaftkvError | None:
-        """The error that has ended the attempts to register again, if any."""
+        """Why the last attempt to register again failed. None while the instance is registered."""
         return self._wrapped.failure
 
     def update(self, *, address: str | None = None, metadata: Mapping[str, str] | None = None) -> None:

@@ -15,6 +15,7 @@ A *read barrier* waits until this node has applied everything that the cluster h
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import enum
 from collections.abc import Callable, Iterator
@@ -30,6 +31,7 @@ from raftkv.state.commands import CommandKind, encode_as_user
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result
 from raftkv.state.rights import ALL_RIGHTS, Rights
 
+LEADERLESS_AFTER_S = 0.5  # longer than an election
 _AS_USER = CommandKind.AS_USER
 _KINDS_ALLOWED_WITHOUT_USER = (CommandKind.COMPACT, CommandKind.ALARM)
 """Nodes propose these commands themselves, so the state machine accepts them without a user. A lagging node may not
@@ -51,6 +53,20 @@ class RequiredLogin(enum.Enum):
 def refusal_error(node: NodeApi, code: RefusalCode) -> Refused:
     """Return the same error that the state machine (`node.machine`) produces for `code`."""
     return Refused(Refusal(code, node.machine.revision, node.machine.compact_revision))
+
+
+async def try_to_catch_up(node: NodeApi, deadline: float | None) -> bool:
+    """Wait for a read barrier. Return False instead once it is clear that the node has no leader."""
+    barrier = asyncio.ensure_future(node.read_barrier(deadline))
+    try:
+        while not barrier.done():
+            await asyncio.wait([barrier], timeout=LEADERLESS_AFTER_S)
+            if not barrier.done() and not node.leader and not node.out_of_service:
+                return False
+        barrier.result()
+        return True
+    finally:
+        barrier.cancel()
 
 
 def token_of(context: Context) -> str | None:
@@ -144,9 +160,12 @@ class Caller:
         """
         try:
             check()
-        except Refused:
+        except Refused as refused:
             with contextlib.suppress(RequestError):  # if the barrier fails, use the state that this node has
-                await self._node.read_barrier(deadline)
+                if refused.refusal.code is RefusalCode.INVALID_AUTH_TOKEN:  # a new login needs no quorum either
+                    await try_to_catch_up(self._node, deadline)
+                else:
+                    await self._node.read_barrier(deadline)
             check()
 
     def wrap_with_identity(self, kind: CommandKind, payload: bytes) -> tuple[CommandKind, bytes]:

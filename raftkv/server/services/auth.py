@@ -10,13 +10,12 @@ parses even a request without fields, in order to reject malformed bytes.
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from typing import Any
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv._pb.state_pb2 import AuthChange, StoredUser
-from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error
+from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error, try_to_catch_up
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, NoLeader, PermissionNotGiven, RoleNameEmpty
 from raftkv.server.limits import request_limits
@@ -30,7 +29,6 @@ from raftkv.state.validate import check_size
 
 NAME_BYTES_MAX = 1024
 """The longest name of a user or a role. A JWT contains the user's name, and must fit into a header."""
-STALE_LOGIN_AFTER_S = 0.5  # longer than an election
 
 _CHANGES: tuple[tuple[str, Any, str], ...] = (
     ("AuthEnable", pb.AuthEnableRequest, "enable"),
@@ -86,7 +84,7 @@ class AuthService:
             )
         is_current = True
         if request.allow_stale and self._node.machine.auth.enabled:
-            is_current = await self._try_to_catch_up(context)
+            is_current = await try_to_catch_up(self._node, deadline_of(context))
         else:
             await self._read_auth_state(context)
         auth = self._node.machine.auth
@@ -99,19 +97,6 @@ class AuthService:
         if not await self._passwords.check(attempt, request.password):
             raise AuthFailed if is_current else NoLeader  # the password may be newer than this node's state
         return encode_response(self._node, pb.AuthenticateResponse(token=self._access.tokens.issue(user, revision)))
-
-    async def _try_to_catch_up(self, context: Context) -> bool:
-        """Wait for a read barrier. Return False instead once it is clear that this node has no leader."""
-        barrier = asyncio.ensure_future(self._node.read_barrier(deadline_of(context)))
-        try:
-            while not barrier.done():
-                await asyncio.wait([barrier], timeout=STALE_LOGIN_AFTER_S)
-                if not barrier.done() and not self._node.leader and not self._node.out_of_service:
-                    return False
-            barrier.result()
-            return True
-        finally:
-            barrier.cancel()
 
     async def status(self, raw: bytes, context: Context) -> bytes:
         """Report whether authentication is enabled."""

@@ -281,8 +281,8 @@ ERRORS: list[tuple[bytes, ErrorCodes]] = [
     (HeadersFrame(1, b"\x88").serialize() + PingFrame(0, b"12345678").serialize(), ErrorCodes.PROTOCOL_ERROR),
     (HeadersFrame(1, b"\xff\xff\xff\xff", flags=["END_HEADERS"]).serialize(), ErrorCodes.COMPRESSION_ERROR),
     (PushPromiseFrame(1, 2, b"\x88", flags=["END_HEADERS"]).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (SettingsFrame(0, settings={4: 1 << 31}).serialize(), ErrorCodes.FLOW_CONTROL_ERROR),
-    (SettingsFrame(0, settings={5: 1}).serialize(), ErrorCodes.PROTOCOL_ERROR),
+    (raw(4, 0, 0, b"\0\4\x80\0\0\0"), ErrorCodes.FLOW_CONTROL_ERROR),
+    (raw(4, 0, 0, b"\0\5\0\0\0\1"), ErrorCodes.PROTOCOL_ERROR),
     (DataFrame(1, bytes(LIMITS.frame_bytes + 1)).serialize(), ErrorCodes.FRAME_SIZE_ERROR),
 ]
 

@@ -213,7 +213,7 @@ async def test_a_status_fits_into_what_clients_accept() -> None:
         call: Any = channel.unary_unary(ECHO)(b"")
         assert await call.code() is grpc.StatusCode.ABORTED
         assert str(await call.details()).startswith("long long")
-        assert dict(await call.trailing_metadata())["why"] == "a b ü"
+        assert (await call.trailing_metadata())["why"] == "a b ü"
 
 
 async def test_an_unknown_method_is_unimplemented() -> None:
