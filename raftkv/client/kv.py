@@ -405,7 +405,7 @@ class KV:
         return await leases[ttl_s].write(
             lambda lease_ttl_s: grant(context, lease_ttl_s, budget),
             lambda lease: put(lease=lease.id, timeout=budget.remaining()),
-            budget.total_s,
+            budget.total_s or TTL_MAX_S,
         )
 
     async def put_json(

@@ -98,12 +98,12 @@ class _Field:
 
     def __le__(self, other: int | Text) -> Comparison:
         operand = self._compare("<", other).operand
-        return self._compare("<", operand + b"\0" if isinstance(operand, bytes) else operand + 1)
+        return self._compare("<", operand + b"\0" if isinstance(operand, bytes) else min(operand + 1, 2**63 - 1))
 
     def __ge__(self, other: int | Text) -> Comparison:
         operand = self._compare(">", other).operand
         if not isinstance(operand, bytes):
-            return self._compare(">", operand - 1)
+            return self._compare(">", max(operand - 1, -(2**63)))
         if not operand:
             return self._key.version > 0
         if not operand[-1]:

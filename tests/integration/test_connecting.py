@@ -175,3 +175,19 @@ def test_clients_follow_the_members_as_far_as_they_were_told_to(tmp_path):
             assert default.endpoints == (old, new)
             with pytest.raises(raftkv.Unavailable):
                 fixed.get("k", timeout=0.5)
+
+
+def test_a_client_does_not_follow_into_a_cluster_that_was_founded_again(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1")
+        nodes.start("n2", "--join", nodes.client["n1"])
+        with raftkv.Client(nodes.client["n2"], timeout=60) as client:
+            client.put("k", "v")
+            until(lambda: nodes.client["n1"] in client.async_client._context.pool.members._advertised, 60)
+            nodes.kill("n1"), nodes.kill("n2")
+            shutil.rmtree(tmp_path / "n1")
+            nodes.start("n1")
+            with raftkv.Client(nodes.client["n1"], timeout=60) as other:
+                other.put("k", "another cluster's")
+            with pytest.raises(raftkv.Unavailable):
+                client.get("k", timeout=3)

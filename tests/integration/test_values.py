@@ -11,7 +11,7 @@ from datetime import date, timedelta
 import pydantic
 import pytest
 
-from raftkv import ConditionFailed, ConfigError, Json, Key, Put, recipes
+from raftkv import ConditionFailed, ConfigError, Json, Key, Put, Unavailable, recipes
 from raftkv.recipes import blocking
 from tests.compat.clusters import until
 
@@ -135,3 +135,14 @@ def test_a_lock_decorates_a_function_of_threads(client):
         assert list(threads.map(work, range(4))) == [0, 1, 2, 3]
     with pytest.raises(ConfigError, match="plain function"):
         client.lock("l")(asyncio.sleep)
+
+
+async def test_a_short_timeout_of_one_put_does_not_fail_another_with_the_same_ttl(raftkv_async_client, raftkv_cluster):
+    client = raftkv_async_client
+    await client.connect(timeout=30)
+    raftkv_cluster.pause("all")
+    hasty, patient = (asyncio.create_task(client.put("k", "v", ttl=60, timeout=each)) for each in (0.1, 60))
+    with pytest.raises(Unavailable):
+        await hasty
+    raftkv_cluster.resume("all")
+    await patient

@@ -27,6 +27,7 @@ from raftkv.client.connections.endpoint import KEEPALIVE_S, KEEPALIVE_TIMEOUT_S,
 from raftkv.client.connections.login import TokenMetadata  # the gRPC metadata that carries the auth token
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.call import Call, CallStatus
+from raftkv.rpc.channel import CONNECT_TIMEOUT_S
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import connect, connect_error_text
 from raftkv.rpc.limits import Limits
@@ -115,7 +116,8 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     try:
-        connection = await connect(endpoint.address, DIAL_TIMEOUT_S, LIMITS, endpoint.tls_settings, endpoint.proxy)
+        timeout_s = DIAL_TIMEOUT_S if endpoint.proxy is None else CONNECT_TIMEOUT_S
+        connection = await connect(endpoint.address, timeout_s, LIMITS, endpoint.tls_settings, endpoint.proxy)
     except OSError as error:
         reason = connect_error_text(error, uses_tls=endpoint.tls_settings is not None)
         code, text = grpc.StatusCode.UNAVAILABLE, f"cannot connect: {reason}"

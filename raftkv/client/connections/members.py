@@ -42,6 +42,7 @@ class MemberTracker:
         self._discover = discover
         self._given = pool.addresses  # these are never dropped
         self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
+        self._history = 0  # as the client's own endpoints name it; 0 for etcd
         self._requested = asyncio.Event()
 
     def check_soon(self) -> None:
@@ -83,18 +84,22 @@ class MemberTracker:
         response = await self._read(endpoint, linearizable=False)
         if response is None:
             return False
-        self._advertised = self._addresses_in(response)
+        # A node that does not serve us may lag, so its list only adds to what is known.
+        is_current = endpoint in self._pool.endpoints and endpoint.health is not Health.NOT_SERVING
+        addresses = self._addresses_in(response)
+        self._advertised = addresses if is_current and addresses else {**self._advertised, **addresses}
         if self._discover == "replacements" and self._has_lost_a_member(response):
             response = await self._read(endpoint, linearizable=True)  # the node may merely lag
             if response is not None and self._has_lost_a_member(response):
-                self._discover, self._advertised = "all", self._addresses_in(response)
+                self._discover = "all"
         if self._discover == "all":
             await self._follow()
         return True
 
     def _has_lost_a_member(self, response: MemberListResponse) -> bool:
         ids = {0, *(member.ID for member in response.members)}
-        return any(each.member_id not in ids and each.address not in self._advertised for each in self._pool.endpoints)
+        addresses = self._addresses_in(response)
+        return any(each.member_id not in ids and each.address not in addresses for each in self._pool.endpoints)
 
     async def _follow(self) -> None:
         pool = self._pool
@@ -122,16 +127,25 @@ class MemberTracker:
                 await endpoint.channel.close()
 
     async def _read(self, endpoint: Endpoint, *, linearizable: bool) -> MemberListResponse | None:
-        """Return the member list, or None unless a node of our cluster answers. Only etcd asks for the token."""
+        """Return the member list, or None unless a node of our cluster answers.
+
+        Only etcd asks for the token. An address that is not yet an endpoint gets it only if TLS has verified the node.
+        """
         request = MemberListRequest(linearizable=linearizable)
-        for metadata in dict.fromkeys(((), self._pool.login.metadata)):
+        pool, is_ours = self._pool, endpoint in self._pool.endpoints
+        may_get_token = is_ours or (pool.tls is not None and not pool.is_raftkv_cluster)
+        for metadata in dict.fromkeys(((), pool.login.metadata if may_get_token else ())):
             try:
                 response = await endpoint.unary(MEMBER_LIST)(request, timeout=TIMEOUT_S, metadata=metadata)
             except grpc.aio.AioRpcError as error:
                 if error.code() not in BAD_TOKEN_CODES:
                     break
             else:
-                return response if response.header.cluster_id == self._pool.cluster_id and response.members else None
+                if response.header.cluster_id != pool.cluster_id or not response.members:
+                    return None
+                if is_ours:
+                    self._history = response.history or self._history
+                return response if is_ours or response.history == self._history else None
         return None
 
     def _addresses_in(self, response: MemberListResponse) -> dict[str, int]:

@@ -65,7 +65,7 @@ class TLS:
         for name, marker in _MARKERS.items():
             source = getattr(self, name)
             object.__setattr__(self, name, _load_pem(f"tls.{name}", source, marker))
-            if isinstance(source, str | os.PathLike):
+            if isinstance(source, str | os.PathLike) and Path(source).is_file():  # a pipe can be read only once
                 self._paths[name] = Path(source).absolute()
 
     def secured(self) -> ClientTls:

@@ -45,14 +45,29 @@ class ExpiryLeases:
 
         `timeout_s` limits the wait for a grant that another caller has started.
         """
-        task = self._current(grant)
-        lease = await _lease_from(task, timeout_s)
+        task, lease = await self._lease(grant, timeout_s)
         try:
             return await write(lease)
         except (LeaseNotFound, PermissionDenied):
             if self._grant_task is task:
                 self._grant_task = None
-        return await write(await _lease_from(self._current(grant), timeout_s))
+        _, lease = await self._lease(grant, timeout_s)
+        return await write(lease)
+
+    async def _lease(self, grant: Grant, timeout_s: float | None) -> tuple[asyncio.Task[SharedLease], SharedLease]:
+        clock_now = asyncio.get_running_loop().time
+        # The margin lets the grant's own timeout come first, whose error names the cause.
+        deadline = None if timeout_s is None else clock_now() + timeout_s + 0.05
+        while True:
+            previous, task = self._grant_task, self._current(grant)
+            if not task.done():
+                await asyncio.wait([task], timeout=None if deadline is None else deadline - clock_now())
+            if not task.done():
+                raise DeadlineExceeded(f"no lease was granted within {timeout_s:g} s", code="DEADLINE_EXCEEDED")
+            # Another caller's grant had that caller's timeout, and ours may be longer.
+            may_retry = task is previous and deadline is not None and clock_now() < deadline - 0.1
+            if not (may_retry and isinstance(task.exception(), Unavailable)):
+                return task, task.result()
 
     def _current(self, grant: Grant) -> asyncio.Task[SharedLease]:
         task, now = self._grant_task, clock.now()
@@ -70,12 +85,3 @@ class ExpiryLeases:
             return SharedLease((await grant(self._ttl_s + self._slack_s)).id, now)
         except OutcomeUnknown as error:  # only the lease is in doubt, not the caller's write
             raise Unavailable(f"no lease was granted in time: {error.message}", code=error.code) from error
-
-
-async def _lease_from(task: asyncio.Task[SharedLease], timeout_s: float | None) -> SharedLease:
-    if not task.done():
-        # The margin lets the grant's own timeout come first, whose error names the cause.
-        await asyncio.wait([task], timeout=None if timeout_s is None else timeout_s + 0.05)
-    if not task.done():
-        raise DeadlineExceeded(f"no lease was granted within {timeout_s:g} s", code="DEADLINE_EXCEEDED")
-    return task.result()

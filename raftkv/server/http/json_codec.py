@@ -80,6 +80,7 @@ def render(raw: bytes, message_class: type[Message]) -> bytes:
     # `steps` lists the processing steps of a traced request.
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
+    fields.pop("history", None)  # of a member list or a new watch
     return orjson.dumps(fields)
 
 

@@ -74,7 +74,7 @@ class ClusterService:
                 raise OutOfService(self._node.out_of_service)
             # Wait until this node has applied everything that is committed.
             await self._node.read_barrier(deadline_of(context))
-        response = MemberListResponse(members=members_to_wire(self._node))
+        response = MemberListResponse(members=members_to_wire(self._node), history=self._node.history_id)
         fill_header(self._node, response.header)  # as in etcd, this header has no revision
         return response.SerializeToString()
 

@@ -27,7 +27,7 @@ from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.pools import CallPool
 from raftkv.server.services.admission import Admission, RateLimiter
 from raftkv.server.services.budgets import CALL_COST
-from raftkv.server.services.methods import Service, ServiceMethod, Stream
+from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import key_interval
@@ -85,6 +85,8 @@ class WatchService:
         """Serve one stream until it is cancelled or fails. Its watches stay active after the client half-closes it."""
         caller = await self._access.authorize(stream.context, RequiredLogin.NONE, deadline=None)
         with self.streams.hold(caller.rate_limit_key):
+            if not self._node.history_id and not self._node.leader and requires_leader(stream.context):
+                await self._node.read_barrier(None)  # a new or restored node learns its history from the first leader
             await self._serve(stream, caller)
 
     async def _serve(self, stream: Stream, caller: Caller) -> None:
