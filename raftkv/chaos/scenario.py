@@ -1,4 +1,4 @@
-"""Reads a scenario: a TOML file that schedules faults. docs/chaos.md has the format.
+"""Reads a scenario: a TOML file that schedules faults. docs/build/chaos.md has the format.
 
 `PROCESS_FAULTS` describes the faults that affect a node's process, and `INJECTED_FAULTS` describes all others.
 

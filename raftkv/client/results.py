@@ -276,7 +276,7 @@ class HashKV:
 
 @dataclass(frozen=True, slots=True)
 class LostWrites:
-    """Writes that a member had committed and the cluster lacks; see docs/backups.md."""
+    """Writes that a member had committed and the cluster lacks; see docs/operate/backups.md."""
 
     directory: str
     """Where they are preserved, on that member's machine."""

@@ -18,7 +18,7 @@ the records.
 The functions here depend only on the log, so all nodes compute the same conf states (invariant C3). The `membership`
 module proposes and applies the changes.
 
-See: Ongaro 4.2, 4.3; `confchange` in etcd's raft; docs/invariants.md for C3.
+See: Ongaro 4.2, 4.3; `confchange` in etcd's raft; docs/internals/invariants.md for C3.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ A *store* is a node's data directory, identified by a random id. The conf state 
 store for each voter. A listed store is said to be *on record*. Votes and acknowledgements from any other store (a wiped
 disk, for example, or a copy, which gets a new id) do not count.
 
-Labels such as R1 and C2 refer to the invariants in docs/invariants.md.
+Labels such as R1 and C2 refer to the invariants in docs/internals/invariants.md.
 
 See: Ongaro's Raft dissertation, 3 (Figure 3.1), 4, 6.4, 9.6, 10.2.
 """

@@ -321,7 +321,7 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
     if can_vote and _is_up_to_date(raft, message):
         if raft.role is not Role.FOLLOWER:
             raft.become_follower(raft.term, leader=0, why=f"votes for {sender}")
-        assert raft.vote in (0, sender)  # R12 in docs/invariants.md: one vote per term
+        assert raft.vote in (0, sender)  # R12 in docs/internals/invariants.md: one vote per term
         raft.vote = sender
         raft.election_elapsed = 0
         raft.candidacy.clear()

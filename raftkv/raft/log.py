@@ -15,7 +15,7 @@ these indexes:
 Entries after `stable` are always in memory. Recent durable entries stay cached, up to `cache_bytes_max`. Older entries
 are read through `LogReader`.
 
-Invariants (ids such as R6 refer to docs/invariants.md):
+Invariants (ids such as R6 refer to docs/internals/invariants.md):
 
 - applied <= applying <= commit <= last, and stable <= last_submitted <= last.
 - applying <= stable, so only locally durable entries are applied. (Exception: `stable` is 0 during a snapshot install.)

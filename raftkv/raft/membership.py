@@ -1,7 +1,7 @@
 """Membership changes: proposing, checking and applying them.
 
 A change takes effect when a node applies it, so truncating the log never reverts a change. This differs from Ongaro
-4.1, where a change takes effect as soon as it is appended (see docs/raft.md).
+4.1, where a change takes effect as soon as it is appended (see docs/internals/raft.md).
 
 A leader has at most one unapplied change at a time. It must commit an entry in its own term before it proposes a change
 (invariant C2; see the erratum to Ongaro 4.1).
@@ -13,7 +13,7 @@ The conf state also records the id of each voter's data directory, called its *s
 `on_record` while it uses the recorded store, and not a wiped or copied one. If a voter is not on record, its votes and
 acknowledgements do not count (see the module `stores`).
 
-See: Ongaro 4.2, 4.3; C2 in docs/invariants.md.
+See: Ongaro 4.2, 4.3; C2 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ SNAPSHOT: the follower needs entries that are compacted, so the leader sends it 
 
 Invariant: 0 <= match < next.
 
-See: Ongaro 3.5, 10.2.2; invariants R15 and D8 in docs/invariants.md.
+See: Ongaro 3.5, 10.2.2; invariants R15 and D8 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ The driver calls `Raft.ready` and processes the fields of the result as follows:
 A new commit index alone never causes a write, because a restarted node learns the commit index again from the leader.
 The commit index is saved as part of the next write.
 
-Step 3 upholds the invariants D1 and R14 in docs/invariants.md.
+Step 3 upholds the invariants D1 and R14 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A message may be sent only when the sender's term and vote are durable (invariant R14). An acknowledgement must also
 wait until the acknowledged entries are durable.
 
-See: Ongaro 3.8, 10.2.1; R14 in docs/invariants.md.
+See: Ongaro 3.8, 10.2.1; R14 in docs/internals/invariants.md.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class ReadyBuilder:
             # 1. The leader appends change B only after the previous change A is committed.
             # 2. So whenever B is on a node's disk, the saved commit index covers A, and a restarted node applies A.
             # 3. So once a node has applied its committed entries, at most one change in its log is not yet in effect.
-            # This limit keeps the majorities of competing candidates and leaders overlapping (see docs/raft.md).
+            # This limit keeps the majorities of competing candidates and leaders overlapping (docs/internals/raft.md).
             hard_state = HardState(raft.term, raft.vote, log.commit)
             log.write_begins(self._number)
             if term_and_vote != self._submitted_vote:

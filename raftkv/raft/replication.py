@@ -13,7 +13,7 @@ module therefore ignores the acknowledgements of such a follower.
 Each heartbeat round has a sequence number, its *token*. A heartbeat with token 0 is a *commit notice*, which only
 announces the commit index and needs no reply.
 
-See: Ongaro 3.5, 3.6, 10.2.2; docs/invariants.md for R2, R8, R9 and R15.
+See: Ongaro 3.5, 3.6, 10.2.2; docs/internals/invariants.md for R2, R8, R9 and R15.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Handles a snapshot on a follower. The snapshot may replace the follower's log.
 
-See: Ongaro's Raft dissertation, 5.3; docs/raft.md.
+See: Ongaro's Raft dissertation, 5.3; docs/internals/raft.md.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
         return
     if log.matches(meta.index, meta.term):
         # The log already contains the snapshot's entries. Keep the log, because it may also contain later entries (R10
-        # in docs/invariants.md).
+        # in docs/internals/invariants.md).
         raft.event("snapshot_ignored", peer=sender, detail=f"the log holds {meta.term}/{meta.index}")
         log.commit_to(meta.index)
     else:

@@ -15,7 +15,8 @@ A follower that is catching up is never skipped. Neither is a follower with a wa
 watcher. Skipping is disabled entirely for large entries, for the first entry of a term, and for conf changes. It is
 also disabled while several entries are uncommitted, in a joint conf state, and during a leadership transfer.
 
-See: "thrifty" operation in Moraru et al., There Is More Consensus in Egalitarian Parliaments, 2013; docs/raft.md.
+See: "thrifty" operation in Moraru et al., There Is More Consensus in Egalitarian Parliaments, 2013;
+docs/internals/raft.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The recipes here are for asyncio and take a `raftkv.AsyncClient`. The recipes in `raftkv.recipes.blocking` are for
 threads and take a `raftkv.Client`. All recipes are built on ordinary client calls, so they also serve as examples.
-docs/recipes.md lists the recipes by use case.
+docs/build/recipes.md lists the recipes by use case.
 """
 
 from __future__ import annotations

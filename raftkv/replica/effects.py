@@ -40,7 +40,7 @@ PeerMessage = Message | Forward
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """One write to the log. It must be atomic (rule Z4 in docs/invariants.md)."""
+    """One write to the log. It must be atomic (rule Z4 in docs/internals/invariants.md)."""
 
     number: int
     """The number to pass to `Replica.persisted` when the write is durable. Later writes have higher numbers."""

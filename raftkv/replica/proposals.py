@@ -13,14 +13,14 @@ longer instead of getting an unknown outcome.
        +--later term applied--+
 
 A leader also creates *leader-only* commands, such as lease expiries. These are valid only in that leader's term (rule
-Z7 in docs/invariants.md). They are proposed before client commands, and are never forwarded or requeued. If such a
-command is lost, its caller gets an unknown outcome.
+Z7 in docs/internals/invariants.md). They are proposed before client commands, and are never forwarded or requeued. If
+such a command is lost, its caller gets an unknown outcome.
 
 An *incarnation* is one run of a node's process. An incarnation never reuses a sequence number, and the leader accepts
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
 under the same numbers without being executed twice.
 
-See docs/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
+See docs/internals/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ Each disk write has a *write number*, which increases from one write to the next
 
 The replica enforces three ordering rules:
   - a reply that promises durability is sent only after the write it depends on is durable (rule D1 in
-    docs/invariants.md);
+    docs/internals/invariants.md);
   - a command is resent in a later term only if the earlier attempt is known to be lost (see proposals.py);
   - a read's index is requested only after the read has arrived (see reads.py).
 """

@@ -9,7 +9,7 @@
 
 The peer may be any gRPC implementation. The h2 library tracks the HTTP/2 protocol state. We avoid grpc.aio because it
 passes each message through three threads on each side. Those thread switches dominated the cost of a write when nodes
-and clients shared a machine (docs/architecture.md).
+and clients shared a machine (docs/internals/architecture.md).
 
 The modules are:
 

@@ -1,4 +1,4 @@
-"""Raises the alarm LOST_WRITES for each preserved directory of this node; see docs/backups.md.
+"""Raises the alarm LOST_WRITES for each preserved directory of this node; see docs/operate/backups.md.
 
 A directory counts as reported only after the alarm is committed, so a crash leads to a second report at worst. The
 state machine ignores that one.

@@ -257,7 +257,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
         )
         # Warn about ports that other machines can reach without TLS or authentication.
         if exposure := config.exposure(auth_enabled=runtime.machine.auth.enabled):
-            log.warning("node_exposed", reason=exposure, detail="see docs/security.md")
+            log.warning("node_exposed", reason=exposure, detail="see docs/operate/security.md")
         publish_task = tasks.create_task(_publish_member_attributes(runtime, config), name="publish")
         runtime.spawn(_stop_if_outdated(runtime, stop), "outdated")
         reason = await stop

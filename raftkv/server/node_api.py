@@ -259,7 +259,7 @@ class NodeApi(Protocol):
     def exit_fatal(self, error: BaseException) -> None:
         """Exit the process and send no more responses. Call this when the disk or the state cannot be trusted.
 
-        docs/invariants.md describes this fail-stop behaviour as invariant Z1.
+        docs/internals/invariants.md describes this fail-stop behaviour as invariant Z1.
         """
         ...
 

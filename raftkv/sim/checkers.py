@@ -3,8 +3,8 @@
 In one *step*, a node processes one batch of work: it writes to its disk (a `Persist`), sends messages and applies
 entries.
 
-Each violation carries the id of the broken rule (such as R1) from docs/invariants.md. `Invariants` remembers facts such
-as the leader of each term. It compares each step with those facts, which keeps the checks cheap.
+Each violation carries the id of the broken rule (such as R1) from docs/internals/invariants.md. `Invariants` remembers
+facts such as the leader of each term. It compares each step with those facts, which keeps the checks cheap.
 
 A log prefix (all entries up to an index) is identified by a number, its *prefix id*. Two prefixes have the same id if
 and only if they have the same entries.

@@ -15,7 +15,7 @@ Each client runs two *programs*, which are generator-based coroutines. One progr
 client's own key, its *ledger*. Each put increments a key's version, so after the run the ledger's version shows how
 many writes were executed.
 
-Labels such as X2 and K1 are the ids of guarantees in docs/invariants.md.
+Labels such as X2 and K1 are the ids of guarantees in docs/internals/invariants.md.
 """
 
 from __future__ import annotations

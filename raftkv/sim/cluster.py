@@ -11,7 +11,7 @@ Terms used here:
 - *Coordination* means sessions, leases and locks. A *session* lets the cluster deduplicate a client's retries.
 - A *turn* is one round of a node's I/O: it writes to disk, sends messages and applies entries.
 - `node.post_event(f)` calls `f` and then schedules a turn. A node that is down drops `f`, and a paused node queues it.
-- Violation ids such as K1 refer to docs/invariants.md.
+- Violation ids such as K1 refer to docs/internals/invariants.md.
 
 The scheduler counts time in its own units, which are finer than Raft ticks.
 """

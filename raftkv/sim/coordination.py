@@ -1,4 +1,4 @@
-"""Checks the guarantees of sessions, leases and locks. Rule ids such as X1 and L2 refer to docs/invariants.md.
+"""Checks the guarantees of sessions, leases and locks. Ids such as X1 and L2 refer to docs/internals/invariants.md.
 
 `CoordinationModel` computes the correct answer to each command in the log. It shares no code with the state machine.
 

@@ -26,7 +26,7 @@ from raftkv.sim.requests import Request
 
 
 class InvariantViolation(AssertionError):
-    """A guarantee was broken; `rule` is its id, such as K1, in docs/invariants.md."""
+    """A guarantee was broken; `rule` is its id, such as K1, in docs/internals/invariants.md."""
 
     def __init__(self, rule: str, description: str) -> None:
         super().__init__(f"{rule}: {description}")

@@ -7,8 +7,8 @@ When a stream breaks, a random suffix of its undelivered messages is lost. The o
 possibly after messages of the next stream. The two nodes notice the break at different times. The sender opens a new
 stream once neither direction between the two nodes is cut.
 
-Raft does not rely on ordered delivery (rule R16 of docs/invariants.md). To test this, some Raft messages travel outside
-the stream, and may arrive late, twice, or never.
+Raft does not rely on ordered delivery (rule R16 of docs/internals/invariants.md). To test this, some Raft messages
+travel outside the stream, and may arrive late, twice, or never.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
-docs/invariants.md. Simulated time is measured in Raft ticks.
+docs/internals/invariants.md. Simulated time is measured in Raft ticks.
 
 *Coordination* means sessions, leases and locks. A *session* lets the cluster recognize a client's retries. A *session
 call* is a write in a session: the client retries it until it gets an answer, and the cluster executes it only once.

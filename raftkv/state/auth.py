@@ -5,7 +5,7 @@ and the *login revision*, which is the auth revision at which the user logged in
 rights when it applies the command. A change of rights therefore takes effect with the next command.
 
 An identity becomes invalid when its user is deleted or gets a new password, or when authentication is disabled and
-enabled again. docs/invariants.md lists the authentication guarantees (A1 to A4).
+enabled again. docs/internals/invariants.md lists the authentication guarantees (A1 to A4).
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ only once.
 Results and state depend only on the entries. A refused command is a normal result, not an exception. While entries are
 applied, only the store can raise, and a failed write is fatal to the node.
 
-Invariants (see also docs/invariants.md):
+Invariants (see also docs/internals/invariants.md):
 - The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
   index gives the same state.
 - The revision is at least 1, and never below the compact revision. Neither number ever decreases.

@@ -27,7 +27,7 @@ None deletes a key. `Overlay.hash_input` feeds a hash that replicas compare to d
 answers of recently used sessions are also kept in memory.
 
 Invariants: the `seq` of each stored answer is at least `acknowledged`, and an answer is written atomically with the
-changes of its call. See section 6.3 of Ongaro's Raft dissertation, and docs/invariants.md.
+changes of its call. See section 6.3 of Ongaro's Raft dissertation, and docs/internals/invariants.md.
 """
 
 from __future__ import annotations

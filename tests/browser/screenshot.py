@@ -10,7 +10,7 @@ from playwright.sync_api import sync_playwright
 from tests.browser.browsers import chromium_options, click, serving
 from tests.integration.terminal import Terminal
 
-PICTURE = Path(__file__).parents[2] / "docs" / "dashboard.png"
+PICTURE = Path(__file__).parents[2] / "docs" / "images" / "dashboard.png"
 
 
 def main() -> None:

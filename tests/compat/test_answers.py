@@ -1,6 +1,6 @@
 """The same requests, odd ones too, to a real etcd and to raftkv: code, text and fields of every answer are equal.
 
-What is left out here, because raftkv answers otherwise on purpose, stands in docs/etcd.md.
+What is left out here, because raftkv answers otherwise on purpose, stands in docs/start/etcd.md.
 """
 
 from __future__ import annotations
@@ -167,7 +167,7 @@ def compactions(at: Revision) -> Iterator[Request]:
     for revision in (at(1), at(3)):
         yield "KV/Range", Range(key=b"co", revision=revision)
         yield "KV/Txn", Txn(success=[get(key=b"co", revision=revision)])
-    for revision in (0, at(1), at(2), at(4), at(5), at(1000), MOST):  # at(3): docs/etcd.md
+    for revision in (0, at(1), at(2), at(4), at(5), at(1000), MOST):  # at(3): docs/start/etcd.md
         yield "Maintenance/HashKV", maintenance_pb2.HashKVRequest(revision=revision)
     yield "KV/DeleteRange", Delete(key=b"co")
 

@@ -112,7 +112,7 @@ def test_calls_count_whichever_way_they_come(node):
 
 def test_the_manual_lists_the_metrics_that_there_are(node):
     names = r"((?:etcd|grpc|raftkv)_\w+)"
-    page = (Path(__file__).parents[2] / "docs" / "metrics.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "operate" / "monitoring.md").read_text()
     assert set(re.findall(f"# TYPE {names}", ask(node, "/metrics")[1])) == set(re.findall(f"`{names}`", page))
 
 

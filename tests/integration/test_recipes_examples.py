@@ -65,7 +65,7 @@ def test_every_example_is_meant_here() -> None:
 
 
 def test_the_page_has_every_recipe_and_every_example() -> None:
-    page = (ROOT / "docs" / "recipes.md").read_text()
+    page = (ROOT / "docs" / "build" / "recipes.md").read_text()
     twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
     table = page[page.index("| you want to |") :].split("\n\n")[0]
     assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)

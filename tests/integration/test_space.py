@@ -100,10 +100,10 @@ def test_the_quota_takes_what_fits_and_no_more(raftkv_cluster_factory: Clusters)
 
 @pytest.mark.system
 def test_etcds_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> None:
-    """The script of docs/operating.md, with history that raftkv was told to keep."""
+    """The script of docs/operate/configuration.md, with history that raftkv was told to keep."""
     arguments = ("--quota-backend-bytes", str(2 * MIB), "--auto-compaction-retention", "0")
     cluster = raftkv_cluster_factory(nodes=3, arguments=arguments)
-    page = (Path(__file__).parents[2] / "docs" / "operating.md").read_text()
+    page = (Path(__file__).parents[2] / "docs" / "operate" / "configuration.md").read_text()
     (recipe,) = [part for part in page.split("```") if "etcdctl alarm disarm" in part and "etcdctl defrag" in part]
 
     def run(script: str) -> subprocess.CompletedProcess[str]:

@@ -1,4 +1,4 @@
-"""Rows of docs/backups.md and docs/membership.md about copies and disks, each followed until the cluster is healthy."""
+"""The manual's advice on copied and lost disks, each row followed until the cluster is healthy."""
 
 from __future__ import annotations
 

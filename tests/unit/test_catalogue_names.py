@@ -1,4 +1,4 @@
-"""docs/invariants.md names tests that exist, and has each rule that the code cites."""
+"""docs/internals/invariants.md names tests that exist, and has each rule that the code cites."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "invariants.md"
+PAGE = ROOT / "docs" / "internals" / "invariants.md"
 RULE = re.compile(r"\b(?:[CDHKLRSVWXZ])[0-9]{1,2}\b")
 NAMED = re.compile(r"`([a-z_/]+\.py)::(\w+)`( °)?")
 

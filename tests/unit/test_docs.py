@@ -19,9 +19,9 @@ from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
 
 ROOT = Path(__file__).parents[2]
-PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("*/README.md")])
-OPERATING = (ROOT / "docs" / "operating.md").read_text()
-CLI = (ROOT / "docs" / "cli.md").read_text()
+PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
+OPERATING = (ROOT / "docs" / "operate" / "configuration.md").read_text()
+CLI = (ROOT / "docs" / "build" / "cli.md").read_text()
 PATH = re.compile(r"`((?:raftkv|tests|bench|docs|examples|cluster|proto|scripts|constraints)/[\w./-]*)`")
 MODULE = re.compile(r"`(raftkv(?:\.[a-z_][a-z0-9_]*)+)`")
 NO_MODULES = {"raftkv.v1", "raftkv.service", "raftkv.env"}
@@ -30,7 +30,7 @@ COMMAND = re.compile(r"(?:^(?: {4})?(?:\$ )?|`)raftkv ([a-z][^`#|;\n]*)", re.MUL
 
 
 def settings() -> str:
-    """The table of a node's settings, as docs/operating.md has to have it."""
+    """The table of a node's settings, as docs/operate/configuration.md has to have it."""
     lines = ["| setting | default | |", "|---|---|---|"]
     for each in fields(NodeConfig):
         rule = each.metadata
@@ -50,7 +50,7 @@ def settings() -> str:
 
 
 def test_every_setting_of_a_node_is_in_the_table() -> None:
-    assert settings() in OPERATING, f"the table in docs/operating.md must be:\n{settings()}"
+    assert settings() in OPERATING, f"the table in docs/operate/configuration.md must be:\n{settings()}"
 
 
 def test_every_reason_not_to_serve_is_explained() -> None:
@@ -77,7 +77,7 @@ def test_every_variable_of_the_commands_is_explained() -> None:
 
 
 def test_every_option_and_error_of_the_sdk_is_explained() -> None:
-    page = (ROOT / "docs" / "sdk.md").read_text()
+    page = (ROOT / "docs" / "build" / "client.md").read_text()
     options = set(inspect.signature(raftkv.AsyncClient).parameters)
     exported = [getattr(raftkv, name) for name in raftkv.__all__]
     errors = {each.__name__ for each in exported if inspect.isclass(each) and issubclass(each, raftkv.RaftkvError)}

@@ -10,7 +10,7 @@ outside it.
 
 A *request id* is not a sequence number. It only matches a response on the gRPC stream to its request.
 
-See section 6.3 of Ongaro's Raft thesis. docs/invariants.md lists the resulting guarantees, numbered X1 to X4.
+See section 6.3 of Ongaro's Raft thesis. docs/internals/invariants.md lists the resulting guarantees, numbered X1 to X4.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ A peer of another history is a *rival*. Its streams are refused. What follows fo
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
 with --rejoin if the node's history is the later one. The data is preserved.
 
-docs/membership.md has the reasons. Times are in Raft's ticks.
+docs/operate/membership.md has the reasons. Times are in Raft's ticks.
 """
 
 from __future__ import annotations

@@ -11,9 +11,9 @@ leader tracks deadlines, in memory and on a monotonic clock. Each keepalive exte
 Clocks of different nodes are never compared. Only their rates matter. The *grace* is a little extra time that covers
 the difference between the rates.
 
-When the deadline has passed, the leader proposes to expire the lease (rule Z7 in docs/invariants.md). From then on the
-lease is reported as nonexistent and cannot be renewed. The proposal is postponed if a keepalive has arrived and is
-still being processed; see `Lessor.postpone_expiry`.
+When the deadline has passed, the leader proposes to expire the lease (rule Z7 in docs/internals/invariants.md). From
+then on the lease is reported as nonexistent and cannot be renewed. The proposal is postponed if a keepalive has arrived
+and is still being processed; see `Lessor.postpone_expiry`.
 
 **No lease expires early**, regardless of delays, pauses or partitions:
 

@@ -8,7 +8,7 @@ On a fast disk, switching threads costs more than a small write. So if the threa
 the loop performs a small write itself; see `can_write_now` and `write`.
 
 A failed write is fatal: the log is not used again, the node sends no more responses, and the process exits (invariant
-Z1 in docs/invariants.md). In the thread, a failure calls `on_fatal`. On the loop, `write` raises `NodeFatal`.
+Z1 in docs/internals/invariants.md). In the thread, a failure calls `on_fatal`. On the loop, `write` raises `NodeFatal`.
 
 The log is closed only after the thread has exited.
 """

@@ -317,7 +317,7 @@ class NodeStorage:
     def exit_fatal(self, error: BaseException) -> None:
         """Print a one-line reason and exit the process immediately. Callable from any thread.
 
-        A node must answer nobody after a failed write (invariant Z1 in docs/invariants.md).
+        A node must answer nobody after a failed write (invariant Z1 in docs/internals/invariants.md).
         """
         exit_fatal(error, self._config.name)
 

@@ -1,4 +1,4 @@
-"""The Prometheus endpoint, /metrics. It uses etcd's metric names where they exist. docs/metrics.md lists all metrics.
+"""The Prometheus endpoint, /metrics, with etcd's names where they exist; see docs/operate/monitoring.md.
 
 Values are collected at scrape time. `runtime` is the running node, and `runtime.machine` is its state machine. Between
 scrapes, the node only updates plain counters and histograms, which it keeps in objects named `measures`.

@@ -24,7 +24,7 @@ possibly on another node. Three operations make this safe:
   the key last, or if the client created the key itself with a Txn and the key has not been written since.
 
 A key is *held* while it is the oldest in its queue and is attached to the caller's lease. There are two invariants
-(see also the lock guarantees L6 to L9 in docs/invariants.md):
+(see also the lock guarantees L6 to L9 in docs/internals/invariants.md):
 
 1. A call reports a key as held only if the key really was held at some revision after the call started.
 2. A withdrawal never deletes a key that another call has reported as held.

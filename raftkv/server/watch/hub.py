@@ -17,7 +17,7 @@ starts in the past is initially unsynced.
 The hub stores only the next revision that each watch needs, since missed changes can be read from the state again. A
 client that stops reading therefore costs no more than its buffer.
 
-Invariants (docs/invariants.md has the full list, as entries W1 to W8):
+Invariants (docs/internals/invariants.md has the full list, as entries W1 to W8):
 
 - A watch receives every matching change from its start revision on, exactly once and in revision order. If compaction
   makes that impossible, the watch is cancelled with the compact revision.

@@ -1,8 +1,8 @@
 """Simulates what operators do to a cluster: restores, recoveries, rollbacks, lost disks and membership changes.
 
 The actions come in any order, whether the cluster can bear them or not. So a run has several histories, and the checks
-are those of docs/membership.md instead of those of a single log. In the end the operator follows the nodes' advice,
-which must lead to one healthy cluster.
+are those of docs/operate/membership.md instead of those of a single log. In the end the operator follows the nodes'
+advice, which must lead to one healthy cluster.
 
 Start reading at `run_operator_seed` in run.py. `python -m raftkv.sim --operator --seed N --trace` replays a seed.
 """

@@ -1,4 +1,4 @@
-"""`World`: the nodes of a run, and the checks of what they do. Violation ids refer to docs/invariants.md.
+"""`World`: the nodes of a run, and the checks of what they do. Violation ids refer to docs/internals/invariants.md.
 
 The checks do not rely on the nodes' history ids. The simulator numbers the true histories itself, as *lineages*.
 """

@@ -34,7 +34,8 @@ class PaxosStage(Stage):
     a sentence to the recording, optionally about a given node; `major=True` highlights that sentence. While `scripted`
     is set, a predefined script controls the simulation. Scheduler time is counted in *units*, `UNITS_PER_MS` per ms.
 
-    A failed safety check raises `InvariantViolation` with the id of the equivalent Raft rule in docs/invariants.md.
+    A failed safety check raises `InvariantViolation` with the id of the equivalent Raft rule in
+    docs/internals/invariants.md.
     """
 
     # The safety checks in words, for display.

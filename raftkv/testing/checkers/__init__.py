@@ -8,7 +8,8 @@
     verdict = check(history)
     assert verdict.ok, str(verdict)
 
-The checkers use only what clients observed, and no server state. See docs/chaos.md for what a history must contain.
+The checkers use only what clients observed, and no server state. See docs/build/chaos.md for what a history must
+contain.
 """
 
 from raftkv.testing.checkers.history import History, Operation

@@ -1,4 +1,4 @@
-"""Checks a recorded client history against the guarantees for locks, watches and leases (see docs/locks.md).
+"""Checks a recorded client history against the guarantees for locks, watches and leases (see docs/build/locks.md).
 
 Each checker yields the violations that it finds. It takes an `Evidence` object, which indexes the recorded operations.
 

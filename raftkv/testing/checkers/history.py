@@ -26,7 +26,7 @@ Outcome = Literal["ok", "failed", "unknown"]
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Operation:
-    """One action or observation of a client. docs/chaos.md lists the fields that apply to each kind.
+    """One action or observation of a client. docs/build/chaos.md lists the fields that apply to each kind.
 
     Most kinds are requests. The exceptions are:
 

@@ -290,7 +290,7 @@ async def test_a_client_that_is_closed_while_its_stream_breaks_does_not_hang(
 async def test_the_stream_follows_the_leader_even_under_load(
     cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    """A write saves a hop there; see docs/sdk.md."""
+    """A write saves a hop there; see docs/build/client.md."""
     client = make_client()
     puts = 0
 

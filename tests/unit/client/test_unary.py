@@ -100,7 +100,7 @@ async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, m
     client = make_client()
     await settled(client, tools)
     await client.put("k", "v")
-    assert cluster.nodes[0].count("Put") == 1  # to the leader, see docs/sdk.md
+    assert cluster.nodes[0].count("Put") == 1  # to the leader, see docs/build/client.md
     cluster.elect(2)
     await client.get("k")
     await tools.until(lambda: client._context.pool.router.leader_id == 2)

@@ -1,5 +1,4 @@
-"""Bugs 73 and 74 of docs/invariants.md in the state machine: a call is executed once, whatever happens between its
-retries.
+"""In the state machine, a call is executed once, whatever happens between its retries.
 
 A mutant is our own code with the bug added; the check of that bug must fail with it.
 """
