@@ -104,7 +104,7 @@ def test_etcds_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> N
     arguments = ("--quota-backend-bytes", str(2 * MIB), "--auto-compaction-retention", "0")
     cluster = raftkv_cluster_factory(nodes=3, arguments=arguments)
     page = (Path(__file__).parents[2] / "docs" / "operate" / "configuration.md").read_text()
-    (recipe,) = [part for part in page.split("```") if "etcdctl alarm disarm" in part and "etcdctl defrag" in part]
+    (recipe,) = [part.partition("```")[0] for part in page.split("```sh\n")[1:]]
 
     def run(script: str) -> subprocess.CompletedProcess[str]:
         environment = etcdctl_environment(cluster.endpoints)

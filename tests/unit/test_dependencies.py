@@ -18,7 +18,7 @@ SHARED_NAMES = {
     "plyvel": "plyvel",
     "plyvel_next": "plyvel-next",
 }
-FOR_THE_USER = {"opentelemetry-sdk", "opentelemetry-instrumentation-grpc"}  # docs/operate/tracing.md sets them up
+FOR_THE_USER = {"opentelemetry-sdk", "opentelemetry-instrumentation-grpc"}  # docs/operate/monitoring.md uses them
 
 
 def imported_modules():

@@ -8,7 +8,7 @@ counted, and the count is logged when writing resumes. Blocking is a real risk: 
 hang.
 
 These fields have the same meaning in every line: ts, level, event, node, term, index, peer, name, address, reason,
-since and count (see "The log" in docs/operate/configuration.md). Event names are short and in snake_case. An unexpected
+since and count (see "The log" in docs/operate/monitoring.md). Event names are short and in snake_case. An unexpected
 exception is logged as the event `internal_error`.
 
 Logs never contain clients' keys or values, because that data may be confidential. The `exceptions` module removes such
