@@ -334,7 +334,7 @@ async def test_sessions_survive_snapshots_and_restarts_of_all_nodes() -> None:
             assert item.version == 32
 
 
-async def test_row_74_what_an_ended_session_sends_is_never_executed() -> None:
+async def test_what_an_ended_session_sends_is_never_executed() -> None:
     async with AsyncLocalCluster(5) as cluster:
         await cluster.wait_leader()
         talks = [Talk(cluster.endpoint(name)) for name in cluster.names]

@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "internals" / "invariants.md"
-RULE = re.compile(r"\b(?:[CDHKLRSVWXZ])[0-9]{1,2}\b")
+RULE = re.compile(r"\b(?:[ACDHKLRSVWXZ])[0-9]{1,2}\b")
 NAMED = re.compile(r"`([a-z_/]+\.py)::(\w+)`( °)?")
 
 
@@ -26,13 +26,13 @@ def test_every_named_test_is_there_and_mutants_are_where_it_says_so() -> None:
 
 
 def test_every_row_and_promise_has_its_line() -> None:
-    lines = PAGE.read_text()
-    for row in range(57, 75):
-        assert f"\n| {row} " in lines
-    for promise in ("K1", "K2", "K3", *(f"X{n}" for n in range(1, 5)), *(f"W{n}" for n in range(1, 9))):
-        assert re.search(rf"^\|[^|]*\b{promise} ", lines, re.MULTILINE), promise
-    for number in range(1, 10):
-        assert re.search(rf"^\|[^|]*\bL{number} ", lines, re.MULTILINE), number
+    text = PAGE.read_text()
+    bugs = text.split("\n| Bug | Tests |\n")[1].split("\n\n")[0].splitlines()[1:]
+    assert len(bugs) >= 18
+    assert not [row for row in bugs if not NAMED.search(row)]
+    for letter, count in {"K": 3, "X": 4, "W": 8, "L": 9}.items():
+        for number in range(1, count + 1):
+            assert re.search(rf"^\| (\w+, )*{letter}{number}[ ,]", text, re.MULTILINE), f"{letter}{number}"
 
 
 def test_every_rule_that_the_code_cites_is_explained() -> None:

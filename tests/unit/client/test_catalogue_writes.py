@@ -1,6 +1,6 @@
-"""Bugs of other clients, rows 73 and 74 of the catalogue: the SDK must not have them, and the checks must detect them.
+"""Known retry bugs of other clients: the SDK must not have them, and the checks must detect them.
 
-A mutant is the SDK's own code with the bug added. It must fail the check for its row.
+A mutant is the SDK's own code with the bug added. It must fail the check for that bug.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def rule_everywhere(cluster: FakeCluster, rule: Rule | None) -> None:
 
 
 async def repeated_writes_are_done_once(cluster: FakeCluster, make_client: MakeClient) -> None:
-    """Row 73, X1 and X2: streams break after the write was done and before it was answered."""
+    """X1 and X2: streams break after the write was done and before it was answered."""
     table = await with_sessions(cluster)
     for node in nodes_of(cluster):
         node.rule = puts_only("break", 2)
@@ -43,7 +43,7 @@ async def repeated_writes_are_done_once(cluster: FakeCluster, make_client: MakeC
 async def an_ended_session_is_not_followed_by_the_same_write_under_another(
     cluster: FakeCluster, make_client: MakeClient
 ) -> None:
-    """Row 74, X3: the write is done, its answer is lost, and its session ends before it is sent again."""
+    """X3: the write is done, its answer is lost, and its session ends before it is sent again."""
     table = await with_sessions(cluster)
     client = make_client()
     await client.put("a", "1")
@@ -109,7 +109,7 @@ async def what_was_not_done_is_called_undone(cluster: FakeCluster, make_client: 
 
 
 def numbers_anew_what_it_sends_again(patch: pytest.MonkeyPatch) -> None:
-    """M-73: the retries of etcd's client and jetcd did this, as if there had been no first attempt."""
+    """A write is retried as if there had been no first attempt, as etcd's client and jetcd did."""
     original = Pipeline._requeue_unanswered
 
     def take_back(self: Pipeline, endpoint: Endpoint, fault: Fault) -> None:
@@ -122,7 +122,7 @@ def numbers_anew_what_it_sends_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def goes_on_under_a_new_session(patch: pytest.MonkeyPatch) -> None:
-    """M-74."""
+    """A write whose session has ended is sent again in a new session."""
     original = Pipeline._on_session_expired
 
     def session_is_gone(self: Pipeline, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:

@@ -1,10 +1,10 @@
-"""Bugs of others' leases, rows 66 to 69 of the catalogue: ours must not have them, and the checks must see them.
+"""Known lease bugs of other systems: ours must not have them, and the checks must see them.
 
 Three nodes keep and ask about leases as they do in a cluster; a log that only grows, elections, rounds and delays are
 played. What consensus guarantees is given here, and nothing more: a node that was deposed does not know it, what it
 proposes may reach the new leader and be committed in the new term, and its rounds never end.
 
-A mutant is our own code with the bug put in; it must fail the check that is named for the row.
+A mutant is our own code with the bug put in; it must fail the check for that bug.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ def disturb(node: Node) -> None:
 
 
 def no_lease_ends_early_and_none_that_is_gone_is_renewed() -> None:
-    """Rows 66 and 67, L2 and L3: while leaders are deposed without knowing it."""
+    """L2 and L3: while leaders are deposed without knowing it."""
     for seed in range(12):
         world = World(seed)
         rng = world.rng
@@ -254,7 +254,7 @@ def no_lease_ends_early_and_none_that_is_gone_is_renewed() -> None:
 
 
 def leases_end_however_often_leaders_change() -> None:
-    """Row 68, L4: nobody renews, and no leader stays for as long as the lease may live; some for moments only."""
+    """L4: nobody renews, and no leader stays for as long as the lease may live; some for moments only."""
     long = ((13, 24), (7, 12), (31, 60), (20, 30))
     short = ((4, 24), (3, 5), (1, 5), (1, 2), (0.8, 20), (2, 60), (25, 3600))
     for seed, (every_s, ttl_s) in enumerate(long + short):
@@ -268,7 +268,7 @@ def leases_end_however_often_leaders_change() -> None:
 
 
 def a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted() -> None:
-    """Row 69, L5: also by a leader that has not applied the grant."""
+    """L5: also by a leader that has not applied the grant."""
     for seed in range(10):
         world = World(seed)
         for lease in range(1, 40):
@@ -283,7 +283,7 @@ def a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted() -> None:
 
 
 def expiry_counts_in_any_term(patch: pytest.MonkeyPatch) -> None:
-    """M-66: what a deposed leader believes reaches its successor."""
+    """What a deposed leader believes reaches its successor."""
     original = Leases.expire
 
     def expire(self: Leases, overlay: Overlay, request: Any, entry_term: int) -> RefusalCode | None:
@@ -293,7 +293,7 @@ def expiry_counts_in_any_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def answers_without_a_round(patch: pytest.MonkeyPatch) -> None:
-    """M-66, the other half: who believes to lead acknowledges keepalives."""
+    """A node that only believes that it leads acknowledges keepalives."""
 
     def on_request(self: LeaseManager, sender: int, ask: LeaseRequest) -> None:
         if self._host.leader == self._host.node_id and ask.term == self._host.term:
@@ -319,7 +319,7 @@ def counts_from_before_it_won(patch: pytest.MonkeyPatch) -> None:
 
 
 def does_not_hear_of_revokes(patch: pytest.MonkeyPatch) -> None:
-    """M-67."""
+    """A revoked lease is renewed."""
     original = Lessor.update_timers
 
     def applied(self: Lessor, leases: list[LeaseEvent], sessions: list[SessionEvent]) -> None:
@@ -334,12 +334,12 @@ def remembers_what_another_state_has_replaced(patch: pytest.MonkeyPatch) -> None
 
 
 def never_checkpoints(patch: pytest.MonkeyPatch) -> None:
-    """M-68: each leader gives each lease its whole time."""
+    """Each leader gives each lease its whole time."""
     patch.setattr(Lessor, "_take_checkpoints", lambda self, now, due: None)
 
 
 def does_not_look_at_checkpoints(patch: pytest.MonkeyPatch) -> None:
-    """M-68: they are written, and nobody reads them."""
+    """Checkpoints are written, and nobody reads them."""
     original = Lessor._start_timer
 
     def begin(self: Lessor, lease: int, record: LeaseRecord, since: float, hurry_from: float | None) -> Any:
@@ -376,7 +376,7 @@ def remembers_checkpoints_that_were_undone(patch: pytest.MonkeyPatch) -> None:
 
 
 def forgets_checkpoints_with_each_leader(patch: pytest.MonkeyPatch) -> None:
-    """M-68: etcd's own first repair of it, which held for one change of leader only."""
+    """The first fix in etcd for leases that never end, which held for one change of leader only."""
     original = Lessor.promote
 
     def lead(self: Lessor, term: int, leases: Mapping[int, LeaseRecord], sessions: Mapping[int, int]) -> None:
@@ -389,7 +389,7 @@ def forgets_checkpoints_with_each_leader(patch: pytest.MonkeyPatch) -> None:
 
 
 def knows_only_what_it_has_applied(patch: pytest.MonkeyPatch) -> None:
-    """Row 69: the leader says of what it has not applied that it is not there."""
+    """The leader says of what it has not applied that it is not there."""
 
     def on_request(self: LeaseManager, sender: int, ask: LeaseRequest) -> None:
         if self._host.leader == self._host.node_id and ask.term == self._host.term:

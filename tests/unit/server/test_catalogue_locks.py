@@ -1,7 +1,7 @@
-"""Bugs of others' locks, rows 70 to 72 of the catalogue: ours must not have them, and the checks must see them.
+"""Known lock bugs of other systems: ours must not have them, and the checks must see them.
 
 The real services run on a real state machine. Their clients are the RPCs of the Lock service, and our SDK, whose lock
-uses its own transactions. A mutant is our own code with the bug added; the check of that row must fail with it.
+uses its own transactions. A mutant is our own code with the bug added; the check for that bug must fail with it.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ async def left_to_itself(check: Check, served: Served) -> None:
         await check(served)
 
 
-# Row 70, L6.
+# L6.
 
 
 async def a_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> None:
@@ -112,7 +112,7 @@ async def the_same_by_watches(served: Served) -> None:
     await left_to_itself(an_sdk_waiter_whose_lease_has_ended_gets_nothing, served)
 
 
-# Row 71, L8.
+# L8.
 
 
 async def a_repeated_unlock_does_not_touch_a_later_turn(served: Served) -> None:
@@ -129,7 +129,7 @@ async def a_repeated_unlock_does_not_touch_a_later_turn(served: Served) -> None:
     assert queue(served) == []
 
 
-# Row 72, L9.
+# L9.
 
 
 async def a_waiter_whose_lease_ends_is_told_at_once(served: Served) -> None:
@@ -193,7 +193,7 @@ async def a_guarded_write_of_a_former_holder_is_refused(served: Served) -> None:
 
 
 def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
-    """M-70: a waiter without an older key before it believes that it holds the lock, without checking its own key."""
+    """A waiter without an older key before it believes that it holds the lock, without checking its own key."""
     original = LockQueue._wait_until_oldest
 
     async def wait(
@@ -208,7 +208,7 @@ def does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_sdk_does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
-    """M-70, in the SDK."""
+    """In the SDK, a waiter whose lease has ended gets the lock."""
 
     async def check_turn(self: Contender) -> tuple[bool, int]:
         return True, 0
@@ -217,7 +217,7 @@ def the_sdk_does_not_look_at_its_own_key(patch: pytest.MonkeyPatch) -> None:
 
 
 def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:
-    """M-71: deletes the key whatever call has created it, as etcd does."""
+    """Deletes the key whatever call has created it, as etcd does."""
     original = LockQueue.release
 
     async def release(
@@ -229,7 +229,7 @@ def unlocks_whoever_holds(patch: pytest.MonkeyPatch) -> None:
 
 
 def waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
-    """Row 72: the waiter does not watch its own key."""
+    """The waiter does not watch its own key."""
     original = Listener.add
 
     def add(self: Listener, key: bytes, stop: bytes | None, start_revision: int, *, no_put: bool = False) -> None:
@@ -240,7 +240,7 @@ def waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
 
 
 def the_sdk_waits_only_for_the_one_before(patch: pytest.MonkeyPatch) -> None:
-    """Row 72: the loss of the lease does not wake the waiter."""
+    """The loss of the lease does not wake the waiter."""
     patch.setattr(Lease, "on_lost", lambda self, callback: lambda: None)
 
 

@@ -1,4 +1,4 @@
-"""Row 65 of the catalogue and W7: the SDK's watch resumes where it was, whenever and however often its stream breaks.
+"""W7: the SDK's watch resumes where it was, whenever and however often its stream breaks.
 
 The SDK against the real services over a real state machine. A mutant is our own code with the bug added; the check must
 fail with it.

@@ -1,6 +1,6 @@
-"""Bugs of others' watches, rows 57 to 63 of the catalogue: ours must not have them, and the checks must see them.
+"""Known watch bugs of other systems: ours must not have them, and the checks must see them.
 
-A mutant is our own code with the bug added; the check of that row must fail with it.
+A mutant is our own code with the bug added; the check for that bug must fail with it.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def other_node(node: Node) -> StateMachine:
     return StateMachine(node.machine.store.copy())  # type: ignore[attr-defined]
 
 
-# Row 57, W3.
+# W3.
 
 
 def a_slow_watch_gets_everything_or_is_told_that_history_has_gone() -> None:
@@ -83,7 +83,7 @@ def a_slow_watch_gets_everything_or_is_told_that_history_has_gone() -> None:
 
 
 def goes_on_where_history_begins(patch: pytest.MonkeyPatch) -> None:
-    """M-57: a watch that needs compacted revisions continues with what is left, as if nothing was missing."""
+    """A watch that needs compacted revisions continues with what is left, as if nothing was missing."""
     original = WatchHub._read_chunk
 
     def catch_up(self: WatchHub) -> None:
@@ -95,11 +95,11 @@ def goes_on_where_history_begins(patch: pytest.MonkeyPatch) -> None:
 
 
 def drops_it_silently(patch: pytest.MonkeyPatch) -> None:
-    """M-57, the other half: the watch ends, but its client is not told."""
+    """The watch ends, but its client is not told."""
     patch.setattr(StreamBuffer, "on_compacted", lambda self, watch, compact_revision: self.forget(watch))
 
 
-# Row 58, W3.
+# W3.
 
 
 def deletes_are_seen_whatever_revision_is_compacted() -> None:
@@ -134,7 +134,7 @@ def deletes_are_seen_whatever_revision_is_compacted() -> None:
 
 
 def has_no_tombstone_at_the_compact_revision(patch: pytest.MonkeyPatch) -> None:
-    """M-58: the compaction keeps only what a read at its revision returns, so it removes the tombstone."""
+    """The compaction keeps only what a read at its revision returns, so it removes the tombstone."""
     original = Reader.changes
 
     def changes(self: Reader, *arguments: Any, **options: Any) -> Iterator[tuple[int, list[Event]]]:
@@ -146,7 +146,7 @@ def has_no_tombstone_at_the_compact_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reader, "changes", changes)
 
 
-# Row 59, W1 and W2.
+# W1 and W2.
 
 
 def an_installed_snapshot_neither_repeats_nor_skips() -> None:
@@ -183,7 +183,7 @@ def an_installed_snapshot_neither_repeats_nor_skips() -> None:
 
 
 def begins_anew_after_a_snapshot(patch: pytest.MonkeyPatch) -> None:
-    """M-59: after a snapshot, watches begin again from their start."""
+    """After a snapshot, watches begin again from their start."""
     original = WatchHub._switch_machine
 
     def reattach(self: WatchHub, machine: StateMachine) -> None:
@@ -196,7 +196,7 @@ def begins_anew_after_a_snapshot(patch: pytest.MonkeyPatch) -> None:
 
 
 def skips_what_a_snapshot_brought(patch: pytest.MonkeyPatch) -> None:
-    """M-59, the other half: watches count as synced with the new state without reading its history."""
+    """Watches count as synced with the new state without reading its history."""
 
     def reattach(self: WatchHub, machine: StateMachine) -> None:
         self._machine = machine
@@ -205,7 +205,7 @@ def skips_what_a_snapshot_brought(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchHub, "_switch_machine", reattach)
 
 
-# Row 60, W5.
+# W5.
 
 
 def progress_is_never_ahead_of_changes() -> None:
@@ -263,12 +263,12 @@ def responses(client: Client) -> Iterator[WatchResponse]:
 
 
 def reports_before_all_are_synced(patch: pytest.MonkeyPatch) -> None:
-    """M-60."""
+    """A progress report overtakes changes."""
     patch.setattr(WatchHub, "is_up_to_date", lambda self, watch: True)
 
 
 def reports_past_what_is_queued(patch: pytest.MonkeyPatch) -> None:
-    """M-60, in the stream: a report overtakes the changes that wait to be sent."""
+    """In the stream, a report overtakes the changes that wait to be sent."""
     original = StreamBuffer.respond
 
     def respond(self: StreamBuffer, revision: int, **fields: Any) -> None:
@@ -279,7 +279,7 @@ def reports_past_what_is_queued(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StreamBuffer, "respond", respond)
 
 
-# Row 61, W6.
+# W6.
 
 
 def nothing_comes_from_before_a_future_start() -> None:
@@ -301,7 +301,7 @@ def nothing_comes_from_before_a_future_start() -> None:
 
 
 def begins_at_once(patch: pytest.MonkeyPatch) -> None:
-    """M-61."""
+    """A watch from a future revision gets earlier changes."""
     original = WatchHub.add
 
     def add(self: WatchHub, *arguments: Any, **options: Any) -> Watcher:
@@ -312,7 +312,7 @@ def begins_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchHub, "add", add)
 
 
-# Rows 62 and 63, W2.
+# W2.
 
 
 def an_event_comes_once_whatever_ways_lead_to_it() -> None:
@@ -340,7 +340,7 @@ def finds_a_watch_by_each_way(patch: pytest.MonkeyPatch) -> None:
 
 
 def watch_0_and_negative_revisions_are_as_others() -> None:
-    """Row 63: watch id 0 is valid, not "none", and a negative revision harms no other watch."""
+    """Watch id 0 is valid, not "none", and a negative revision harms no other watch."""
     node = Node()
     client = Client(node)
     watches = _Watches(node.hub, client.buffer)

@@ -83,7 +83,7 @@ def increment(old: int) -> TxnRequest:
 
 
 def repeated_calls_are_done_once() -> None:
-    """Bug 73, X1 and X2: calls are retried at random, late and in any order, across restarts and snapshots."""
+    """X1 and X2: calls are retried at random, late and in any order, across restarts and snapshots."""
     for seed in range(30):
         rng = random.Random(seed)
         replica = Replica()
@@ -115,7 +115,7 @@ def repeated_calls_are_done_once() -> None:
 
 
 def calls_of_an_ended_session_are_never_done() -> None:
-    """Bug 74, X3: whatever the session had done before, and also after restarts and snapshots."""
+    """X3: whatever the session had done before, and also after restarts and snapshots."""
     for happens in LATER:
         replica = Replica()
         session = replica.open()
@@ -151,12 +151,12 @@ def what_is_acknowledged_is_not_done_again() -> None:
 
 
 def keeps_no_answers(patch: pytest.MonkeyPatch) -> None:
-    """M-73: each attempt is executed."""
+    """Each attempt is executed."""
     patch.setattr(Sessions, "store_answer", lambda self, *arguments: None)
 
 
 def keeps_answers_in_memory_only(patch: pytest.MonkeyPatch) -> None:
-    """M-73 after a restart: the answers are not stored with the changes."""
+    """A retry after a restart is executed again: the answers are not stored with the changes."""
     patch.setattr(Sessions, "flush", lambda self, overlay: self.unwritten_answers.clear())
 
 
@@ -166,7 +166,7 @@ class _Everybody(dict[int, int]):
 
 
 def knows_every_session(patch: pytest.MonkeyPatch) -> None:
-    """M-74: every session id counts as an open session."""
+    """Every session id counts as an open session."""
     original = Sessions.__init__
 
     def init(self: Sessions, store: KeyValueStore) -> None:

@@ -89,7 +89,7 @@ def test_the_time_to_live_is_within_bounds(fields: Any, ttl_ms: int) -> None:
     assert StateMachine(kv.store).leases[1].ttl_ms == ttl_ms
 
 
-def test_row_56_zero_is_no_id_anywhere() -> None:
+def test_zero_is_no_id_anywhere() -> None:
     kv = Driver()
     grant(kv, 1)
     assert code(grant(kv, 0)) is RefusalCode.MALFORMED
@@ -100,7 +100,7 @@ def test_row_56_zero_is_no_id_anywhere() -> None:
     assert dict(kv.machine.leases) == stored_leases(kv.store) == {1: LeaseRecord(10_000, 0)}
 
 
-def test_row_56_negative_ids_are_ids_like_others(kv: Driver) -> None:
+def test_negative_ids_are_ids_like_others(kv: Driver) -> None:
     ids = (-1, -2, -INT64_MAX - 1, -INT64_MAX, INT64_MAX, 1)
     for lease in ids:
         grant(kv, lease)
@@ -118,7 +118,7 @@ def test_row_56_negative_ids_are_ids_like_others(kv: Driver) -> None:
     assert kv.values().keys() == {b"k%d" % lease for lease in (-INT64_MAX, INT64_MAX, 1)}
 
 
-def test_row_56_the_greatest_ids_are_ids_like_others(kv: Driver) -> None:
+def test_the_greatest_ids_are_ids_like_others(kv: Driver) -> None:
     for lease in (INT64_MAX - 1, INT64_MAX):
         grant(kv, lease)
         kv.put(b"k%d" % lease, lease=lease)
@@ -130,7 +130,7 @@ def test_row_56_the_greatest_ids_are_ids_like_others(kv: Driver) -> None:
     assert kv.values() == {}
 
 
-def test_row_56_nothing_of_a_lease_is_left_after_a_restart(kv: Driver) -> None:
+def test_nothing_of_a_lease_is_left_after_a_restart(kv: Driver) -> None:
     """After a restart no attached key is lost, and none remains of a lease that has ended."""
     for lease in (1, 2, 3):
         grant(kv, lease)
@@ -185,7 +185,7 @@ def test_expiry_gives_each_lease_its_revision_and_marks_the_events(kv: Driver) -
     assert [revision for revision, _ in deletes(kv, before + 2)] == [before + 2]
 
 
-def test_row_66_an_expiry_proposed_in_another_term_is_of_no_effect(kv: Driver) -> None:
+def test_an_expiry_proposed_in_another_term_is_of_no_effect(kv: Driver) -> None:
     """A deposed leader's expiry is committed late. The next leader has renewed the lease, so it must live."""
     grant(kv, 7)
     kv.put(b"a", lease=7)

@@ -140,7 +140,7 @@ def test_every_kind_of_answer_comes_back_as_it_was(kv: Driver, restart: bool) ->
     assert [isinstance(result, Refusal) for result in first].count(True) == 3
 
 
-def test_row_73_a_repeated_transaction_is_done_once(kv: Driver) -> None:
+def test_a_repeated_transaction_is_done_once(kv: Driver) -> None:
     """Compare-and-set: a retry must not see the change of the first attempt and report a failure (jetcd 0.8.2)."""
     session = opened(kv)
     kv.put(b"a", b"old")
@@ -158,7 +158,7 @@ def test_row_73_a_repeated_transaction_is_done_once(kv: Driver) -> None:
     assert not call(kv, session, 2, request).succeeded
 
 
-def test_row_71_a_repeated_unlock_never_takes_a_newer_lock(kv: Driver) -> None:
+def test_a_repeated_unlock_never_takes_a_newer_lock(kv: Driver) -> None:
     """An unlock deletes the key created at its fence. Without a session, each retry checks that again."""
 
     def unlock(fence: int) -> TxnRequest:
@@ -179,7 +179,7 @@ def test_row_71_a_repeated_unlock_never_takes_a_newer_lock(kv: Driver) -> None:
     assert kv.range(b"lock").kvs[0].create_revision == newer
 
 
-def test_row_74_a_call_of_an_unknown_session_is_never_executed(kv: Driver) -> None:
+def test_a_call_of_an_unknown_session_is_never_executed(kv: Driver) -> None:
     session = opened(kv)
     assert call(kv, session, 1, PutRequest(key=b"a", value=b"1")) == PutResponse(header={"revision": 2})  # type: ignore[arg-type]
     assert kv.call(SessionExpire(proposer_term=1, sessions=[session])) == Done(2)
@@ -191,7 +191,7 @@ def test_row_74_a_call_of_an_unknown_session_is_never_executed(kv: Driver) -> No
     assert stored(kv) == {}
 
 
-def test_row_66_a_session_is_ended_by_its_client_or_by_the_leader_of_the_term(kv: Driver) -> None:
+def test_a_session_is_ended_by_its_client_or_by_the_leader_of_the_term(kv: Driver) -> None:
     one, two = opened(kv), opened(kv)
     kv.term = 5
     for term in (1, 4, 6):
