@@ -124,6 +124,9 @@ def test_fields_of_our_own_start_at_100() -> None:
             "StatusResponse.exposure",
             "AlarmMember.lost_writes",
             "AlarmRequest.all_types",
+            "AuthenticateRequest.allow_stale",
+            "MemberListResponse.history",
+            "WatchResponse.history",
         ),
         100,
     ) | {
