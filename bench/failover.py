@@ -1,6 +1,6 @@
 """How long a cluster accepts no writes after its leader has failed.
 
-    python bench/failover.py --mode kill            SIGKILL, 50 times
+    python bench/failover.py --mode kill            SIGKILL
                              --mode stop            SIGSTOP: the process is paused, and its connections stay open
                              --mode cut             the leader is cut off from the other nodes, but not from clients
                              --mode term            SIGTERM: a planned stop, so leadership is handed over
@@ -8,6 +8,9 @@
 
 The gap is the longest time around the event in which no writer got an acknowledgement. Several clients of the SDK keep
 writing, each with the endpoints of all nodes. At the end, every acknowledged write is read back.
+
+Writes have a short deadline, because one that etcd's failed leader has taken cannot be retried. With a long deadline,
+the gap would be that deadline, not the time of etcd's failover.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from common import Report, kinds, make_cluster, make_parser, summary
+from common import Report, kinds, make_cluster, make_parser, node_arguments, summary
 from proxies import PeerProxies, proxied_cluster
 
 from raftkv import AsyncClient
@@ -33,25 +36,28 @@ AFTERMATH_S = 0.5
 """A gap that begins within this time after the event still belongs to it."""
 
 
-async def measure(kind: str, options: argparse.Namespace, times: int, report: Report) -> dict[str, object]:
-    """Let the event happen this many times on one cluster."""
+async def measure(kind: str, options: argparse.Namespace, report: Report) -> dict[str, object]:
+    """Let the event happen again and again on one cluster."""
     gaps: list[Gap] = []
     calm_ms: list[float] = []  # the longest gap before each event, for comparison
     deadline = time.monotonic() + options.limit_s
     async with contextlib.AsyncExitStack() as stack:
         if options.mode == "cut":
-            arguments = options.node_argument if kind == "raftkv" else ()
-            cluster, proxies = await stack.enter_async_context(proxied_cluster(kind, options.nodes, arguments))
+            proxied = proxied_cluster(kind, options.nodes, node_arguments(kind, options))
+            cluster, proxies = await stack.enter_async_context(proxied)
             EVENTS["cut"] = partial(cut, proxies)
         else:
             cluster = await stack.enter_async_context(make_cluster(kind, options))
-        clients = [await stack.enter_async_context(AsyncClient(cluster.endpoints)) for _ in range(options.clients)]
+        clients = [
+            await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=options.deadline_s))
+            for _ in range(options.clients)
+        ]
         load = Load(*clients, writers=options.writers, readers=0, pause_s=options.pause_ms / 1000, prefix="bench/")
         async with load:
             await load.wait_writes(200, timeout_s=20)
-            for number in range(times):
+            for number in range(options.times):
                 if time.monotonic() > deadline:
-                    report.line(f"{kind}: stopped after {number} of {times} events: the time limit is reached")
+                    report.line(f"{kind}: stopped after {number} of {options.times} events: the time limit is reached")
                     break
                 calm_since = time.monotonic()
                 await asyncio.sleep(options.settle_s)
@@ -150,8 +156,8 @@ async def main() -> int:
     """Run the benchmark; returns the exit code."""
     parser = make_parser(__doc__.partition("\n")[0])
     parser.add_argument("--mode", choices=[*EVENTS, "cut"], default="kill", help="what happens to the leader")
-    parser.add_argument("--times", type=int, default=50, help="number of events on raftkv")
-    parser.add_argument("--etcd-times", type=int, default=10, help="number of events on etcd")
+    parser.add_argument("--times", type=int, default=20, help="number of events on each cluster")
+    parser.add_argument("--deadline-s", type=float, default=0.3, help="deadline of each write")
     parser.add_argument("--writers", type=int, default=10, help="number of concurrent writers")
     parser.add_argument("--clients", type=int, default=5, help="number of clients that the writers share")
     parser.add_argument("--pause-ms", type=float, default=5.0, help="pause between two writes of a writer")
@@ -161,7 +167,7 @@ async def main() -> int:
     report = Report(f"failover, {options.mode}", options)
     results = {}
     for kind in kinds(options):
-        results[kind] = await measure(kind, options, options.times if kind == "raftkv" else options.etcd_times, report)
+        results[kind] = await measure(kind, options, report)
         report.add(kind, results[kind])
     for kind, figures in results.items():
         report.line(f"{kind}: gap {figures['gap_ms']} ms; without events {figures['calm_gap_ms']} ms")
