@@ -53,7 +53,7 @@ complete -o nosort -F %(complete_func)s %(prog_name)s
 """
 
 
-@click.command()
+@click.command("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def command(shell: str) -> None:
     """Print a script that makes SHELL complete commands, options, keys and nodes.

@@ -48,7 +48,7 @@ def page_options(function: Callable[..., R]) -> Callable[..., R]:
     )
 
 
-@click.command(cls=ClientCommand)
+@click.command("dashboard", cls=ClientCommand)
 @page_options
 @click.option(
     "--dir",

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 STEADY_LOAD_S = 1.0  # seconds that the load runs before each kill
 
 
-@click.command()
+@click.command("demo")
 @click.argument("scenario", type=click.Choice(["orders"]), required=False, metavar="[orders]")
 @click.option("-n", "--nodes", type=click.IntRange(3, 9), default=5, show_default=True, help="Number of nodes.")
 @click.option(

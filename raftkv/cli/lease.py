@@ -49,7 +49,7 @@ def lease() -> None:
 @click.argument("ttl", type=TimeToLive())
 @client_command
 def grant(settings: Settings, ttl: float) -> None:
-    """Grant a lease of TTL seconds (or 500ms, 2m, 1h). A TTL below the cluster's minimum is increased to it."""
+    """Grant a lease of TTL seconds (or 2m, 1h). A TTL below the cluster's minimum is increased to it."""
     from raftkv._pb import lease_pb2
     from raftkv.cli import output
     from raftkv.cli.calls import call_cluster

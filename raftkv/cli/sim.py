@@ -12,7 +12,9 @@ from raftkv.sim.playground.play import play
 
 
 # A lesson is a predefined simulation. When the browser requests one, the web server runs it with `play`.
-@click.command(epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items()))
+@click.command(
+    "sim", epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items())
+)
 @click.argument("lesson", type=click.Choice(list(LESSONS)), default="raft", metavar="[LESSON]")
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="Random seed.")
 @page_options  # adds --listen (the web server's address) and --no-open (do not open a browser)

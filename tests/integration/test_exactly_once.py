@@ -1,6 +1,6 @@
 """Exactly once, end to end: what the SDK and the sessions of the state promise, while real nodes are killed.
 
-Invariants X1 to X4, K3; catalogue rows 73 and 74.
+Invariants X1 to X4, K3.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ class Writers:
         self.counts[key] += 1
 
     async def _transact(self, writer: int, number: int) -> None:
-        """A transaction that is done twice finds its own mark and fails (row 73)."""
+        """A transaction that is done twice finds its own mark and fails."""
         mark, key = f"x/mark/{writer}/{number}", f"x/txn/{writer}"
         txn = self._client.txn().when(Key(mark).create_revision == 0).then(Put(mark, ""), Put(key, str(number)))
         result = await txn.commit()

@@ -67,9 +67,9 @@ def test_every_example_is_meant_here() -> None:
 def test_the_page_has_every_recipe_and_every_example() -> None:
     page = (ROOT / "docs" / "build" / "recipes.md").read_text()
     twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
-    table = page[page.index("| you want to |") :].split("\n\n")[0]
+    table = page[page.index("| Task |") :].split("\n\n")[0]
     assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)
-    assert {path.name for path in EXAMPLES.glob("*.py")} == set(re.findall(r"\.\./examples/(\w+\.py)", page))
+    assert {path.name for path in EXAMPLES.glob("*.py")} == set(re.findall(r"`examples/(\w+\.py)", page))
 
 
 @pytest.mark.parametrize("name", ON_A_CLUSTER)

@@ -69,7 +69,7 @@ async def test_watches_survive_the_death_of_leaders() -> None:
 
 @pytest.mark.slow
 async def test_clients_that_never_read_cost_a_bounded_amount() -> None:
-    """Row 64: 20 streams of large values once took etcd to 15 GB."""
+    """20 streams of large values once took etcd to 15 GB."""
     async with (
         AsyncLocalCluster(1) as cluster,
         AsyncClient(cluster.endpoints, timeout=15.0) as client,

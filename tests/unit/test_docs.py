@@ -21,17 +21,18 @@ from raftkv.server.health import read_probe
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
 OPERATING = (ROOT / "docs" / "operate" / "configuration.md").read_text()
+MONITORING = (ROOT / "docs" / "operate" / "monitoring.md").read_text()
 CLI = (ROOT / "docs" / "build" / "cli.md").read_text()
 PATH = re.compile(r"`((?:raftkv|tests|bench|docs|examples|cluster|proto|scripts|constraints)/[\w./-]*)`")
 MODULE = re.compile(r"`(raftkv(?:\.[a-z_][a-z0-9_]*)+)`")
 NO_MODULES = {"raftkv.v1", "raftkv.service", "raftkv.env"}
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-COMMAND = re.compile(r"(?:^(?: {4})?(?:\$ )?|`)raftkv ([a-z][^`#|;\n]*)", re.MULTILINE)
+COMMAND = re.compile(r"(?:^ *\$ |^ {4}|`)raftkv ([a-z][^`#|;\n]*)", re.MULTILINE)
 
 
 def settings() -> str:
     """The table of a node's settings, as docs/operate/configuration.md has to have it."""
-    lines = ["| setting | default | |", "|---|---|---|"]
+    lines = ["| Setting | Default | Description |", "|---|---|---|"]
     for each in fields(NodeConfig):
         rule = each.metadata
         if rule.get("hidden"):
@@ -59,11 +60,11 @@ def test_every_reason_not_to_serve_is_explained() -> None:
     reasons |= {read_probe.UNREACHABLE, read_probe.NO_QUORUM, read_probe.BEHIND}
     reasons |= {standing.NOT_ON_RECORD, standing.NOT_A_MEMBER, standing.OTHER_HISTORY, standing.LOST_WRITES}
     assert len(reasons) > 8
-    assert not [reason for reason in reasons if f"`{reason}`" not in OPERATING]
+    assert not [reason for reason in reasons if f"`{reason}`" not in MONITORING]
 
 
 def test_events_in_the_table_are_in_the_code() -> None:
-    table = OPERATING[OPERATING.index("| event |") :].split("\n\n")[0]
+    table = MONITORING[MONITORING.index("| Event |") :].split("\n\n")[0]
     events = re.findall(r"`([a-z_]+)`", "".join(line.split("|")[1] for line in table.splitlines()))
     code = "".join(path.read_text() for path in (ROOT / "raftkv").rglob("*.py"))
     assert len(events) > 10
@@ -84,10 +85,10 @@ def test_every_option_and_error_of_the_sdk_is_explained() -> None:
     assert not [name for name in sorted(options | errors) if f"`{name}`" not in page]
 
 
-def test_the_readme_lists_every_page() -> None:
-    readme = (ROOT / "README.md").read_text()
-    missing = [path.name for path in ROOT.glob("docs/*.md") if f"](docs/{path.name})" not in readme]
-    assert not missing
+def test_the_index_and_the_site_list_every_page() -> None:
+    index, site = (ROOT / "docs" / "index.md").read_text(), (ROOT / "mkdocs.yml").read_text()
+    pages = [str(path.relative_to(ROOT / "docs")) for path in ROOT.glob("docs/*/*.md")]
+    assert not [page for page in pages if f"]({page})" not in index or page not in site]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

@@ -75,7 +75,7 @@ async def test_a_holder_whose_lease_ends_makes_room(served: Served) -> None:
 
 
 async def test_an_unlock_never_removes_a_later_holder(served: Served) -> None:
-    """Row 71: a repeated unlock must not release a lock that the same lease has acquired since."""
+    """A repeated unlock must not release a lock that the same lease has acquired since."""
     await grant(served, 1)
     first = await lock_now(served, b"l", 1)
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=first.key, fence=first.fence))

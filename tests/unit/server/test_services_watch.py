@@ -364,7 +364,7 @@ async def test_too_many_watches(served: Served) -> None:
 
 
 async def test_a_snapshot_takes_the_place_of_the_state(served: Served) -> None:
-    """Row 59: after a snapshot is installed, no change comes twice and none from before the start."""
+    """After a snapshot is installed, no change comes twice and none from before the start."""
     await put(served, b"k", b"1")
     async with watching(served) as stream:
         await stream.create(key=b"k")

@@ -1,7 +1,7 @@
 """The hub against a model: random histories, compactions, snapshots, slow readers and chunks read in a thread.
 
 Every watch must get exactly the events of its range from its start on, in order and with whole revisions, or be told
-the compact revision (rules W1 to W7, catalogue rows 57 to 63).
+the compact revision (rules W1 to W7).
 """
 
 from __future__ import annotations
@@ -376,7 +376,7 @@ def test_a_client_that_does_not_read_costs_its_buffer_and_misses_nothing() -> No
 
 
 def test_a_slow_watch_is_cancelled_when_its_next_revision_is_compacted() -> None:
-    """Row 57: the next revision of a slow watch was compacted, so the watch must not continue."""
+    """The next revision of a slow watch was compacted, so the watch must not continue."""
     node = Node()
     client = Client(node, bytes_max=1)
     client.watch(b"k")

@@ -1,0 +1,88 @@
+# The manual as a site; scripts/docs builds it with Zensical.
+site_name: raftkv
+site_description: A linearizable key-value store and lock service for Python, with etcd's API
+use_directory_urls: false  # links also work in the files on disk
+
+theme:
+  font: false  # no requests to other hosts
+  icon: {logo: material/lan}
+  features: [navigation.tabs, navigation.sections, navigation.footer, content.code.copy, search.highlight]
+  palette:
+    - {media: "(prefers-color-scheme: light)", scheme: default, primary: teal, accent: teal}
+    - {media: "(prefers-color-scheme: dark)", scheme: slate, primary: teal, accent: teal}
+
+validation: {omitted_files: warn, unrecognized_links: warn, anchors: warn}
+
+markdown_extensions:
+  - attr_list
+  - mkdocs-click
+  - pymdownx.superfences
+  - toc: {permalink: true, toc_depth: 3}
+
+plugins:
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          options:
+            filters: ["!^_"]
+            inherited_members: true
+            members_order: source
+            merge_init_into_class: true
+            separate_signature: true
+            show_if_no_docstring: true
+            show_signature_annotations: true
+            show_source: false
+            docstring_section_style: list
+            docstring_options: {warn_missing_types: false, warn_unknown_params: false}
+
+nav:
+  - Home: index.md
+  - Start:
+      - start/tutorial.md
+      - start/data-model.md
+      - start/guarantees.md
+      - start/comparison.md
+      - start/etcd.md
+      - start/performance.md
+      - start/dashboard.md
+  - Build:
+      - Basics:
+          - build/keys.md
+          - build/transactions.md
+          - build/watches.md
+          - build/leases.md
+          - build/locks.md
+          - build/elections.md
+      - In your application: [build/client.md, build/frameworks.md, build/degrading.md]
+      - Recipes:
+          - build/recipes.md
+          - build/queues.md
+          - build/scheduling.md
+          - build/once.md
+          - build/sagas.md
+          - build/event-logs.md
+          - build/ids.md
+          - build/cache.md
+          - build/rate-limits.md
+          - build/retries.md
+      - Testing: [build/testing.md, build/faults.md, build/chaos.md]
+      - Without Python: [build/cli.md, build/http.md]
+  - Operate:
+      - operate/checklist.md
+      - operate/configuration.md
+      - operate/limits.md
+      - operate/security.md
+      - operate/auth.md
+      - operate/membership.md
+      - operate/backups.md
+      - operate/upgrading.md
+      - operate/monitoring.md
+      - operate/troubleshooting.md
+  - Internals:
+      - internals/architecture.md
+      - internals/raft.md
+      - internals/storage.md
+      - internals/invariants.md
+      - internals/contributing.md
+  - Reference: [reference/client.md, reference/recipes.md, reference/testing.md, reference/commands.md]

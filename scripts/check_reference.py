@@ -1,0 +1,41 @@
+"""Fails if an exported name or a command has no entry in the site that scripts/docs has built."""
+
+import importlib
+import re
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from raftkv.cli import cli
+
+PAGES = {
+    "raftkv": "client",
+    "raftkv.recipes": "recipes",
+    "raftkv.local": "testing",
+    "raftkv.testing.checkers": "testing",
+}
+
+
+def anchors(page: str) -> set[str]:
+    """Return the ids of a page of the reference."""
+    return set(re.findall(r'\bid="([^"]+)"', Path(f"site/reference/{page}.html").read_text()))
+
+
+def commands(command: click.Command, path: str) -> Iterator[str]:
+    """Yield the anchor of a command, and those of the commands below it."""
+    yield path
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        names = command.list_commands(context)
+        for name in names:
+            if (below := command.get_command(context, name)) and not below.hidden:
+                # A second name for a command has no entry of its own.
+                yield from commands(below, f"{path}-{below.name if below.name in names else name}")
+
+
+missing = set(commands(cli, "raftkv")) - anchors("commands")
+for module, page in PAGES.items():
+    missing |= {f"{module}.{name}" for name in importlib.import_module(module).__all__} - anchors(page)
+sys.exit(f"missing from the reference: {', '.join(sorted(missing))}" if missing else 0)

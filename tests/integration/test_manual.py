@@ -1,0 +1,112 @@
+"""The examples of the README and the manual run as they are printed."""
+
+import contextlib
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.ports import free_row
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+ROOT = Path(__file__).resolve().parents[2]
+README, TUTORIAL = ROOT / "README.md", ROOT / "docs/start/tutorial.md"
+BLOCK = re.compile(r"^(?:<!-- (.+) -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
+
+# One process for a page saves the imports. Each program has its own globals, and meets the keys of its first run.
+TWICE = "import runpy, sys\nfor path in sys.argv[1:] * 2: runpy.run_path(path, run_name='__main__')"
+
+
+def programs(page):
+    """A comment before a block says why it runs elsewhere: in the tutorial's session, or with the etcd tools."""
+    return [text for note, language, text in BLOCK.findall(page.read_text()) if language == "python" and not note]
+
+
+def save(texts, folder, name):
+    paths = [folder / f"{name}_{number}.py" for number in range(len(texts))]
+    for path, text in zip(paths, texts, strict=True):
+        path.write_text(text)
+    return list(map(str, paths))
+
+
+def run(command, folder, **variables):
+    environment = {**os.environ, **variables, "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    done = subprocess.run(
+        command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=280
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Traceback" not in done.stderr, done.stderr
+    return done.stdout
+
+
+@pytest.mark.parametrize(
+    "page", [page for page in [README, *sorted(ROOT.glob("docs/**/*.md"))] if programs(page)], ids=lambda p: p.stem
+)
+def test_programs_run_twice(page, raftkv_cluster, tmp_path):
+    endpoints = ",".join(raftkv_cluster.endpoints)
+    scripts = save([text for text in programs(page) if "def test_" not in text], tmp_path, "example")
+    out = run([sys.executable, "-W", "error", "-c", TWICE, *scripts], tmp_path, RAFTKV_ENDPOINTS=endpoints)
+    assert "skipping this run" not in out
+    if tests := save([text for text in programs(page) if "def test_" in text], tmp_path, "test_example"):
+        run([sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *tests], tmp_path)
+
+
+USE_THE_APPLICATIONS = """
+import asyncio, app_0, app_1, app_2
+
+async def use_fastapi():
+    with app_1.raftkv.Client() as client:
+        client.put("web/tmp/old", "")
+        async with asyncio.timeout(30), app_0.app.router.lifespan_context(app_0.app):
+            client.put_json("web/settings", {"greeting": "hi"})
+            while await app_0.greet() != "hi" or client.get("web/tmp/old"):
+                await asyncio.sleep(0.01)
+
+asyncio.run(use_fastapi())
+web = app_1.app.test_client()
+assert int(web.get("/").text) + 1 == int(web.get("/").text)
+app_2.store.delete("reports/latest")
+app_2.report.apply().get()
+assert app_2.store.get("reports/latest").text == "done"
+"""
+
+
+def test_the_applications_for_frameworks_do_their_work(raftkv_cluster, tmp_path):
+    save(programs(ROOT / "docs/build/frameworks.md"), tmp_path, "app")
+    run([sys.executable, "-c", USE_THE_APPLICATIONS], tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
+
+
+def test_the_tutorial_from_start_to_end(tmp_path):
+    """Its commands and programs in one shell, on free ports. What it shows as output is printed, in that order."""
+    base, lines, shown = free_row(10), ["set -e"], []
+    for number, (_, language, text) in enumerate(BLOCK.findall(TUTORIAL.read_text())):
+        if language == "python":
+            lines.append(f"{sys.executable} {save([text], tmp_path, f'step{number}')[0]}")
+        elif language == "console":
+            lines += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
+            shown += [line for line in text.splitlines() if not line.startswith("$ ")]
+    script = re.sub(r":23(\d\d)\b", lambda port: f":{base + int(port[1]) - 79}", "\n".join(lines))
+    script = script.replace("cluster up", f"cluster up --base-port {base}")
+    folder = {"RAFTKV_CLUSTER_DIR": str(tmp_path / "cluster")}
+    try:
+        printed = run(["bash", "-c", script], tmp_path, **folder).splitlines()
+    finally:
+        with contextlib.suppress(AssertionError):
+            run(["raftkv", "cluster", "down"], tmp_path, **folder)
+    rest = iter(printed)
+    assert all(line in rest for line in shown), printed
+    assert {"booked", "delete workers/ada", "counted to 200"} <= set(printed)
+
+
+def test_the_first_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path):
+    blocks = BLOCK.findall(README.read_text() + TUTORIAL.read_text())
+    paths = save([text for _, language, text in blocks if language == "python"], tmp_path, "example")
+    typed = "import datetime\nvalue: datetime.date = raftkv.Json(datetime.date).loads(b'')\n"
+    paths += save([f"import raftkv, raftkv.local\nraftkv.Clinet\nraftkv.local.Lokal\n{typed}"], tmp_path, "wrong")
+    # In the checkout, mypy finds the cache that scripts/test has filled.
+    done = subprocess.run([sys.executable, "-m", "mypy", "--strict", *paths], cwd=ROOT, capture_output=True, text=True)
+    assert re.findall(r"(\w+\.py:\d+): error", done.stdout) == ["wrong_0.py:2", "wrong_0.py:3"], done.stdout
