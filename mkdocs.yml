@@ -25,7 +25,7 @@ plugins:
       handlers:
         python:
           options:
-            filters: ["!^_"]
+            filters: ["!^_", "^__version__$"]
             inherited_members: true
             members_order: source
             merge_init_into_class: true

@@ -28,11 +28,9 @@ def commands(command: click.Command, path: str) -> Iterator[str]:
     yield path
     if isinstance(command, click.Group):
         context = click.Context(command)
-        names = command.list_commands(context)
-        for name in names:
+        for name in command.list_commands(context):
             if (below := command.get_command(context, name)) and not below.hidden:
-                # A second name for a command has no entry of its own.
-                yield from commands(below, f"{path}-{below.name if below.name in names else name}")
+                yield from commands(below, f"{path}-{name}")
 
 
 missing = set(commands(cli, "raftkv")) - anchors("commands")

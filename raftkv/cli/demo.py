@@ -9,8 +9,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
+import shutil
 import sys
 import time
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
@@ -207,7 +210,7 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
     gap_lengths = ", ".join(f"{gap.length_ms:.0f}" for gap in gaps)
     pass_mark = output.style("✓" if _prints_unicode() else "ok", fg="green")
     fail_mark = output.style("✗" if _prints_unicode() else "NOT OK", fg="red")
-    _print_line(f"  {pass_mark} {len(gaps)} leaders killed; writes paused for {gap_lengths} ms")
+    _print_line(f"  {pass_mark} {len(gaps)} leader{'s' * (len(gaps) != 1)} killed; writes paused for {gap_lengths} ms")
     error_count = load.errors.total()
     _print_line(f"  {pass_mark if not error_count else fail_mark} errors that callers saw: {error_count or 'none'}")
     for name, count in load.errors.items():
@@ -228,6 +231,9 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
 def _show_commands_to_try(cluster: AsyncLocalCluster) -> None:
     endpoints = ",".join(cluster.endpoints)
     _print_title("\nTry it while it runs (raftkv demo --stay leaves it up):")
+    folder = Path(sys.executable).parent
+    if shutil.which("raftkv") != str(folder / "raftkv") and (folder / "raftkv").exists():
+        _print_line(f"  export PATH={shlex.quote(str(folder))}:$PATH")
     _print_line(f"  export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={endpoints}   # raftkv reads it too")
     _print_line("  raftkv put greeting hello && raftkv get greeting")
     _print_line("  etcdctl get greeting -w json                # any etcd client will do")

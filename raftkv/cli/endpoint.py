@@ -6,6 +6,7 @@ its exit code. Slow imports are inside the functions, so that `--help` is fast.
 
 from __future__ import annotations
 
+import copy
 import time
 from typing import TYPE_CHECKING, Any
 
@@ -124,7 +125,7 @@ def health(settings: Settings, all_members: bool) -> int:
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
-@click.command("hashkv", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
+@click.command("hash", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
 @click.option(
     "--rev",
     type=click.IntRange(min=0),
@@ -165,7 +166,9 @@ def endpoint() -> None:
 
 endpoint.add_command(status, "status")
 endpoint.add_command(health, "health")
-endpoint.add_command(hashkv, "hashkv")
+_as_in_etcdctl = copy.copy(hashkv)
+_as_in_etcdctl.name = "hashkv"  # the command reference goes by this name
+endpoint.add_command(_as_in_etcdctl)
 
 
 def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:

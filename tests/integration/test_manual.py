@@ -56,12 +56,17 @@ def test_programs_run_twice(page, raftkv_cluster, tmp_path):
 
 
 USE_THE_APPLICATIONS = """
-import asyncio, app_0, app_1, app_2
+import asyncio, logging.handlers, app_0, app_1, app_2
+
+logging.root.addHandler(errors := logging.handlers.BufferingHandler(100))
 
 async def use_fastapi():
     with app_1.raftkv.Client() as client:
         client.put("web/tmp/old", "")
+        client.put_json("web/settings", {"greeting": 5})
         async with asyncio.timeout(30), app_0.app.router.lifespan_context(app_0.app):
+            while not errors.buffer:
+                await asyncio.sleep(0.01)
             client.put_json("web/settings", {"greeting": "hi"})
             while await app_0.greet() != "hi" or client.get("web/tmp/old"):
                 await asyncio.sleep(0.01)
