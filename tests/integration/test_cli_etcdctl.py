@@ -91,7 +91,12 @@ def filled(endpoint: str) -> str:
     return endpoint
 
 
-@pytest.mark.parametrize("form", ["simple", "json", "fields"])
+@pytest.fixture
+def forms(request: pytest.FixtureRequest) -> list[str]:
+    """The formats to compare. JSON has every field of an answer, so it is enough for the second server."""
+    return ["json"] if request.node.callspec.params["endpoint"] == "etcd" else ["simple", "json", "fields"]
+
+
 @pytest.mark.parametrize(
     "words",
     [
@@ -115,7 +120,12 @@ def filled(endpoint: str) -> str:
         "alarm list",
     ],
 )
-def test_reads_print_the_same(filled: str, words: str, form: str) -> None:
+def test_reads_print_the_same(filled: str, words: str, forms: list[str]) -> None:
+    for form in forms:
+        compare_reads(filled, words, form)
+
+
+def compare_reads(filled: str, words: str, form: str) -> None:
     arguments = [*words.split(" "), "-w", form]
     (code, out, error), expected = of_one_state(filled, *arguments)
     if form == "json":
@@ -156,8 +166,12 @@ get t/a
 """
 
 
-@pytest.mark.parametrize("form", ["simple", "json", "fields"])
-def test_writes_print_the_same_on_the_same_data(endpoint: str, form: str) -> None:
+def test_writes_print_the_same_on_the_same_data(endpoint: str, forms: list[str]) -> None:
+    for form in forms:
+        compare_writes(endpoint, form)
+
+
+def compare_writes(endpoint: str, form: str) -> None:
     """Each tool runs the same commands on the same keys. Only revisions differ, and are ignored."""
 
     def story(tool: list[str], prefix: str) -> list[tuple[int, list[bytes]]]:
@@ -240,8 +254,12 @@ def alike(answer: tuple[int, bytes, bytes]) -> tuple[int, bytes, bytes]:
     return code, re.sub(rb"remaining\(\d+s\)", b"remaining", out), error
 
 
-@pytest.mark.parametrize("form", ["simple", "json", "fields"])
-def test_leases_are_shown_the_same(endpoint: str, form: str) -> None:
+def test_leases_are_shown_the_same(endpoint: str, forms: list[str]) -> None:
+    for form in forms:
+        compare_leases(endpoint, form)
+
+
+def compare_leases(endpoint: str, form: str) -> None:
     def story(tool: list[str]) -> list[tuple[int, bytes, bytes]]:
         for line in ask(["etcdctl"], endpoint, "lease", "list")[1].splitlines()[1:]:
             ask(["etcdctl"], endpoint, "lease", "revoke", line.decode())
@@ -288,9 +306,9 @@ def output_of(tool: list[str], endpoint: str, *arguments: str, lines: int) -> tu
 def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> None:
     first = b""
     for value in ("1", "<2> & é", ""):
-        first = first or ours(endpoint, "put", "seen/a", value, "-w", "json")[1]
-        ours(endpoint, "put", "seen/a", value)
-    ours(endpoint, "del", "seen/a")
+        first = first or theirs(endpoint, "put", "seen/a", value, "-w", "json")[1]
+        theirs(endpoint, "put", "seen/a", value)
+    theirs(endpoint, "del", "seen/a")
     begin = str(json.loads(first)["header"]["revision"])
     words = ["watch", "seen/", "--prefix", "--rev", begin, "-w", form, *options.split()]
     before = 4 if options else 0  # the events that have a previous value
