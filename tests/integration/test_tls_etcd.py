@@ -160,7 +160,7 @@ def test_commands_over_tls(secured: Secured, tmp_path: Path) -> None:
     for words in ("get cli", "status", "snapshot save nothing"):
         code, out, error = raftkv(*words.split(), endpoint, "--timeout", "4s")
         assert (code, out) == (1, ""), words
-        assert "CERTIFICATE_VERIFY_FAILED" in error, words
+        assert "its certificate was rejected" in error, words
     assert not Path("nothing.part").exists()
 
 
@@ -188,8 +188,8 @@ async def test_a_server_of_another_authority_is_not_trusted(secured: Secured, tm
     other = Authority(tmp_path / "other")
     text = await refusal(secured, TLS(ca=other.ca, cert=secured.cert, key=secured.key))
     assert f"no endpoint could be reached: {secured.endpoint}" in text
-    assert "CERTIFICATE_VERIFY_FAILED" in text
-    assert "CERTIFICATE_VERIFY_FAILED" in await refusal(secured, TLS(cert=secured.cert, key=secured.key))
+    assert "its certificate was rejected" in text
+    assert "its certificate was rejected" in await refusal(secured, TLS(cert=secured.cert, key=secured.key))
 
 
 async def test_a_server_of_another_name_is_not_trusted(secured: Secured) -> None:
