@@ -32,23 +32,14 @@ def make_parser(description: str) -> argparse.ArgumentParser:
     parser.add_argument(
         "--node-argument", action="append", default=[], help="an argument for every raftkv node; can be repeated"
     )
-    parser.add_argument("--etcd-argument", action="append", default=[], help="the same for etcd, as --NAME=VALUE")
     return parser
 
 
-def node_arguments(kind: str, options: argparse.Namespace) -> list[str]:
-    """The arguments that the user has given for every node of this `kind`."""
-    if kind == "etcd":
-        return [word for argument in options.etcd_argument for word in argument.split("=", 1)]
-    return list(options.node_argument)
-
-
-def make_cluster(kind: str, options: argparse.Namespace) -> AsyncLocalCluster:
+def make_cluster(kind: str, options: argparse.Namespace, etcd_arguments: Sequence[str] = ()) -> AsyncLocalCluster:
     """A cluster of this `kind`, on free ports and in a temporary directory. It is not started yet."""
-    arguments = node_arguments(kind, options)
     if kind == "etcd":
-        return AsyncLocalCluster(options.nodes, command=(sys.executable, str(ETCD_NODE)), arguments=arguments)
-    return AsyncLocalCluster(options.nodes, arguments=arguments)
+        return AsyncLocalCluster(options.nodes, command=(sys.executable, str(ETCD_NODE)), arguments=etcd_arguments)
+    return AsyncLocalCluster(options.nodes, arguments=options.node_argument)
 
 
 def kinds(options: argparse.Namespace) -> list[str]:

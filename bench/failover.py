@@ -10,7 +10,8 @@ The gap is the longest time around the event in which no writer got an acknowled
 writing, each with the endpoints of all nodes. At the end, every acknowledged write is read back.
 
 Writes have a short deadline, because one that etcd's failed leader has taken cannot be retried. With a long deadline,
-the gap would be that deadline, not the time of etcd's failover.
+the gap would be that deadline, not the time of etcd's failover. In the mode `cut`, etcd's gap mostly shows how
+long the SDK stays with the old leader.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from common import Report, kinds, make_cluster, make_parser, node_arguments, summary
+from common import Report, kinds, make_cluster, make_parser, summary
 from proxies import PeerProxies, proxied_cluster
 
 from raftkv import AsyncClient
@@ -32,22 +33,26 @@ from raftkv.local.load import Gap, Load
 
 GOALS_MS = {"kill": (45, 150), "stop": (250, 600), "cut": (250, 600), "term": (None, 100), "rejoin": (None, None)}
 """The median and the 99th percentile of the gaps may be at most this long."""
+TUNED_ETCD = "tuned etcd"
+ETCD_TUNING = ("--heartbeat-interval", "50", "--election-timeout", "250")
+"""raftkv's heartbeat interval, and the shortest election timeout that etcd allows with it."""
 AFTERMATH_S = 0.5
 """A gap that begins within this time after the event still belongs to it."""
 
 
-async def measure(kind: str, options: argparse.Namespace, report: Report) -> dict[str, object]:
+async def measure(name: str, options: argparse.Namespace, report: Report) -> dict[str, object]:
     """Let the event happen again and again on one cluster."""
+    kind, tuning = ("etcd", ETCD_TUNING) if name == TUNED_ETCD else (name, ())
     gaps: list[Gap] = []
     calm_ms: list[float] = []  # the longest gap before each event, for comparison
     deadline = time.monotonic() + options.limit_s
     async with contextlib.AsyncExitStack() as stack:
         if options.mode == "cut":
-            proxied = proxied_cluster(kind, options.nodes, node_arguments(kind, options))
-            cluster, proxies = await stack.enter_async_context(proxied)
+            arguments = options.node_argument if kind == "raftkv" else tuning
+            cluster, proxies = await stack.enter_async_context(proxied_cluster(kind, options.nodes, arguments))
             EVENTS["cut"] = partial(cut, proxies)
         else:
-            cluster = await stack.enter_async_context(make_cluster(kind, options))
+            cluster = await stack.enter_async_context(make_cluster(kind, options, tuning))
         clients = [
             await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=options.deadline_s))
             for _ in range(options.clients)
@@ -57,14 +62,14 @@ async def measure(kind: str, options: argparse.Namespace, report: Report) -> dic
             await load.wait_writes(200, timeout_s=20)
             for number in range(options.times):
                 if time.monotonic() > deadline:
-                    report.line(f"{kind}: stopped after {number} of {options.times} events: the time limit is reached")
+                    report.line(f"{name}: stopped after {number} of {options.times} events: the time limit is reached")
                     break
                 calm_since = time.monotonic()
                 await asyncio.sleep(options.settle_s)
                 calm_ms.append(load.longest_gap(calm_since, time.monotonic()).length_ms)
                 gap = await EVENTS[options.mode](cluster, load)
                 gaps.append(gap)
-                report.line(f"{kind} {number + 1:3d}: {gap.length_ms:8.1f} ms")
+                report.line(f"{name} {number + 1:3d}: {gap.length_ms:8.1f} ms")
         verdict = await load.verify(clients[0])
         latencies = [(done - sent) * 1000 for sent, done in load.writes]
     return {
@@ -156,7 +161,7 @@ async def main() -> int:
     """Run the benchmark; returns the exit code."""
     parser = make_parser(__doc__.partition("\n")[0])
     parser.add_argument("--mode", choices=[*EVENTS, "cut"], default="kill", help="what happens to the leader")
-    parser.add_argument("--times", type=int, default=20, help="number of events on each cluster")
+    parser.add_argument("--times", type=int, default=15, help="number of events on each cluster")
     parser.add_argument("--deadline-s", type=float, default=0.3, help="deadline of each write")
     parser.add_argument("--writers", type=int, default=10, help="number of concurrent writers")
     parser.add_argument("--clients", type=int, default=5, help="number of clients that the writers share")
@@ -166,7 +171,8 @@ async def main() -> int:
     options = parser.parse_args()
     report = Report(f"failover, {options.mode}", options)
     results = {}
-    for kind in kinds(options):
+    installed = kinds(options)
+    for kind in [*installed, TUNED_ETCD] if "etcd" in installed else installed:
         results[kind] = await measure(kind, options, report)
         report.add(kind, results[kind])
     for kind, figures in results.items():

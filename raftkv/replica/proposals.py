@@ -20,6 +20,9 @@ An *incarnation* is one run of a node's process. An incarnation never reuses a s
 each incarnation's numbers only in increasing order. So if the stream to the leader breaks, commands can be resent
 under the same numbers without being executed twice.
 
+An entry takes the commands that are waiting, and never waits for more: that would slow down a few callers far more than
+it helps many. Nor is a batch split, because each entry has a fixed cost.
+
 See docs/internals/raft.md. Section 6.3 of Ongaro's Raft dissertation explains how a retry can execute a command twice.
 """
 

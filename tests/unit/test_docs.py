@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
+import runpy
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -156,3 +157,11 @@ def _is_importable(name: str) -> bool:
     except ImportError:
         return hasattr(importlib.import_module(module), member)
     return True
+
+
+def test_the_chart_and_the_ratios_agree_with_the_figures() -> None:
+    chart = runpy.run_path(str(ROOT / "bench" / "chart.py"))
+    assert (ROOT / "docs" / "images" / "performance.svg").read_text() == chart["draw"]() + "\n"
+    rows = re.findall(r"\| ([\d,]+) \| ([\d,]+) \| (\d\.\d+) \|", chart["PAGE"].read_text().replace(",", ""))
+    assert len(rows) >= 4
+    assert not [row for row in rows if round(int(row[0]) / int(row[1]), 2) != float(row[2])]
