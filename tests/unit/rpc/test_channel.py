@@ -181,7 +181,8 @@ async def test_the_channel_reconnects_and_says_why_it_cannot(peer: Peer, open_ch
         await holding
     assert broken.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
     await reach(channel, TRANSIENT_FAILURE)
-    with pytest.raises(grpc.aio.AioRpcError, match=r"refused|Connect call failed|reset by peer") as failed:
+    await until(lambda: "refused" in channel.connect_error)  # the first attempt may have met the closing listener
+    with pytest.raises(grpc.aio.AioRpcError, match="refused") as failed:
         await echo(channel)(b"a")
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
     await peer.start()
