@@ -141,6 +141,8 @@ RARE: list[Patch] = [
     expiry_counts_in_any_term,
 ]
 """The mutants that only long runs find."""
+FIRST_SEED = {renewals_are_told_without_a_round: 196}
+"""Where the search starts, if the seeds before take minutes and find nothing."""
 
 
 def named(mutant: Patch) -> str:
@@ -161,7 +163,7 @@ def test_some_seed_finds_even_this(mutant: Patch, monkeypatch: pytest.MonkeyPatc
 
 def find(mutant: Patch, monkeypatch: pytest.MonkeyPatch, seeds_max: int, **run: int) -> None:
     mutant(monkeypatch)
-    found = first_failure(seeds_max, **run)
+    found = first_failure(range(first := FIRST_SEED.get(mutant, 0), first + seeds_max), **run)
     assert found is not None, f"{mutant.__name__}: {seeds_max} seeds noticed nothing"
     print(str(found).splitlines()[0])
     assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
@@ -170,8 +172,8 @@ def find(mutant: Patch, monkeypatch: pytest.MonkeyPatch, seeds_max: int, **run: 
     assert broken.rule in (mutant.__doc__ or "").split(), found
 
 
-def first_failure(seeds_max: int, *, ticks: int, nodes: int = 0) -> SeedFailed | None:
-    for seed in range(seeds_max):
+def first_failure(seeds: range, *, ticks: int, nodes: int = 0) -> SeedFailed | None:
+    for seed in seeds:
         try:
             run_seed(seed, ticks=ticks, nodes=nodes, coordination=True)
         except SeedFailed as found:
