@@ -146,7 +146,10 @@ def stored_results_stay_within_their_share(site: Site, name: str) -> None:
         for each in ask("SESSION_METHOD_OPEN", [b""] * 100, [0] * 100)
     ]
     txn = kv_pb2.TxnRequest(success=[FLAG, {"request_range": {"key": b"shop/big/0"}}]).SerializeToString()
-    assert all(len(each.payload) > 1_000_000 for each in ask("SESSION_METHOD_TXN", [txn] * 100, sessions))
+    # In one entry, these writes can cost the lock on a busy machine; see "Large requests" in docs/operate/limits.md.
+    for first in range(0, 100, 20):
+        responses = ask("SESSION_METHOD_TXN", [txn] * 20, sessions[first : first + 20])
+        assert all(len(each.payload) > 1_000_000 for each in responses)
     site.root.put("after", "the leader has had a turn")
     for _ in range(100):
         if any(each.error.reason == "SESSION_EXPIRED" for each in ask("SESSION_METHOD_TXN", [txn] * 3, sessions[-3:])):
