@@ -132,7 +132,7 @@ def many_watches_of_one_delete(site: Site, name: str) -> None:
     assert sorted(len(watch_pb2.WatchResponse.FromString(raw).events) for raw in responses) == [0] * 1000 + [128] * 1000
 
 
-def stored_results_stay_within_their_share(site: Site, name: str) -> None:
+def stored_results_stay_within_their_share(site: Site, name: str, per_entry: int = 20) -> None:
     def ask(method: str, payloads: list[bytes], sessions: list[int]) -> list[session_pb2.SessionResponse]:
         requests = [
             {"id": number, "method": method, "payload": payload, "session": session, "seq": int(session > 0)}
@@ -147,8 +147,8 @@ def stored_results_stay_within_their_share(site: Site, name: str) -> None:
     ]
     txn = kv_pb2.TxnRequest(success=[FLAG, {"request_range": {"key": b"shop/big/0"}}]).SerializeToString()
     # In one entry, these writes can cost the lock on a busy machine; see "Large requests" in docs/operate/limits.md.
-    for first in range(0, 100, 20):
-        responses = ask("SESSION_METHOD_TXN", [txn] * 20, sessions[first : first + 20])
+    for first in range(0, 100, per_entry):
+        responses = ask("SESSION_METHOD_TXN", [txn] * per_entry, sessions[first : first + per_entry])
         assert all(len(each.payload) > 1_000_000 for each in responses)
     site.root.put("after", "the leader has had a turn")
     for _ in range(100):
@@ -367,4 +367,7 @@ def test_the_worst_requests_stop_no_node_and_cost_nobody_a_lock() -> None:
                     error.add_note(f"in shape {number} of {name}")
                     raise
         assert other.range("shop/many/", prefix=True, count_only=True).count == 0
+        lock.release()
+        site.root.put("shop/big/0", bytes(1_000_000))
+        stored_results_stay_within_their_share(site, "Session/Stream", per_entry=100)  # must still stop no node
         assert all(row.applied for row in site.cluster.status(timeout_s=30))
