@@ -212,6 +212,11 @@ _ETCD_SYNONYMS: Final = {
         "etcdserver: authentication failed, invalid user ID or password"
     ),
 }
+# Go's context errors, which etcd passes on as UNKNOWN when it notices the end of a call before gRPC does.
+_CODE_BY_CONTEXT_ERROR: Final = {
+    "context deadline exceeded": grpc.StatusCode.DEADLINE_EXCEEDED,
+    "context canceled": grpc.StatusCode.CANCELLED,
+}
 _GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
 # The gRPC codes below imply that nothing was changed. Either the request was never proposed to Raft, or it was applied
@@ -254,6 +259,8 @@ def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple
     if etcd_error is not None:
         kind, error_code, not_executed = etcd_error
         return Fault(kind, error_code, text, not_executed, _retry_after_s(trailer_texts))
+    if code is grpc.StatusCode.UNKNOWN:
+        code = _CODE_BY_CONTEXT_ERROR.get(text, code)
     return _fault_from_grpc_code(code, text, trailer_texts)
 
 

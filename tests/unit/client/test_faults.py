@@ -48,6 +48,7 @@ Code = grpc.StatusCode
         (Code.UNAVAILABLE, "failed to connect to all addresses; last error: refused", Unavailable, False),
         (Code.DEADLINE_EXCEEDED, "Deadline Exceeded", DeadlineExceeded, False),
         (Code.UNKNOWN, "etcdserver: request timed out, leader transfer took too long", Unavailable, False),
+        (Code.UNKNOWN, "context deadline exceeded", DeadlineExceeded, False),
         (Code.INTERNAL, "boom", Unavailable, False),
         (Code.UNIMPLEMENTED, "unknown method", InvalidRequest, True),
         (Code.PERMISSION_DENIED, "etcdserver: permission denied", PermissionDenied, True),
@@ -129,3 +130,10 @@ def test_no_error_status_breaks_the_client(code, text, trailers, time_is_up):
     error_from_fault(fault, endpoint="e:1", attempts=1, time_is_up=time_is_up)
     if fault.not_executed and "raftkv-error" in dict(trailers) and isinstance(dict(trailers)["raftkv-error"], str):
         assert ("raftkv-executed", "no") in trailers
+
+
+@pytest.mark.parametrize(
+    ("text", "code"), [("context deadline exceeded", Code.DEADLINE_EXCEEDED), ("context canceled", Code.CANCELLED)]
+)
+def test_a_call_that_etcd_sees_end_first_is_retried_as_if_grpc_had_ended_it(text, code):
+    assert fault_from_status(Code.UNKNOWN, text, ()) == fault_from_status(code, text, ())
