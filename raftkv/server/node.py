@@ -56,6 +56,7 @@ from raftkv.server.runtime import Runtime
 from raftkv.server.samples.service import SampleService
 from raftkv.server.services.activity import ActivityService
 from raftkv.server.snapshots.receiver import SnapshotReceiver
+from raftkv.server.systemd import Systemd
 from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
@@ -94,6 +95,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     Raises:
         ConfigError: a certificate or a key cannot be used.
     """
+    systemd = Systemd()
     tls = NodeTls(config)
     log_writer.setup(config)  # the diagnostic log, not the Raft log
     process_tuning.tune()
@@ -110,7 +112,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     try:
         # The previous process may have marked its state as corrupt, but exited before moving it.
         join_info = _set_aside_corrupt_state(config)
-        while (exit_code := uvloop.run(_serve(config, tls, join_info))) in (RESTART, JOIN_ANEW):
+        while (exit_code := uvloop.run(_serve(config, tls, systemd, join_info))) in (RESTART, JOIN_ANEW):
             if exit_code == JOIN_ANEW:
                 remove_node(config.data_dir)
                 config = replace(config, initial_cluster_state="existing")
@@ -166,13 +168,13 @@ def _raft_config(config: NodeConfig) -> RaftConfig:
     )
 
 
-async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -> int:
+async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: JoinInfo | None) -> int:
     """Run the node until it stops. Return 0, `RESTART` or `JOIN_ANEW`."""
     log_writer.log_loop_errors(asyncio.get_running_loop())  # log unhandled errors of tasks and callbacks
     log = structlog.get_logger().bind(node=config.name)
     # External reasons to stop, such as signals. A node that stops without such a reason has corrupt state and restarts.
     stop_requests: list[str] = []
-    stop = _stop_on_signals(config, stop_requests)
+    stop = _stop_on_signals(config, systemd, stop_requests)
     if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
         listeners.check(config.listen_peer, "listen_peer")
         listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
@@ -230,7 +232,12 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
         lambda access: SampleService(runtime, access, runtime.lessor.expiry_times).service(),
     )
     health.register(client_server)
-    runtime.serving_status.on_change = health.update
+
+    def on_health(reasons: frozenset[str]) -> None:
+        health.update(reasons)
+        systemd.on_health(reasons)
+
+    runtime.serving_status.on_change = on_health
     if config.rejoin or (join_info is not None and join_info.was_preserved):
         # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes.
         runtime.gate_host.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.gate), "rejoin")
@@ -258,7 +265,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, join_info: JoinInfo | None) -
         # Warn about ports that other machines can reach without TLS or authentication.
         if exposure := config.exposure(auth_enabled=runtime.machine.auth.enabled):
             log.warning("node_exposed", reason=exposure, detail="see docs/operate/security.md")
-        publish_task = tasks.create_task(_publish_member_attributes(runtime, config), name="publish")
+        publish_task = tasks.create_task(_publish_member_attributes(runtime, config, systemd), name="publish")
         runtime.spawn(_stop_if_outdated(runtime, stop), "outdated")
         reason = await stop
         log.info("node_stopping", reason=reason)
@@ -298,7 +305,7 @@ async def _join_unless_stopped(stop: asyncio.Future[str], config: NodeConfig, tl
     return None
 
 
-async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> None:
+async def _publish_member_attributes(runtime: Runtime, config: NodeConfig, systemd: Systemd) -> None:
     """Write this node's name and addresses to the cluster's state, unless they are there already."""
     attributes = state_pb2.MemberAttributes(
         id=runtime.node_id,
@@ -317,9 +324,10 @@ async def _publish_member_attributes(runtime: Runtime, config: NodeConfig) -> No
             return
         except RequestError:
             pass  # the proposal has already waited for its timeout, so retry immediately
+    systemd.on_published()
 
 
-def _stop_on_signals(config: NodeConfig, stop_requests: list[str]) -> asyncio.Future[str]:
+def _stop_on_signals(config: NodeConfig, systemd: Systemd, stop_requests: list[str]) -> asyncio.Future[str]:
     """Install handlers for SIGTERM, SIGINT and the exit of the parent process.
 
     `config.lifeline_fd` is a file descriptor that reaches end of file when the parent process exits.
@@ -331,6 +339,7 @@ def _stop_on_signals(config: NodeConfig, stop_requests: list[str]) -> asyncio.Fu
 
     def request_stop(reason: str) -> None:
         stop_requests.append(reason)
+        systemd.on_stopping()
         if not stop.done():
             stop.set_result(reason)
 

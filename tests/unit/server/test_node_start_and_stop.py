@@ -29,4 +29,4 @@ async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) 
         raise Stopping
 
     runtime = SimpleNamespace(node_id=1, machine=SimpleNamespace(members={}), propose=propose, stopping=True)
-    await node._publish_member_attributes(runtime, NodeConfig(name="n1", data_dir=tmp_path))
+    await node._publish_member_attributes(runtime, NodeConfig(name="n1", data_dir=tmp_path), node.Systemd())

@@ -1,0 +1,51 @@
+"""Reports the node's state to systemd, for units with `Type=notify`; see sd_notify(3)."""
+
+from __future__ import annotations
+
+import os
+import socket
+
+import structlog
+
+
+class Systemd:
+    """The service manager that started this process. Without one, the methods do nothing."""
+
+    def __init__(self) -> None:
+        """Take `NOTIFY_SOCKET` out of the environment, so that no child process can report in the node's name."""
+        self._address = os.environ.pop("NOTIFY_SOCKET", "")
+        self._has_warned = False
+        self._has_published = self._is_serving = self._is_ready = False
+
+    def on_published(self) -> None:
+        """Note that the cluster has this node's name and addresses."""
+        self._has_published = True
+        self._report_if_ready()
+
+    def on_health(self, reasons: frozenset[str]) -> None:
+        """Show in `systemctl status` why the node is not serving, or that it is."""
+        self._is_serving = not reasons
+        self._send(f"STATUS=not serving: {', '.join(sorted(reasons))}" if reasons else "STATUS=serving")
+        self._report_if_ready()
+
+    def on_stopping(self) -> None:
+        """Report that the process is about to exit."""
+        self._send("STOPPING=1")
+
+    def _report_if_ready(self) -> None:
+        # As in etcd, a node is ready once it is part of a cluster with a quorum. Alarms make no difference.
+        if self._has_published and self._is_serving and not self._is_ready:
+            self._is_ready = True
+            self._send("READY=1")
+
+    def _send(self, message: str) -> None:
+        if not self._address:
+            return
+        address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.sendto(message.encode(), socket.MSG_DONTWAIT, address)
+        except OSError as error:
+            if not self._has_warned:
+                self._has_warned = True
+                structlog.get_logger().warning("systemd_unreachable", detail=f"NOTIFY_SOCKET={self._address}: {error}")
