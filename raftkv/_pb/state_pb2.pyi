@@ -328,3 +328,28 @@ class StoredQuota(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StoredQuota: _TypeAlias = StoredQuota  # noqa: Y015
+
+@_typing.final
+class EtcdLease(_message.Message):
+    """A lease as etcd stores it, for its snapshots."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
+    ttl: _builtins.int
+    """In seconds."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.int = ...,
+        ttl: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "ttl", b"ttl"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EtcdLease: _TypeAlias = EtcdLease  # noqa: Y015

@@ -94,24 +94,20 @@ def defrag(settings: Settings) -> int:
     return 1 if failed else 0
 
 
-def _check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> Path:
-    """Reject an empty FILE."""
-    if not value.name:  # click has turned an empty argument into Path("."), the current directory
-        raise click.BadParameter("must name a file, or - for stdout", ctx, param)
-    return value
-
-
 @click.group(cls=ClientGroup)
 def snapshot() -> None:
-    """Save, inspect and restore backups of the cluster's state."""
+    """Save, inspect, restore and export backups of the cluster's state."""
 
 
 snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
 snapshot.add_command(restore.restore)
+snapshot.add_command(restore.export)
 
 
 @snapshot.command("save")
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=_check_file_name)
+@click.argument(
+    "file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=restore.check_file_name
+)
 @click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
 @client_command
 def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:

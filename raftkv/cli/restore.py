@@ -1,4 +1,4 @@
-"""The commands `snapshot status`, `snapshot restore` and `recover`. They read stored data and need no running cluster.
+"""The commands `snapshot status`, `restore` and `export`, and `recover`. They need no running cluster.
 
 Server code is imported lazily, because `raftkv[server]` may not be installed. In that case, `explain_missing_package`
 turns the import error into installation advice.
@@ -10,7 +10,7 @@ import contextlib
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -20,7 +20,7 @@ from raftkv.cli.options import output_option, resolve_output_format
 from raftkv.private_files import temporary_umask
 
 if TYPE_CHECKING:
-    from raftkv.server.recovery.restore import RestoreConfig
+    from raftkv.server.recovery.restore import Converted
 
 # The default amount by which a restore raises the revision. etcd's documentation uses the same value.
 _BUMP_REVISION_DEFAULT = 1_000_000_000
@@ -39,14 +39,26 @@ _token_option = click.option(
     envvar="RAFTKV_INITIAL_CLUSTER_TOKEN",
     help="The cluster token, as for `raftkv node`. A new token keeps the old cluster's nodes out.",
 )
-_file_argument = click.argument("file", type=click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True))
+_input_file = click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True)
+_file_argument = click.argument("file", type=_input_file)
+_skip_hash_option = click.option(
+    "--skip-hash-check", is_flag=True, help="Accept the file member/snap/db of a stopped etcd, which has no checksum."
+)
+
+
+def check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> Path:
+    """Reject an empty name for an output file."""
+    if not value.name:  # click has turned an empty argument into Path("."), the current directory
+        raise click.BadParameter("must name a file, or - for stdout", ctx, param)
+    return value
 
 
 @click.command("status")
 @_file_argument
+@_skip_hash_option
 @output_option
-def status(file: Path, output: str | None) -> None:
-    """Verify the backup FILE and show a summary. Use "-" for stdin.
+def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
+    """Verify FILE, a backup or a snapshot of etcd, and show a summary. Use "-" for stdin.
 
     The hash is a prefix of the backup's SHA-256. The key count excludes deleted keys.
     """
@@ -61,7 +73,7 @@ def status(file: Path, output: str | None) -> None:
         seekable_backup(file) as backup,
         progress("reading", shown=resolve_output_format(output) != "json") as show_progress,
     ):
-        info = inspect(backup, show_progress)
+        info = inspect(backup, show_progress, skip_hash_check=skip_hash_check)
     row = (f"{info.hash:x}", str(info.revision), str(info.keys), format_size(info.size))
     match resolve_output_format(output):
         case "json":
@@ -89,29 +101,33 @@ def status(file: Path, output: str | None) -> None:
 @click.option(
     "--bump-revision",
     type=int,
-    default=_BUMP_REVISION_DEFAULT,
-    show_default=True,
     metavar="N",
-    help="Add this to the revision. It must be more than the number of revisions since the backup.",
+    help="Add this to the revision, and compact all history. It must be more than the number of revisions since the "
+    f"backup.  [default: {_BUMP_REVISION_DEFAULT}; none for a snapshot of etcd]",
 )
-def restore(
-    file: Path, name: str, data_dir: Path, initial_cluster: str, initial_cluster_token: str, bump_revision: int
-) -> None:
-    """Create a node's data directory for a new cluster from the backup FILE. Use "-" for stdin.
+@_skip_hash_option
+def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **options: Any) -> None:
+    """Create a node's data directory for a new cluster from FILE, a backup or a snapshot of etcd. Use "-" for stdin.
 
     Stop the old cluster first. Run this command once for each node; only --name and --data-dir differ. Then start the
     nodes with `raftkv node` and the same --name, --data-dir, --initial-cluster and --initial-cluster-token.
 
     Locks and leases are restored too. New fencing tokens are greater than all tokens of the old cluster. To keep that
     guarantee when you later restore the same backup or an older backup, use a larger --bump-revision.
+
+    A snapshot of etcd keeps its revision and history. If etcd has accepted writes since, give --bump-revision.
     """
     with explain_missing_package("restoring a snapshot"):
+        from raftkv.server.recovery.restore import RestoreConfig
         from raftkv.server.recovery.restore import restore as restore_node
     from raftkv.cli.backup_input import seekable_backup
     from raftkv.cli.progress import progress
     from raftkv.cli.signals import exit_on_signals
+    from raftkv.server.config import parse_initial_cluster
 
-    config = _restore_config(name, data_dir, initial_cluster, initial_cluster_token, bump_revision)
+    with _config_errors_as_usage():
+        members = parse_initial_cluster(initial_cluster)
+        config = RestoreConfig(name=name, data_dir=data_dir, initial_cluster=members, **options)
     with (
         exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
         temporary_umask(),  # its default mask lets only the owner access the new files
@@ -123,6 +139,56 @@ def restore(
         f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
         f"revision {restored.revision} (of the backup: {restored.backup_revision})"
     )
+    if imported := restored.from_etcd:
+        click.echo(f"Imported from etcd: {_contents(imported)}")
+        if not config.bump_revision:
+            imported.notes.append(
+                f"If clients of etcd have seen a revision above {imported.revision}, restore with --bump-revision "
+                f"{_BUMP_REVISION_DEFAULT} instead, or revisions and fencing tokens will repeat."
+            )
+        _print_notes(imported)
+
+
+@click.command("export")
+@click.argument("backup", type=_input_file)
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=check_file_name)
+@click.option("--format", type=click.Choice(["etcd"]), default="etcd", expose_value=False, help="The only format.")
+@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
+def export(backup: Path, file: Path, overwrite: bool) -> None:
+    """Convert BACKUP, from `raftkv snapshot save`, into FILE, a snapshot that etcd 3.4 or later restores.
+
+    Keys, history, revisions, leases, users and roles carry over. Whatever etcd cannot hold is reported on stderr. Use
+    "-" for stdin or stdout.
+    """
+    with explain_missing_package("exporting a snapshot"):
+        from raftkv.server.recovery.restore import export as export_backup
+    from raftkv.cli.backup_input import seekable_backup
+    from raftkv.cli.backup_output import backup_writer, is_stream
+    from raftkv.cli.progress import progress
+    from raftkv.cli.signals import exit_on_signals
+
+    scratch_dir = None if is_stream(file) else file.absolute().parent
+    if scratch_dir and file.exists() and backup.exists() and file.samefile(backup):
+        raise click.UsageError(f"{file} is the backup itself; name another file")
+    with (
+        exit_on_signals(),
+        backup_writer(file, overwrite=overwrite) as write,
+        seekable_backup(backup, scratch_dir) as source,
+        progress("exporting") as show_progress,
+    ):
+        exported = export_backup(source, write, scratch_dir, show_progress)
+    click.echo(f"Exported revision {exported.revision} to {file}: {_contents(exported)}", err=scratch_dir is None)
+    _print_notes(exported)
+
+
+def _contents(converted: Converted) -> str:
+    counts = {"key": converted.keys, "lease": converted.leases, "user": converted.users, "role": converted.roles}
+    return ", ".join(f"{count} {noun}{'s' * (count != 1)}" for noun, count in counts.items())
+
+
+def _print_notes(converted: Converted) -> None:
+    for note in converted.notes:
+        click.echo(f"Note: {note}", err=True)
 
 
 @click.command("recover")
@@ -195,21 +261,6 @@ def recover(
             click.echo(f"Reading {', '.join(map(str, directories))} (read-only) …", err=True)
         recovered = recover_node(directories, config)
     click.echo(report(recovered))
-
-
-def _restore_config(name: str, data_dir: Path, initial_cluster: str, token: str, bump_revision: int) -> RestoreConfig:
-    """Build a `RestoreConfig` from the options of `snapshot restore`."""
-    from raftkv.server.config import parse_initial_cluster
-    from raftkv.server.recovery.restore import RestoreConfig
-
-    with _config_errors_as_usage():
-        return RestoreConfig(
-            name=name,
-            data_dir=data_dir,
-            initial_cluster=parse_initial_cluster(initial_cluster),
-            initial_cluster_token=token,
-            bump_revision=bump_revision,
-        )
 
 
 @contextlib.contextmanager

@@ -1,7 +1,8 @@
 """Creates the data directory for a node of a new cluster, from a backup or from the remains of a lost cluster.
 
-`restore` starts from a backup file. `recover` starts from the *surviving* data directories of a cluster that has lost
-its majority. Of several directories, it uses the one with the most up-to-date log, called *the* surviving directory.
+`restore` starts from a backup file, or from a snapshot of etcd. `recover` starts from the *surviving* data directories
+of a cluster that has lost its majority. Of several directories, it uses the one with the most up-to-date log, called
+*the* surviving directory. `inspect` and `export` read a backup without restoring it.
 
 The operator runs the chosen operation once for each node of the new cluster. Given the same source, members and
 `bump_revision`, all nodes start with the same state.
@@ -13,7 +14,8 @@ its last applied entry.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
@@ -22,6 +24,8 @@ from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
+from raftkv.state.etcd_buckets import Converted as Converted
+from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
 from raftkv.state.keys import StateHeader
 from raftkv.state.restoring import (
     BUMP_MAX,
@@ -33,6 +37,7 @@ from raftkv.state.restoring import (
 )
 from raftkv.state.store import StateDamaged
 from raftkv.storage.backup import ShowProgress, open_backup
+from raftkv.storage.bolt import BoltWriter, is_etcd_snapshot, open_etcd_snapshot
 from raftkv.storage.engine import error_text
 from raftkv.storage.errors import NodeFatal, SnapshotFailed, StoreUnusable
 from raftkv.storage.keys import Identity
@@ -55,8 +60,13 @@ class RestoreConfig:
     """The peer address of every node of the new cluster, by name."""
     initial_cluster_token: str
     """As in etcd, a string that goes into the ids of the cluster and its members."""
-    bump_revision: int = BUMP_MIN
-    """The amount added to the old revision, log index and term, so that the new cluster never reuses their values."""
+    bump_revision: int | None = None
+    """The amount added to the old revision, log index and term, so that the new cluster never reuses their values.
+
+    The default is `BUMP_MIN` for a backup. For a snapshot of etcd it is no bump, which keeps the history.
+    """
+    skip_hash_check: bool = False
+    """Whether to accept etcd's own database file, which has no checksum."""
 
     def __post_init__(self) -> None:
         members = self.initial_cluster
@@ -67,7 +77,7 @@ class RestoreConfig:
             raise ConfigError("name", f"{self.name!r} is not in --initial-cluster: {', '.join(members)}{hint}")
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
-        if not BUMP_MIN <= self.bump_revision <= BUMP_MAX:
+        if self.bump_revision is not None and not BUMP_MIN <= self.bump_revision <= BUMP_MAX:
             raise ConfigError("bump_revision", f"{self.bump_revision} must be from {BUMP_MIN} to {BUMP_MAX}")
 
     @property
@@ -150,6 +160,8 @@ class Restored:
     """The revision with which the new cluster begins."""
     backup_revision: int
     """The revision of the backup, or of the surviving directory."""
+    from_etcd: Converted | None = None
+    """What was imported, if the file was a snapshot of etcd."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +196,9 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
+    with _as_restore_failed(file, config.data_dir):
+        if is_etcd_snapshot(file):
+            return _restore_from_etcd(file, config, show_progress)
     headers: list[StateHeader] = []  # `convert_state` stores the old and the new header here
 
     def convert_state(state: StateStore) -> tuple[Index, Term]:
@@ -194,7 +209,7 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
                 f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_header.applied_index}"
             )
         # The conversion adds `bump_revision` to the revision, index and term.
-        new_header = convert_for_new_cluster(state, config.bump_revision)
+        new_header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
         headers.extend((old_header, new_header))
         return new_header.applied_index, new_header.applied_term
 
@@ -202,6 +217,21 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
         restore_data_dir(config.data_dir, backup, config.identity, config.conf, convert_state)
     old_header, new_header = headers
     return Restored(config.identity.cluster_id, config.identity.node_id, new_header.revision, old_header.revision)
+
+
+def _restore_from_etcd(file: Path, config: RestoreConfig, show_progress: ShowProgress | None) -> Restored:
+    with (
+        new_data_dir(config.data_dir) as staging_dir,
+        open_etcd_snapshot(file, config.skip_hash_check, show_progress) as snapshot,
+    ):
+        with contextlib.closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
+            imported = import_etcd(snapshot.entries, state, snapshot.digest)
+            bump = config.bump_revision
+            header = convert_for_new_cluster(state, bump) if bump else read_state_header(state)
+        create_log(staging_dir, config.identity, config.conf, lambda _: (header.applied_index, header.applied_term))
+    if not snapshot.has_hash:
+        imported.notes.append("If etcd was killed, or this member was behind, its file lacks the latest writes.")
+    return Restored(config.identity.cluster_id, config.identity.node_id, header.revision, imported.revision, imported)
 
 
 def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
@@ -263,21 +293,46 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
         raise RestoreFailed(str(error)) from error
 
 
-def inspect(file: Path, show_progress: ShowProgress | None = None) -> BackupStatus:
-    """Read all of a backup and verify it.
+def inspect(file: Path, show_progress: ShowProgress | None = None, *, skip_hash_check: bool = False) -> BackupStatus:
+    """Read all of a backup or of a snapshot of etcd, and verify it.
 
     Args:
         file: the backup.
         show_progress: a callback that reports the progress of reading the file.
+        skip_hash_check: as in `RestoreConfig`.
     Raises:
         RestoreFailed: the file is unreadable, damaged or not a backup.
     """
-    try:
+    with _as_restore_failed(file, file):
+        if is_etcd_snapshot(file):
+            with open_etcd_snapshot(file, skip_hash_check, show_progress) as snapshot:
+                found = summarize_etcd(snapshot.entries)
+            return BackupStatus(int.from_bytes(snapshot.digest[:4]), found.revision, found.keys, snapshot.size)
         with open_backup(file, show_progress) as backup:
             summary = summarize(chain.from_iterable(backup))
-            hash_ = int.from_bytes(backup.digest[:4], "big")
-            return BackupStatus(hash_, summary.head.revision, summary.keys, backup.size)
+            return BackupStatus(int.from_bytes(backup.digest[:4]), summary.head.revision, summary.keys, backup.size)
+
+
+def export(
+    file: Path, write: Callable[[bytes], None], scratch_dir: Path | None, show_progress: ShowProgress | None = None
+) -> Converted:
+    """Convert a backup into a snapshot of etcd. `write` gets its bytes only once the whole backup is verified.
+
+    Args:
+        scratch_dir: where to assemble the snapshot; None means $TMPDIR.
+    Raises:
+        RestoreFailed: the file is not a valid backup.
+        OSError: the snapshot cannot be written.
+    """
+    try:
+        if is_etcd_snapshot(file):
+            raise RestoreFailed(f"{file}: is a snapshot of etcd already")
+        with open_backup(file, show_progress) as backup, tempfile.TemporaryFile(dir=scratch_dir) as scratch:
+            writer = BoltWriter(scratch)
+            exported = export_etcd(chain.from_iterable(backup), writer.add_bucket)
+            writer.finish(write)
     except SnapshotFailed as error:
         raise RestoreFailed(str(error)) from error
     except StateDamaged as error:
         raise RestoreFailed(f"{file}: {error}") from error
+    return exported

@@ -1,0 +1,351 @@
+"""Converts between the state (see `raftkv.state.keys`) and the buckets of etcd's database.
+
+    key                   <revision>_<position>[t] -> `KeyValue`. One entry for each change; `t` marks a deletion.
+                          There is no table of live keys.
+    meta                  the compact revision, and since etcd 3.6 the storage version
+    lease                 <id> -> `EtcdLease`
+    auth                  whether authentication is enabled, and the auth revision
+    authUsers, authRoles  <name> -> `User`, `Role`
+    alarm                 `AlarmMember` -> nothing
+    cluster, members, members_removed   not converted: a restore creates new members
+
+etcd does not store its revision. It is that of the last change, or the compact revision if that is greater.
+
+Both directions work in one pass, and keep only users, roles and leases in memory. What does not carry over is
+described in *notes*, which are sentences for the operator.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hmac
+import re
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from itertools import chain, islice
+
+from google.protobuf.message import DecodeError
+
+from raftkv._pb.auth_pb2 import Role, User, UserAddOptions
+from raftkv._pb.common_pb2 import KeyValue
+from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmMember
+from raftkv._pb.state_pb2 import EtcdLease, StoredUser
+from raftkv.state import keys
+from raftkv.state.auth import ROOT
+from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META_WITHOUT_ID, LEASE_ID, RECORD_HEAD, StateHeader
+from raftkv.state.leases import TTL_S_MAX
+from raftkv.state.store import KeyValueStore, StateDamaged, write_all
+
+Entry = tuple[bytes, bytes]
+ReadBucket = Callable[[bytes], Iterator[Entry]]
+"""Yields the entries of a bucket in key order."""
+
+STORAGE_VERSION_MAX = (3, 7)
+_REVISION = struct.Struct(">QcQ")  # revision, "_", position of the change in it
+_REVISION_MAX = 1 << 62
+_COMPACT_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
+_BATCH_BYTES = 1 << 20
+_BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|[12][0-9]|3[01])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+_HASH_OF_NOTHING = b"$2b$10$" + b"." * 53  # no password matches; without any hash, none could be set either
+_ETCD_QUOTA_BYTES = 2 << 30
+_NAMES_SHOWN = 5
+
+
+@dataclass(slots=True)
+class Converted:
+    """What a conversion has found."""
+
+    revision: int = 1
+    compact_revision: int = -1
+    keys: int = 0
+    leases: int = 0
+    users: int = 0
+    roles: int = 0
+    notes: list[str] = field(default_factory=list)
+
+
+def summarize_etcd(read: ReadBucket) -> Converted:
+    """Check an etcd database as `import_etcd` would, and count what it contains.
+
+    Raises:
+        StateDamaged: the database is damaged, or too new.
+    """
+    live_keys: set[int] = set()  # hashes, which take less memory than keys
+    with _reading():
+        found = _read_meta(read)
+        for _, kv, is_deletion in _changes(read, found):
+            (live_keys.discard if is_deletion else live_keys.add)(hash(kv.key))
+        for _ in chain(_leases(read, found), _auth(read, found, secret=b"")):
+            pass
+    found.keys = len(live_keys)
+    return found
+
+
+def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Converted:
+    """Fill an empty store from an etcd database. Every revision keeps its number, and stays readable if it was.
+
+    Args:
+        digest: the database's SHA-256. It stands in for random numbers, which would differ between the nodes.
+    Raises:
+        StateDamaged: the database is damaged, or too new.
+    """
+    with _reading():
+        found = _read_meta(read)
+        _write_in_batches(store, chain(_leases(read, found), _auth(read, found, digest)))
+        _replay(_changes(read, found), store, found.compact_revision)
+    with contextlib.closing(store.view()) as view:
+        live_keys = view.iterate(keys.LIVE_KEY_PREFIX, keys.LIVE_KEY_END)
+        _write_in_batches(store, _attach_to_leases(live_keys, store, found))
+    state_format = keys.RESTRICTED_FORMAT if found.users or found.roles else keys.STATE_FORMAT
+    header = StateHeader(1, 1, found.revision, found.compact_revision, int.from_bytes(digest[-8:]), state_format)
+    store.write([(keys.STATE_KEY, header.encode())], ())
+    if found.compact_revision > 0:  # etcd may have been in the middle of a compaction
+        store.write([(keys.SWEEP_KEY, CHANGE_ID.pack(0, 0))], ())
+    return found
+
+
+@contextlib.contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except (DecodeError, struct.error) as error:
+        raise StateDamaged(f"is damaged: an entry cannot be decoded ({error})") from error
+
+
+def _read_meta(read: ReadBucket) -> Converted:
+    meta = dict(read(b"meta"))
+    version = meta.get(b"storageVersion", b"3.5").decode(errors="replace")
+    numbers = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version)
+    if numbers is None or (int(numbers[1]), int(numbers[2])) > STORAGE_VERSION_MAX:
+        newest = "{}.{}".format(*STORAGE_VERSION_MAX)
+        raise StateDamaged(f"has the storage version {version[:20]!r}; this raftkv reads etcd's up to {newest}")
+    compact_revision = max((_REVISION.unpack(meta[key])[0] for key in _COMPACT_KEYS if key in meta), default=-1)
+    if compact_revision > _REVISION_MAX:
+        raise StateDamaged(f"is damaged: its compact revision is {compact_revision}")
+    found = Converted(max(1, compact_revision), compact_revision)
+    if any(AlarmMember.FromString(key).alarm == CORRUPT for key, _ in read(b"alarm")):
+        found.notes.append("etcd had a CORRUPT alarm, so its members may differ. Use a healthy member's snapshot.")
+    return found
+
+
+def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyValue, bool]]:
+    """Yield (change id, key and value, whether it is a deletion) for each change, and advance `found.revision`."""
+    for entry_key, value in read(b"key"):
+        revision, separator, position = _REVISION.unpack_from(entry_key)
+        kv, mark = KeyValue.FromString(value), entry_key[_REVISION.size :]
+        is_put = not mark and bool(kv.key)
+        if (
+            (separator + mark not in (b"_", b"_t"))
+            or not 0 < revision <= _REVISION_MAX
+            or (is_put and not (0 < kv.create_revision <= kv.mod_revision == revision and kv.version > 0))
+        ):
+            raise StateDamaged(f"is damaged: change {position} of revision {revision} is invalid")
+        found.revision = max(found.revision, revision)
+        if kv.key:  # `etcdutl snapshot restore --bump-revision` leaves an entry without a key
+            yield CHANGE_ID.pack(revision, position), kv, not is_put
+
+
+def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStore, compact_revision: int) -> None:
+    """Write live keys, history and records as `Overlay` does, but with etcd's revisions and versions."""
+    first_after_compaction = CHANGE_ID.pack(compact_revision + 1, 0)
+    pending: dict[bytes, bytes | None] = {}
+    pending_bytes = 0
+    for change_id, kv, is_deletion in changes:
+        key, live_key = kv.key, keys.LIVE_KEY_PREFIX + kv.key
+        old_meta = pending[live_key] if live_key in pending else store.get(live_key)
+        if old_meta is not None:
+            pending[keys.history_prefix(key) + change_id] = old_meta
+        elif is_deletion and change_id >= first_after_compaction:
+            continue  # it has deleted nothing
+        replaced_id = keys.NO_CHANGE_ID if old_meta is None else old_meta[:CHANGE_ID_BYTES]
+        numbers, value = ((0, 0, 0), b"") if is_deletion else ((kv.create_revision, kv.version, kv.lease), kv.value)
+        head = RECORD_HEAD.pack(keys.TOMBSTONE * is_deletion, replaced_id, *numbers, len(key), len(value))
+        pending[keys.RECORD_PREFIX + change_id] = head + key + value
+        pending[live_key] = None if is_deletion else change_id + KEY_META_WITHOUT_ID.pack(*numbers)
+        if (pending_bytes := pending_bytes + 200 + 3 * len(key) + len(value)) > _BATCH_BYTES:
+            write_all(store, pending)
+            pending, pending_bytes = {}, 0
+    write_all(store, pending)
+
+
+def _attach_to_leases(live_keys: Iterable[Entry], store: KeyValueStore, found: Converted) -> Iterator[Entry]:
+    """Count the live keys, and yield the entries that attach them to their leases."""
+    orphans: list[bytes] = []
+    orphan_count = 0
+    for live_key, key_meta in live_keys:
+        found.keys += 1
+        lease = key_meta[-LEASE_ID.size :]
+        if lease == keys.NO_LEASE:
+            continue
+        if store.get(keys.LEASE_PREFIX + lease) is not None:
+            yield keys.KEYS_BY_LEASE_PREFIX + lease + live_key[1:], b""
+            continue
+        # etcd keeps a key whose lease is gone. Here, every lease that a key names must exist.
+        orphan_count += 1
+        orphans += [live_key[1:]][: _NAMES_SHOWN - len(orphans)]
+        record_key = keys.RECORD_PREFIX + key_meta[:CHANGE_ID_BYTES]
+        record = store.get(record_key) or b""
+        *before_lease, _, key_length, value_length = RECORD_HEAD.unpack_from(record)
+        yield record_key, RECORD_HEAD.pack(*before_lease, 0, key_length, value_length) + record[RECORD_HEAD.size :]
+        yield live_key, key_meta[: -LEASE_ID.size] + keys.NO_LEASE
+    if orphans:
+        found.notes.append(f"Keys whose lease etcd has lost never expire, as in etcd: {_some(orphans, orphan_count)}.")
+
+
+def _leases(read: ReadBucket, found: Converted) -> Iterator[Entry]:
+    for _, value in read(b"lease"):
+        lease = EtcdLease.FromString(value)
+        if not lease.id:
+            raise StateDamaged("is damaged: a lease has the id 0")
+        found.leases += 1
+        # Every lease starts with its full TTL, because its holder cannot renew it during the move.
+        ttl_ms = min(max(lease.ttl, 1), TTL_S_MAX) * 1000
+        yield keys.LEASE_PREFIX + LEASE_ID.pack(lease.id), keys.LEASE_RECORD.pack(ttl_ms, 0)
+
+
+def _auth(read: ReadBucket, found: Converted, secret: bytes) -> Iterator[Entry]:
+    role_names = {ROOT}
+    for _, value in read(b"authRoles"):
+        role = Role.FromString(value)
+        role.DiscardUnknownFields()
+        role_names.add(_text("role", role.name))
+        found.roles += 1
+        yield keys.ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True)
+    has_root = False
+    for _, value in read(b"authUsers"):
+        user = User.FromString(value)
+        found.users += 1
+        stored = StoredUser(name=_text("user", user.name), roles=sorted(role_names.intersection(user.roles)))
+        stored.id = stored.password_revision = 1 + found.users
+        if not user.options.no_password:
+            stored.password_hash = user.password if _BCRYPT_HASH.fullmatch(user.password) else _HASH_OF_NOTHING
+            stored.token_key = hmac.digest(secret, user.password + user.name, "sha256")
+            if stored.password_hash != user.password:
+                found.notes.append(f"The user {stored.name!r} has no valid password hash, and needs a new password.")
+        has_root |= stored.name == ROOT and ROOT in stored.roles
+        yield keys.USER_PREFIX + user.name, stored.SerializeToString(deterministic=True)
+    auth = dict(read(b"auth"))
+    is_enabled = auth.get(b"authEnabled") == b"\1"
+    if is_enabled and not has_root:
+        raise StateDamaged("is damaged: authentication is enabled, but there is no user root with the role root")
+    if found.users or found.roles:
+        # New users take their ids from the auth revision, so it must be above the ids in use.
+        revision = min(max(int.from_bytes(auth.get(b"authRevision", b"")), 1 + found.users), _REVISION_MAX)
+        yield keys.AUTH_REVISIONS_KEY, keys.AUTH_REVISIONS.pack(revision, revision if is_enabled else 0)
+
+
+def _text(kind: str, name: bytes) -> str:
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        raise StateDamaged(f"has the {kind} {name!r}, whose name is not UTF-8; delete it in etcd first") from None
+
+
+def _write_in_batches(store: KeyValueStore, entries: Iterable[Entry]) -> None:
+    batch: list[Entry] = []
+    size = 0
+    for entry in entries:
+        batch.append(entry)
+        if (size := size + 100 + len(entry[0]) + len(entry[1])) > _BATCH_BYTES:
+            store.write(batch, ())
+            batch, size = [], 0
+    store.write(batch, ())
+
+
+def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[Entry]], None]) -> Converted:
+    """Call `add_bucket` for each of etcd's buckets, with its entries in key order.
+
+    Args:
+        state: all entries of a state's store, in key order.
+    Raises:
+        StateDamaged: the state has no header that this code can read.
+    """
+    found, entries = Converted(), iter(state)
+    small: dict[bytes, bytes] = {}  # leases, and everything under `m/`
+    session_count = 0
+    for key, value in entries:
+        if key >= keys.RECORD_PREFIX:  # records come last
+            entries = chain([(key, value)], entries)
+            break
+        found.keys += key.startswith(keys.LIVE_KEY_PREFIX)
+        session_count += key.startswith(keys.SESSION_PREFIX)
+        if key.startswith((keys.LEASE_PREFIX, b"m/")):
+            small[key] = value
+
+    def under(prefix: bytes) -> list[Entry]:
+        return [(key[len(prefix) :], value) for key, value in small.items() if key.startswith(prefix)]
+
+    header = StateHeader.decode(small.get(keys.STATE_KEY, b""))
+    found.revision, found.compact_revision = header.revision, header.compact_revision
+    add_bucket(b"key", _etcd_changes(entries, found))
+    # With only `scheduledCompactRev`, etcd would ignore a compact revision that lies after the last change.
+    compacted = _REVISION.pack(max(0, header.compact_revision), b"_", 0)
+    add_bucket(b"meta", [(key, compacted) for key in _COMPACT_KEYS if header.compact_revision >= 0])
+    leases, users, roles = under(keys.LEASE_PREFIX), under(keys.USER_PREFIX), under(keys.ROLE_PREFIX)
+    found.leases, found.users, found.roles = len(leases), len(users), len(roles)
+    add_bucket(b"lease", _etcd_leases(leases, found.notes))
+    add_bucket(b"authUsers", [(name, _etcd_user(StoredUser.FromString(value))) for name, value in users])
+    add_bucket(b"authRoles", roles)
+    revisions = small.get(keys.AUTH_REVISIONS_KEY)
+    revision, enabled_at = (1, 0) if revisions is None else keys.AUTH_REVISIONS.unpack(revisions)
+    add_bucket(b"auth", [(b"authEnabled", b"\1" if enabled_at else b"\0"), (b"authRevision", revision.to_bytes(8))])
+    for name in (b"alarm", b"cluster", b"members", b"members_removed"):
+        add_bucket(name, ())
+    if quotas := [prefix for prefix, _ in under(keys.QUOTA_PREFIX)]:
+        found.notes.append(f"etcd has no prefix quotas, so these are dropped: {_some(quotas, len(quotas))}.")
+    if session_count:
+        found.notes.append(f"etcd has no exactly-once writes, so the open sessions ({session_count}) are dropped.")
+    if under(keys.ALARM_PREFIX):
+        found.notes.append("The cluster had active alarms, which are dropped. See `raftkv alarm list`.")
+    return found
+
+
+def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]:
+    """Yield the entries of the bucket `key`. Compacted records that the sweep has left do no harm in etcd either."""
+    revision = size = 0
+    for record_key, record in records:
+        revision, position = CHANGE_ID.unpack_from(record_key, 1)
+        flags, _, create_revision, version, lease, key_length, _ = RECORD_HEAD.unpack_from(record)
+        value_start = RECORD_HEAD.size + key_length
+        kv = KeyValue(key=record[RECORD_HEAD.size : value_start])
+        is_deletion = flags & keys.TOMBSTONE
+        if not is_deletion:
+            kv.create_revision, kv.mod_revision, kv.version, kv.lease = create_revision, revision, version, lease
+            kv.value = record[value_start:]
+        size += len(record) + 32
+        yield _REVISION.pack(revision, b"_", position) + b"t" * is_deletion, kv.SerializeToString()
+    if found.revision > max(1, revision, found.compact_revision):
+        yield _REVISION.pack(found.revision, b"_", 0), b""  # as `etcdutl` records a revision without a change
+    if size > _ETCD_QUOTA_BYTES * 0.7:
+        found.notes.append("The data is near or above etcd's default quota of 2 GiB. Set --quota-backend-bytes.")
+
+
+def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
+    rounded_count, unloadable = 0, []
+    for key, value in leases:
+        (lease,), (ttl_ms, _) = LEASE_ID.unpack(key), keys.LEASE_RECORD.unpack(value)
+        rounded_count += bool(ttl_ms % 1000)
+        if not 0 < lease < (1 << 63) - 1:
+            unloadable.append(key.hex().encode())
+        yield key, EtcdLease(id=lease, ttl=-(-ttl_ms // 1000)).SerializeToString()
+    if rounded_count:
+        notes.append(f"etcd counts TTLs in seconds, so those of some leases ({rounded_count}) are rounded up.")
+    if unloadable:
+        notes.append(
+            "At startup, etcd 3.4 and 3.5 skip a lease whose ID is negative or 2^63 - 1, and its keys never expire: "
+            f"{_some(unloadable, len(unloadable))}."
+        )
+
+
+def _etcd_user(user: StoredUser) -> bytes:
+    options = UserAddOptions(no_password=not user.password_hash)
+    return User(
+        name=user.name.encode(), password=user.password_hash, roles=user.roles, options=options
+    ).SerializeToString()
+
+
+def _some(names: list[bytes], count: int) -> str:
+    """List the first few of `count` names."""
+    shown = ", ".join(repr(name[:80].decode(errors="backslashreplace")) for name in islice(names, _NAMES_SHOWN))
+    return shown + (f" and {count - _NAMES_SHOWN} more" if count > _NAMES_SHOWN else "")
