@@ -83,7 +83,7 @@ class Passwords:
             TooManyRequests: the client has no guesses left for this user.
         """
         self._limits.check_guess_allowed(attempt)
-        digest = self._digest(attempt, password.encode())
+        digest = self._digest(attempt, _significant_bytes(attempt, password))
         if digest not in self._cached_results and digest not in self._pending_checks:
             try:
                 self._limits.check_bcrypt_allowed(attempt)
@@ -101,7 +101,7 @@ class Passwords:
             TooManyRequests: the login exceeds a limit, so the password was not checked.
         """
         self._limits.check_guess_allowed(attempt)
-        raw = password.encode()
+        raw = _significant_bytes(attempt, password)
         if not attempt.password_hash or len(raw) > PASSWORD_BYTES_MAX:
             self._limits.charge_guess(attempt)
             return False
@@ -148,6 +148,11 @@ class Passwords:
             del self._cached_results[next(iter(self._cached_results))]
         self._cached_results[digest] = is_correct
         return is_correct
+
+
+def _significant_bytes(attempt: LoginAttempt, password: str) -> bytes:
+    # etcd, whose hashes begin with $2a$, has let users set longer passwords, and ignores the rest.
+    return password.encode()[: PASSWORD_BYTES_MAX if attempt.password_hash.startswith(b"$2a$") else None]
 
 
 def _decode_hash(hashed: str) -> bytes:

@@ -1,0 +1,206 @@
+"""Random histories move from a real etcd to raftkv and back, with the commands of docs/operate/migrating.md."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import subprocess
+import sys
+
+import grpc
+import pytest
+
+from raftkv import Client
+from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
+from tests.compat.clusters import Etcdctl, get_json, until
+from tests.ports import own_port
+
+pytestmark = [pytest.mark.system, pytest.mark.integration]
+
+RAFTKV = (sys.executable, "-m", "raftkv")
+KEYS = [b"\0", b"a\0\xff", b"\xff\xff", *(b"team/%d" % number for number in range(40))]
+PASSWORDS = {"root": "secret", "anna": "pässwort", "long": "x" * 72 + "etcd ignores the rest"}
+
+
+class Store:
+    """One address, at which etcd and raftkv serve by turns."""
+
+    def __init__(self, folder):
+        self.folder, self.address, self.peer = folder, f"127.0.0.1:{own_port()}", f"http://127.0.0.1:{own_port()}"
+        self.metadata = ()
+
+    def flags(self, data_dir):
+        return ["--name=a", f"--data-dir={self.folder / data_dir}", f"--initial-cluster=a={self.peer}"]
+
+    @contextlib.contextmanager
+    def serving(self, program, data_dir):
+        urls = [f"--{flag}-client-urls=http://{self.address}" for flag in ("listen", "advertise")]
+        urls += [f"--{flag}-peer-urls={self.peer}" for flag in ("listen", "initial-advertise")]
+        command = [*program, *self.flags(data_dir), *urls, "--bcrypt-cost=4"]
+        with (self.folder / f"{data_dir}.log").open("ab") as log:
+            process = subprocess.Popen(command, stdout=log, stderr=log)
+        try:
+            until(lambda: get_json(self.address, "/health").get("health") == "true", 60)
+            with grpc.insecure_channel(self.address, [("grpc.use_local_subchannel_pool", 1)]) as self.channel:
+                self.metadata = ()
+                yield
+        finally:
+            process.kill()
+            process.wait()
+
+    def call(self, service, name, /, **fields):
+        module = {"KV": kv_pb2, "Lease": lease_pb2, "Auth": auth_pb2}[service]
+        method = module.DESCRIPTOR.services_by_name[service].methods_by_name[name]
+        request = getattr(module, method.input_type.name)(**fields)
+        send = self.channel.unary_unary(f"/etcdserverpb.{service}/{name}")
+        raw = send(request.SerializeToString(), timeout=30, metadata=self.metadata)
+        return getattr(module, method.output_type.name).FromString(raw)
+
+    def attempt(self, service, name, /, **fields):
+        """Return the response without its header, or the text of the error."""
+        try:
+            response = self.call(service, name, **fields)
+        except grpc.RpcError as error:
+            return error.details()
+        response.ClearField("header")
+        return response
+
+    def log_in(self, name):
+        self.metadata = ()
+        self.metadata = (("token", self.call("Auth", "Authenticate", name=name, password=PASSWORDS[name]).token),)
+
+    def revision(self):
+        return self.call("KV", "Range", key=b"any").header.revision
+
+    def events(self, first):
+        """Return all events from a revision on, or the compact revision."""
+        last, events = self.revision(), []
+        create = dict(key=b"\0", range_end=b"\0", start_revision=first, prev_kv=True)  # noqa: C408
+        request = watch_pb2.WatchRequest(create_request=create).SerializeToString()
+        stream = self.channel.stream_stream("/etcdserverpb.Watch/Watch")(iter([request]), 30, self.metadata)
+        for response in map(watch_pb2.WatchResponse.FromString, stream):
+            events += [(event.type, event.kv, event.prev_kv) for event in response.events]
+            if response.canceled or (events and events[-1][1].mod_revision == last):
+                stream.cancel()
+                return response.compact_revision or events
+        raise AssertionError("the watch has ended")
+
+    def save(self, name):
+        Etcdctl((self.address,), ("--user=root:secret",) if self.metadata else ())(
+            "snapshot", "save", str(self.folder / name)
+        )
+        return self.folder / name
+
+
+def raftkv(*arguments):
+    done = subprocess.run([*RAFTKV, *map(str, arguments)], capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+def add_users(store):
+    for name, password in PASSWORDS.items():
+        store.call("Auth", "UserAdd", name=name, password=password)
+    store.call("Auth", "UserAdd", name="machine", options={"no_password": True})
+    store.call("Auth", "UserGrantRole", user="root", role="root")
+    store.call("Auth", "AuthEnable")
+
+
+def random_history(store, choose, steps):
+    """Change keys, leases and permissions, and compact. Return the compact revision."""
+    compact_revision = 0
+    for step in range(steps):
+        key, lease, role = choose.choice(KEYS), choose.randint(1, 4), choose.choice("rstu")
+        put = {
+            "key": key,
+            "value": choose.randbytes(choose.choice((0, 9, 900, 9000))),
+            "lease": choose.choice((0, lease)),
+        }
+        delete = {"key": key, "range_end": choose.choice((b"", key + b"z"))}
+        both = [
+            {"request_delete_range": {"key": key + b"/"}},
+            {"request_put": put},
+            {"request_put": {"key": key + b"//"}},
+        ]
+        permission = {"permType": choose.randrange(3), "key": key, "range_end": choose.choice((b"", b"\0", key + b"z"))}
+        calls = [
+            *[("KV", "Put", put)] * 8,
+            *[("KV", "DeleteRange", delete), ("KV", "Txn", {"success": both})] * 2,
+            *[("Lease", "LeaseGrant", {"ID": lease, "TTL": choose.randint(600, 900)})] * 2,
+            ("Lease", "LeaseRevoke", {"ID": lease}),
+            ("Auth", "RoleAdd", {"name": role}),
+            ("Auth", "RoleGrantPermission", {"name": role, "perm": permission}),
+            ("Auth", "UserGrantRole", {"user": choose.choice(("anna", "machine")), "role": role}),
+        ]
+        service, name, fields = choose.choice(calls)
+        store.attempt(service, name, **fields)
+        if service == "Auth":
+            store.log_in("root")
+        if step == steps // 2:
+            compact_revision = store.revision() - choose.randrange(20)
+            store.call("KV", "Compact", revision=compact_revision, physical=choose.random() < 0.5)
+    store.call("KV", "Put", key=b"last")
+    return compact_revision
+
+
+def everything(store, compact_revision):
+    """Return all that a client can find out, except remaining TTLs."""
+    store.log_in("root")
+    seen = {"revision": store.revision(), "too old": store.events(1), "events": store.events(compact_revision + 1)}
+    for revision in range(compact_revision - 1, seen["revision"] + 2):
+        seen[revision] = store.attempt("KV", "Range", key=b"\0", range_end=b"\0", revision=revision)
+    for lease in store.call("Lease", "LeaseLeases").leases:
+        found = store.call("Lease", "LeaseTimeToLive", ID=lease.ID, keys=True)
+        seen["lease", lease.ID] = found.grantedTTL, sorted(found.keys)
+    for name in store.call("Auth", "UserList").users:
+        seen["user", name] = store.attempt("Auth", "UserGet", name=name)
+    for name in store.call("Auth", "RoleList").roles:
+        seen["role", name] = store.attempt("Auth", "RoleGet", role=name)
+    seen["no password"] = isinstance(store.attempt("Auth", "Authenticate", name="machine"), str)
+    store.log_in("long")
+    store.log_in("anna")
+    seen["anna"] = [store.attempt("KV", "Range", key=key) for key in KEYS]
+    store.metadata = ()
+    seen["nobody"] = store.attempt("KV", "Range", key=b"last")
+    store.log_in("root")
+    return seen
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_round_trip_changes_nothing(tmp_path, seed):
+    store, choose = Store(tmp_path), random.Random(seed)
+    with store.serving(["etcd"], "etcd"):
+        add_users(store)
+        store.log_in("root")
+        compact_revision = random_history(store, choose, 300)
+        before, snapshot = everything(store, compact_revision), store.save("from-etcd")
+    key_count = before[before["revision"]].count
+    assert f", {before['revision']}, {key_count}, " in raftkv("snapshot", "status", snapshot).stdout
+    assert f"{key_count} keys" in raftkv("snapshot", "restore", snapshot, *store.flags("raftkv")).stdout
+    with store.serving([*RAFTKV, "node"], "raftkv"):
+        assert everything(store, compact_revision) == before
+        compact_revision = random_history(store, choose, 300)
+        before, backup = everything(store, compact_revision), store.save("backup")
+    assert raftkv("snapshot", "export", backup, tmp_path / "to-etcd").stderr == ""
+    etcdctl = Etcdctl(())
+    assert etcdctl.json("snapshot", "status", str(tmp_path / "to-etcd"))["revision"] == before["revision"]
+    peer_flag = f"--initial-advertise-peer-urls={store.peer}"
+    etcdctl("snapshot", "restore", str(tmp_path / "to-etcd"), *store.flags("back"), peer_flag)
+    with store.serving(["etcd"], "back"):
+        assert everything(store, compact_revision) == before
+        random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
+
+
+def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(tmp_path):
+    store = Store(tmp_path)
+    with store.serving(["etcd"], "etcd"):
+        for _ in range(50):
+            store.call("KV", "Put", key=b"busy")
+        store.call("Lease", "LeaseGrant", ID=0xAB, TTL=5)
+        token = store.call("KV", "Put", key=b"job/ab", lease=0xAB).header.revision
+        store.save("unused")  # makes etcd write its database file
+    raftkv("snapshot", "restore", tmp_path / "etcd/member/snap/db", "--skip-hash-check", *store.flags("raftkv"))
+    with store.serving([*RAFTKV, "node"], "raftkv"), Client(store.address) as client:
+        assert client.get("job/ab", revision=token).lease == 0xAB
+        with client.lock("job", timeout=60) as lock:
+            assert (lock.fence > token, client.get("job/ab")) == (True, None)
