@@ -8,7 +8,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def installed(name: str) -> Path:
-    """The folder for `node` (npm's etcd3), `go` (the clientv3 program) or `tools` (Patroni and tooz)."""
+    """The folder for `node`, `go`, `tools` or `servers`. The head of `.ci/install` says what each holds."""
     folder = ROOT / f".venv-{name}"
     assert folder.is_dir(), f"{folder} is missing: run .ci/install"
     return folder

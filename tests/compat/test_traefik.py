@@ -1,0 +1,45 @@
+"""Traefik reads its routes from the store, and follows their changes with a watch."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.compat.clusters import Cluster, Etcdctl, get_json, until
+from tests.compat.servers import running_server
+from tests.ports import own_port
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]
+
+
+def test_a_route_is_served_changed_and_removed(cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{own_port()}"
+    settings = {
+        "routers/shop/rule": "Path(`/old`)",
+        "routers/shop/service": "shop",
+        "routers/shop/middlewares/0": "version",
+        # The backend is the store's own page /version, which saves a web server.
+        "middlewares/version/replacePath/path": "/version",
+        "services/shop/loadBalancer/servers/0/url": f"http://{cluster.endpoints[0]}",
+    }
+    for key, value in settings.items():
+        etcdctl("put", f"traefik/http/{key}", value)
+
+    def served() -> list[str]:
+        return [path for path in ("/old", "/new") if "etcdserver" in get_json(address, path)]
+
+    with running_server(
+        "traefik",
+        tmp_path,
+        "--global.checkNewVersion=false",
+        "--global.sendAnonymousUsage=false",
+        f"--entryPoints.web.address={address}",
+        f"--providers.etcd.endpoints={','.join(cluster.endpoints)}",
+        "--providers.providersThrottleDuration=10ms",
+    ):
+        until(lambda: served() == ["/old"], 60)
+        etcdctl("put", "traefik/http/routers/shop/rule", "Path(`/new`)")
+        until(lambda: served() == ["/new"])
+        etcdctl("del", "--prefix", "traefik/http/routers/")
+        until(lambda: served() == [])
