@@ -77,6 +77,7 @@ nav:
       - operate/membership.md
       - operate/backups.md
       - operate/upgrading.md
+      - operate/migrating.md
       - operate/monitoring.md
       - operate/troubleshooting.md
   - Internals:

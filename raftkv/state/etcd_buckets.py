@@ -322,20 +322,13 @@ def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]
 
 
 def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
-    rounded_count, unloadable = 0, []
+    rounded_count = 0
     for key, value in leases:
         (lease,), (ttl_ms, _) = LEASE_ID.unpack(key), keys.LEASE_RECORD.unpack(value)
         rounded_count += bool(ttl_ms % 1000)
-        if not 0 < lease < (1 << 63) - 1:
-            unloadable.append(key.hex().encode())
         yield key, EtcdLease(id=lease, ttl=-(-ttl_ms // 1000)).SerializeToString()
     if rounded_count:
         notes.append(f"etcd counts TTLs in seconds, so those of some leases ({rounded_count}) are rounded up.")
-    if unloadable:
-        notes.append(
-            "At startup, etcd 3.4 and 3.5 skip a lease whose ID is negative or 2^63 - 1, and its keys never expire: "
-            f"{_some(unloadable, len(unloadable))}."
-        )
 
 
 def _etcd_user(user: StoredUser) -> bytes:

@@ -110,7 +110,7 @@ def random_history(store, choose, steps):
     """Change keys, leases and permissions, and compact. Return the compact revision."""
     compact_revision = 0
     for step in range(steps):
-        key, lease, role = choose.choice(KEYS), choose.randint(1, 4), choose.choice("rstu")
+        key, lease, role = choose.choice(KEYS), choose.choice((1, 2, -3, 2**63 - 1)), choose.choice("rstu")
         put = {
             "key": key,
             "value": choose.randbytes(choose.choice((0, 9, 900, 9000))),

@@ -181,8 +181,6 @@ def test_the_export_names_what_etcd_cannot_hold():
         AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE),
     )
     buckets, found = exported(driver)
-    for note, text in zip(
-        found.notes, ("rounded up", "fffffffffffffffe", "'team/'", "sessions", "alarms"), strict=True
-    ):
+    for note, text in zip(found.notes, ("rounded up", "'team/'", "sessions", "alarms"), strict=True):
         assert text in note
     assert imported(buckets)[0].machine.leases[-2].ttl_ms == 3000
