@@ -1,7 +1,8 @@
 """Lists raftkv's environment variables and detects misspelled variable names.
 
 A typo can be dangerous. For example, a node that does not see RAFTKV_INITIAL_CLUSTER forms a new single-node cluster.
-`raftkv node` therefore warns about unknown RAFTKV variables, unless Kubernetes or Docker generated them.
+`raftkv node` therefore warns about unknown RAFTKV variables, unless Kubernetes or Docker generated them. The same
+goes for ETCD_* variables that are no setting of etcd.
 
 On a node's first start, an unknown variable is an error in two cases:
 
@@ -70,24 +71,26 @@ def find_suspects(
         node: the node's name.
         environment: the variables to check.
     """
+    from raftkv.cli.etcd_settings import flag_of_variable  # imported lazily: every command imports this module
+
     setting_by_bare_name = {name.upper(): name for name in settings}
     would_start_alone = not {"initial_cluster", "join"} & set(given)  # as a new single-node cluster
     suspects = []
     for variable, value in sorted(environment.items()):
         normalized_name = variable.strip("\ufeff \t").upper()  # a .env file may leave a byte-order mark or whitespace
-        if normalized_name.startswith(_ETCD_PREFIX) and would_start_alone and _is_member_list_with_node(value, node):
-            text = f"{variable} is an etcd variable and is ignored; use {PREFIX}INITIAL_CLUSTER"
-            suspects.append(SuspectVariable(variable, text, blocks_first_start=True))
+        if normalized_name.startswith(_ETCD_PREFIX):
+            if not (flag_of_variable(variable) or _is_generated(normalized_name.removeprefix(_ETCD_PREFIX), value)):
+                is_member_list = would_start_alone and _is_member_list_with_node(value, node)
+                hint = "; did you mean ETCD_INITIAL_CLUSTER?" if is_member_list else ""
+                text = f"{variable!r} is not a setting of etcd, and is ignored{hint}"
+                suspects.append(SuspectVariable(variable, text, blocks_first_start=is_member_list))
             continue
         if not normalized_name.startswith(PREFIX.rstrip("_")):
             continue
         bare_name = normalized_name.removeprefix(PREFIX.rstrip("_")).removeprefix("_")
-        is_generated = _GENERATED_NAME.fullmatch(bare_name) or (
-            bare_name.endswith("PORT") and _GENERATED_URL.fullmatch(value)
-        )
         # Skip a variable that is known or generated, and whose name is spelled exactly right.
         if variable == PREFIX + bare_name and (
-            bare_name in setting_by_bare_name or bare_name in _NON_NODE_VARIABLES or is_generated
+            bare_name in setting_by_bare_name or bare_name in _NON_NODE_VARIABLES or _is_generated(bare_name, value)
         ):
             if not value and would_start_alone and bare_name in ("INITIAL_CLUSTER", "JOIN"):
                 suspects.append(
@@ -125,10 +128,10 @@ def misspelling_warnings(given: Collection[str], environment: Mapping[str, str])
     return warnings
 
 
-def etcd_hint(setting: str, environment: Mapping[str, str]) -> str:
-    """Return a hint if the user set ETCD_<SETTING> instead of RAFTKV_<SETTING>, otherwise an empty string."""
-    name = _ETCD_PREFIX + setting.upper()
-    return f"{name} is an etcd variable and is ignored; use {PREFIX}{setting.upper()}" if environment.get(name) else ""
+def _is_generated(bare_name: str, value: str) -> bool:
+    return bool(
+        _GENERATED_NAME.fullmatch(bare_name) or (bare_name.endswith("PORT") and _GENERATED_URL.fullmatch(value))
+    )
 
 
 def _closest_name(bare_name: str, candidates: Collection[str], cutoff: float = _MIN_SIMILARITY) -> str | None:

@@ -1,7 +1,8 @@
 """The command `raftkv node`, which runs one node.
 
 The flags are generated from the fields of `NodeConfig`, and etcd's equivalent flag names are accepted as aliases. The
-order of precedence for a setting is: its flag, its RAFTKV_* variable, the --config file, its default.
+order of precedence for a setting is: its flag, its RAFTKV_* variable, the --config file, etcd's --config-file, its
+ETCD_* variable, its default.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from raftkv.cli import environment
+from raftkv.cli import environment, etcd_settings
 from raftkv.cli.errors import explain_missing_package
 from raftkv.cli.options import Duration
 from raftkv.server.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
@@ -24,22 +25,24 @@ from raftkv.user_text import read_toml
 _ENVIRONMENT_PREFIX = environment.PREFIX
 # The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
 _SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
+_ETCD_SETTINGS = "raftkv.etcd_settings"  # the key in `Context.meta`
+_ETCD_ELECTION_MS = 1000  # etcd's default
 
 
 class _AliasedOption(click.Option):
-    """An option that accepts etcd's flag names as aliases. --help omits the aliases."""
+    """An option that accepts etcd's flag names as aliases. --help omits them, and the --no- form of a boolean."""
 
     def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **kwargs: Any) -> None:
         super().__init__([*declarations, *aliases], **kwargs)
         self._aliases = aliases
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
-        names = self.opts
-        self.opts = [name for name in names if name not in self._aliases]
+        names, negations = self.opts, self.secondary_opts
+        self.opts, self.secondary_opts = [name for name in names if name not in self._aliases], []
         try:
             return super().get_help_record(ctx)
         finally:
-            self.opts = names
+            self.opts, self.secondary_opts = names, negations
 
 
 def _option_for_field(field: Field[Any]) -> click.Option:
@@ -62,8 +65,9 @@ def _option_for_field(field: Field[Any]) -> click.Option:
     help_text = metadata["help"]
     if metadata.get("unit"):
         help_text += f" In {metadata['unit']}."
+    flag = field.name.replace("_", "-")
     return _AliasedOption(
-        [f"--{field.name.replace('_', '-')}", field.name],
+        [f"--{flag}/--no-{flag}" if value_type is bool else f"--{flag}", field.name],
         aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),  # etcd's name for the flag
         type=value_type,
         is_flag=value_type is bool,
@@ -135,25 +139,50 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
     return [suspect.text for suspect in suspects]
 
 
+def _origin_hint(ctx: click.Context, setting: str) -> str:
+    """Return a remark that names the ETCD_* variable or the key of etcd's file from which a setting comes, or ""."""
+    given = ctx.meta[_ETCD_SETTINGS].defaults.get(setting)
+    is_used = given is not None and (ctx.default_map or {}).get(setting) == given.value
+    return (
+        f" (set by {given.origin})"
+        if is_used and ctx.get_parameter_source(setting) is ParameterSource.DEFAULT_MAP
+        else ""
+    )
+
+
 class _NodeCommand(click.Command):
     """The `node` command. If a required setting is missing, the error also points out misnamed variables."""
 
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        # Accept etcd's `--flag=true` syntax for boolean flags.
-        flags_set_to_true = {f"{param.opts[0]}=true" for param in self.params if getattr(param, "is_flag", False)}
-        args = [arg.removesuffix("=true") if arg in flags_set_to_true else arg for arg in args]
+    def _read_etcd_settings(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Make etcd's variables and file the defaults. Return the arguments in the form that click understands."""
+        options = {name.lstrip("-"): param for param in self.params for name in param.opts}
+        is_boolean = {flag: getattr(option, "is_flag", False) for flag, option in options.items()}
         try:
+            etcd = ctx.meta[_ETCD_SETTINGS] = etcd_settings.read(args, os.environ, is_boolean)
+        except click.UsageError as error:
+            raise click.UsageError(error.message, ctx) from None
+        etcd.defaults = {str(options[flag].name): given for flag, given in etcd.defaults.items()}
+        defaults: dict[str, Any] = {setting: given.value for setting, given in etcd.defaults.items()}
+        if "config-file" in etcd.flags:  # etcd's sample file has no data directory
+            defaults.setdefault("data_dir", lambda: f"{ctx.params['name']}.etcd")
+        ctx.default_map = {**(ctx.default_map or {}), **defaults}
+        return etcd.arguments
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args):
             return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, self._read_etcd_settings(ctx, args))
         except click.MissingParameter as error:
-            missing_setting = (error.param and error.param.name) or ""
-            # The user may have set the ETCD_* variable instead of the RAFTKV_* variable.
-            hints = [environment.etcd_hint(missing_setting, os.environ)]
             # Report only variables with unknown names. `find_suspects` also looks for variables that were meant to
             # supply an unset setting, but `given=_SETTINGS` disables that. It then needs no node name.
             suspects = environment.find_suspects(_SETTINGS, given=_SETTINGS, node="", environment=os.environ)
-            hints += [suspect.text for suspect in suspects]
+            hints = [suspect.text for suspect in suspects]
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
             raise click.UsageError(text, ctx) from error
+        except click.BadParameter as error:
+            hint = _origin_hint(ctx, (error.param and error.param.name) or "")
+            raise click.BadParameter(error.message + hint, ctx, error.param) from error
 
 
 @click.pass_context
@@ -162,15 +191,22 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
     if not __debug__:
         # Safety depends on assertions: they stop a node with corrupt state before that state reaches other nodes.
         raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE, which disable assertions")
+    etcd = ctx.meta[_ETCD_SETTINGS]
+    if (
+        "heartbeat-interval" in etcd.flags
+        and ctx.get_parameter_source("election_ms") is ParameterSource.DEFAULT
+        and values["election_ms"] < 5 * values["heartbeat_ms"]
+    ):
+        values["election_ms"] = _ETCD_ELECTION_MS  # the configuration relies on etcd's longer default
     try:
         node_config = _node_config(values)
         warnings = _check_environment(ctx, node_config)
         with explain_missing_package("running a node"):
             from raftkv.server import node
-        ctx.exit(node.run(node_config, warnings))
+        ctx.exit(node.run(node_config, warnings, etcd.notes))
     except ConfigError as error:
         flag = "--" + error.field.replace("_", "-")
-        raise click.UsageError(f"{flag}: {error.problem}", ctx) from error
+        raise click.UsageError(f"{flag}: {error.problem}{_origin_hint(ctx, error.field)}", ctx) from error
 
 
 command = _NodeCommand(
@@ -185,9 +221,16 @@ command = _NodeCommand(
             callback=_read_config_file,
             help="A TOML file with any of these settings; flags and environment variables override it.",
         ),
+        click.Option(  # `etcd_settings` reads it
+            ["--config-file"],
+            type=click.Path(),
+            expose_value=False,
+            help="etcd's YAML configuration file. --config overrides it, and it overrides ETCD_* variables.",
+        ),
         *(_option_for_field(field) for field in fields(NodeConfig)),
     ],
-    help="Run one node.\n\nEach setting can also be set by an environment variable, such as RAFTKV_DATA_DIR.",
+    help="Run one node.\n\nEach setting can also be set by an environment variable, such as RAFTKV_DATA_DIR. "
+    "The flags and ETCD_* variables of etcd 3.4 to 3.7 are understood too.",
     short_help="Run one node.",
     context_settings={"max_content_width": 120},
 )

@@ -80,7 +80,8 @@ class NodeProcess:
             read_end, self._lifeline_pipe = os.pipe()
         fault_socket = self.fault_channel.open()
         environment = {
-            **os.environ,
+            # A node would take ETCD_* variables as settings, but they are meant for the developer's own etcd.
+            **{name: value for name, value in os.environ.items() if not name.startswith("ETCD_")},
             "PYTHONUNBUFFERED": "1",
             **self.environment,
             # This variable tells the node to exit when the supervisor dies, and which descriptors it has inherited.

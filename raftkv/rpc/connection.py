@@ -24,7 +24,7 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Final, cast
+from typing import Final, TypeVar, cast
 from urllib.parse import unquote
 
 import grpc
@@ -63,10 +63,13 @@ from raftkv.rpc.held_calls import CallBudgets, HeldCalls
 from raftkv.rpc.http2 import Http2
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.pings import Pings
+from raftkv.rpc.plain_call import PlainCall
 from raftkv.rpc.resolving import resolve_host
 from raftkv.rpc.sending import Sender
 from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
 from raftkv.rpc.trailers import EXECUTED_TRAILER
+
+_AnyCall = TypeVar("_AnyCall", bound=Call)
 
 LOG: Final = logging.getLogger("raftkv")
 
@@ -128,6 +131,8 @@ class Connection(asyncio.Protocol):
         """Runs before each chunk of received data is handled."""
         self.after_read: Callable[[], None] | None = None
         """Runs after each chunk of frames is handled, before the replies are written to the socket."""
+        self.on_plain_call: Callable[[PlainCall], None] | None = None
+        """Called with each request that is not gRPC. Without it, such a request gets the status 415."""
         self.traffic = Traffic()
         self.on_round_trip: Callable[[float], None] | None = None
         """Called with the round-trip time of each ping, in seconds."""
@@ -257,6 +262,11 @@ class Connection(asyncio.Protocol):
         return self._sender.is_paused
 
     @property
+    def ssl_object(self) -> ssl.SSLObject | None:
+        """The TLS session; None if the connection is in plaintext or closed."""
+        return None if self._transport is None else self._transport.get_extra_info("ssl_object")
+
+    @property
     def has_free_stream(self) -> bool:
         """Whether the peer's limit on concurrent calls allows another call."""
         return len(self._calls) < self._peer_calls_max
@@ -368,20 +378,24 @@ class Connection(asyncio.Protocol):
             else:
                 self._pause_or_resume_reading()
 
-    def send_headers(self, call: Call) -> None:
+    def send_headers(self, call: Call, headers: Metadata = RESPONSE_HEADERS) -> None:
         """Send the response headers."""
         with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
-            self._h2.send_headers(call.stream_id, RESPONSE_HEADERS)
+            self._h2.send_headers(call.stream_id, headers)
         self._request_flush()
 
     def send_status(self, call: Call, status: CallStatus) -> None:
         """Finish the call with `status`, which is sent after any buffered messages."""
+        self.finish(call, status, _status_trailers(status))
+
+    def finish(self, call: Call, status: CallStatus, trailers: Metadata) -> None:
+        """End the response after any buffered bytes. Only a `PlainCall` has no trailers."""
         if call.unsent:
-            call.pending_trailers = _status_trailers(status)
+            call.pending_trailers = trailers
             self._blocked_response_count += 1
             self._mark_ended(call, status)
         else:
-            self._send_trailers(call, _status_trailers(status))
+            self._send_trailers(call, trailers)
             self._end_call(call, status)
         self._request_flush()
 
@@ -403,7 +417,10 @@ class Connection(asyncio.Protocol):
 
     def _end_stream(self, stream_id: int, headers: Metadata, remote_closed: bool) -> None:
         with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
-            self._h2.send_headers(stream_id, headers, end_stream=True)
+            if headers:
+                self._h2.send_headers(stream_id, headers, end_stream=True)
+            else:
+                self._h2.end_stream(stream_id)
             if not remote_closed:
                 self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)  # tell the client to stop sending
 
@@ -503,7 +520,7 @@ class Connection(asyncio.Protocol):
             if headers is None:
                 return False
             self._last_stream_id = stream_id
-            self._on_call(self._register_call(stream_id, headers))
+            self._on_call(self._register_call(stream_id, headers, Call))
         elif frame_type == DATA:
             if flags != END_STREAM or not self._h2.end_light_request(stream_id):
                 return False
@@ -606,15 +623,19 @@ class Connection(asyncio.Protocol):
         try:
             headers = headers_as_text(event.headers)
         except HeadersTooLong as error:
-            self._register_call(stream_id, headers={}).close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)))
+            call = self._register_call(stream_id, {}, Call)
+            call.close(CallStatus(grpc.StatusCode.RESOURCE_EXHAUSTED, str(error)))
             return
-        if not is_grpc(headers.get("content-type", "")):
+        if is_grpc(headers.get("content-type", "")):
+            self._on_call(self._register_call(stream_id, headers, Call))
+        elif self.on_plain_call is not None:
+            self.on_plain_call(self._register_call(stream_id, headers, PlainCall))
+        else:
             self._end_stream(stream_id, [(":status", "415")], remote_closed=event.stream_ended is not None)
-            return
-        self._on_call(self._register_call(stream_id, headers))
 
-    def _register_call(self, stream_id: int, headers: Mapping[str, str]) -> Call:
-        call = self._calls[stream_id] = Call(self, stream_id, headers, self._limits.call_window_bytes)
+    def _register_call(self, stream_id: int, headers: Mapping[str, str], kind: type[_AnyCall]) -> _AnyCall:
+        call = kind(self, stream_id, headers, self._limits.call_window_bytes)
+        self._calls[stream_id] = call
         if (size := sum(map(len, headers.values())) + sum(map(len, headers))) > FREE_HEADER_BYTES:
             call.extra_header_bytes = size - FREE_HEADER_BYTES
             call.count_incoming()

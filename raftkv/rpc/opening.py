@@ -10,7 +10,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, common_name_of, tls_error_text
+from raftkv.rpc.tls import TLS_HANDSHAKE_BYTE, tls_error_text
 
 SETUP_TIMEOUT_S: Final = 30.0
 """The timeout for a client to complete the TLS handshake and send its first bytes."""
@@ -28,8 +28,8 @@ class ServerTls:
     context: Callable[[], ssl.SSLContext]
     """Called for each connection, so that certificates can change."""
     allows_plaintext: bool = False
-    allowed_names: frozenset[str] = frozenset()
-    """If not empty, the common name in a client's certificate must be one of these names."""
+    objection: Callable[[ssl.SSLObject], str] = lambda _: ""
+    """Called after the handshake. Returns why the client's certificate is not allowed, or "" if it is."""
 
 
 class OpeningFailed(Exception):
@@ -80,7 +80,7 @@ async def open_accepted(
     Raises:
         OpeningFailed: the setup failed, and the connection has been closed.
     """
-    detector = _ProtocolDetector(protocol_for, tls.allowed_names if tls else frozenset())
+    detector = _ProtocolDetector(protocol_for, tls)
     tls_errors: list[ssl.SSLError] = []
     try:
         async with asyncio.timeout(SETUP_TIMEOUT_S):
@@ -125,9 +125,9 @@ async def _begins_tls(accepted: socket.socket, tls: ServerTls) -> bool:
 class _ProtocolDetector(asyncio.Protocol):
     """A temporary protocol that owns the connection until the first bytes reveal the client's HTTP version."""
 
-    def __init__(self, protocol_for: Callable[[bool], asyncio.Protocol], allowed_names: frozenset[str]) -> None:
+    def __init__(self, protocol_for: Callable[[bool], asyncio.Protocol], tls: ServerTls | None) -> None:
         self._protocol_for = protocol_for
-        self._allowed_names = allowed_names
+        self._tls = tls
         self._data = b""
         self.is_handed_over = False
         self.transport: asyncio.Transport | None = None
@@ -136,9 +136,9 @@ class _ProtocolDetector(asyncio.Protocol):
 
     def connection_made(self, transport: Any) -> None:
         self.transport = transport
-        name = common_name_of(transport)
-        if self._allowed_names and name not in self._allowed_names and transport.get_extra_info("ssl_object"):
-            self._refuse(f"its certificate was rejected: the common name {name!r} is not allowed here")
+        ssl_object = transport.get_extra_info("ssl_object")
+        if self._tls is not None and ssl_object is not None and (objection := self._tls.objection(ssl_object)):
+            self._refuse(f"its certificate was rejected: {objection}")
 
     def data_received(self, data: bytes) -> None:
         assert self.transport is not None, "data arrived before connection_made"

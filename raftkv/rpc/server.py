@@ -18,6 +18,7 @@ import socket
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Protocol
 
 import grpc
@@ -31,6 +32,7 @@ from raftkv.rpc.dropped import DroppedConnectionLog
 from raftkv.rpc.held_calls import CHECKED_CALL_UNITS, UNCHECKED_CALL_UNITS, CallBudgets
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.opening import OpeningFailed, ServerTls, open_accepted
+from raftkv.rpc.plain_call import PlainCall
 from raftkv.rpc.trailers import ERROR_TRAILER, EXECUTED_TRAILER
 
 Handler = Callable[[Call], Awaitable[None]]
@@ -108,6 +110,7 @@ class Server:
         self._connections: set[ServedConnection] = set()
         self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
+        self._plaintext_sockets: set[socket.socket] = set()  # those of `_sockets` to which `tls` does not apply
         self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
@@ -115,6 +118,8 @@ class Server:
         """`http1_factory(on_lost, rejection)` creates the asyncio protocol for an HTTP/1.1 client. `on_lost` is called
         when the connection closes. `rejection` is an error message for an excess connection, and otherwise empty.
         """
+        self.plain_handler: Callable[[PlainCall, str], Coroutine[None, None, None]] | None = None
+        """`plain_handler(call, rejection)` serves an HTTP/2 request that is not gRPC."""
         self.before_read: Callable[[], None] | None = None
         """Runs before a connection handles received data. Urgent work can run here, ahead of client requests."""
         self.overload_checks: dict[str, OverloadCheck] = {}
@@ -138,10 +143,11 @@ class Server:
         """Serve calls of `path` with `handler`."""
         self._handlers[path] = handler
 
-    async def bind(self, address: str) -> int:
+    async def bind(self, address: str, *, is_plaintext: bool = False) -> int:
         """Bind `host:port`. If the host resolves to several IP addresses, bind all that belong to this machine.
 
-        If the port is 0, bind a free port, which is the same on all addresses.
+        If the port is 0, bind a free port, which is the same on all addresses. With `is_plaintext`, this address
+        does not use TLS even if the server's other addresses do.
 
         Returns:
             The port.
@@ -165,6 +171,7 @@ class Server:
                     raise
             else:
                 self._sockets += sockets
+                self._plaintext_sockets.update(sockets if is_plaintext else ())
                 bound_port: int = sockets[0].getsockname()[1]
                 return bound_port
 
@@ -172,7 +179,8 @@ class Server:
         """Listen, and serve calls."""
         assert self._sockets, "bind() must be called before start()"
         for sock in self._sockets:
-            self._acceptors.append(SocketAcceptor(sock, BACKLOG, self._on_accepted))
+            on_accepted = partial(self._on_accepted, is_plaintext=sock in self._plaintext_sockets)
+            self._acceptors.append(SocketAcceptor(sock, BACKLOG, on_accepted))
 
     def close(self) -> None:
         """Stop listening and drop all connections, which ends their calls."""
@@ -205,7 +213,7 @@ class Server:
             sock.close()
         self._sockets.clear()
 
-    def _on_accepted(self, accepted: socket.socket) -> None:
+    def _on_accepted(self, accepted: socket.socket, *, is_plaintext: bool = False) -> None:
         """Serve a new connection."""
         count = len(self._connections)
         if count >= self.connections_max:
@@ -216,12 +224,14 @@ class Server:
         is_excess = count >= self.connections_max
         pending = _PendingConnection(accepted)
         self._connections.add(pending)
-        pending.task = self._spawn(self._open(accepted, pending, is_excess))
+        pending.task = self._spawn(self._open(accepted, pending, is_excess, None if is_plaintext else self.tls))
         pending.task.add_done_callback(lambda _: self._on_connection_lost(pending))
         if is_excess:
             asyncio.get_running_loop().call_later(EXCESS_LIFETIME_S, pending.abort, self._excess_reason)
 
-    async def _open(self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool) -> None:
+    async def _open(
+        self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool, tls: ServerTls | None
+    ) -> None:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
 
         def create_protocol(is_http2: bool = True) -> Any:
@@ -242,10 +252,10 @@ class Server:
             accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             with contextlib.suppress(OSError, AttributeError):  # not every system has this option
                 accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, KERNEL_UNSENT_BYTES_MAX)
-            if self.tls is None and self.http1_factory is None:
+            if tls is None and self.http1_factory is None:
                 await asyncio.get_running_loop().connect_accepted_socket(create_protocol, accepted)
             else:
-                await open_accepted(accepted, self.tls, create_protocol)  # detects the client's protocol first
+                await open_accepted(accepted, tls, create_protocol)  # detects the client's protocol first
         except OpeningFailed as error:
             pending.failure_reason = str(error)
         except OSError:  # the client has closed the connection already
@@ -278,6 +288,8 @@ class Server:
 
         connection = Connection(self._limits, on_call=on_call, on_lost=self._on_connection_lost)
         connection.after_read = serve_new_calls
+        if self.plain_handler is not None:
+            connection.on_plain_call = partial(self._serve_plain, rejection=self._excess_reason if is_excess else "")
         connection.traffic = self.traffic
         connection.buffers = self.buffers
         connection.limit_new_calls(self._call_budgets)
@@ -306,6 +318,11 @@ class Server:
                 address,
                 self.connections_max,
             )
+
+    def _serve_plain(self, call: PlainCall, rejection: str) -> None:
+        assert self.plain_handler is not None
+        self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)
+        self._spawn(self.plain_handler(call, rejection))
 
     def _serve_excess(self, connection: Connection, call: Call) -> None:
         """Serve a call on an excess connection if its path is exempt from the limit. Otherwise reject the call."""

@@ -12,6 +12,9 @@ The fields of `NodeConfig` define the flags, environment variables, configuratio
     etcd            etcd's name for the flag, which is accepted as an alias
     hidden          True if help and docs omit the flag. Such flags are for programs that start nodes
 
+An address setting is normalized to comma-separated `host:port` items. An item keeps its scheme only where that differs
+from its port's rule: `http://` for a plaintext client address of a node with TLS, and `https://` for a metrics address.
+
 A parameter named `token` is the setting `initial_cluster_token`. A parameter named `field_name` is the setting that an
 error should name.
 """
@@ -30,6 +33,7 @@ from typing import Any, Final, Literal, TypeVar
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.types import ConfState
+from raftkv.server.cipher_suites import openssl_ciphers
 from raftkv.server.errors import ConfigError
 from raftkv.server.jwt_settings import TOKEN_TTL_S_MAX, load_jwt_settings
 from raftkv.server.retention import parse_retention
@@ -38,11 +42,13 @@ from raftkv.user_text import split_list, unquoted
 T = TypeVar("T")
 
 MIB: Final = 1024 * 1024
+TICK_MS: Final = 10
+ADVERTISED_MAX: Final = 16  # addresses per port
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 _HOST = re.compile(r"[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?(?:\.[A-Za-z0-9_](?:[A-Za-z0-9_-]*[A-Za-z0-9_])?)*\.?")
 _PORT = re.compile(r"[0-9]{1,5}")
 _UNEXPANDED_SHELL_SYNTAX = re.compile(r"^~|\$\{|\$[A-Z_]+(/|$)")  # ~, ${NAME} or $NAME
-_LOOPBACK = re.compile(r"127\.|localhost:|\[::1\]")
+_LOOPBACK = re.compile(r"(https?://)?(127\.|localhost:|\[::1\])")
 
 # Pairs of (setting, another setting that it requires).
 _TLS_DEPENDENCIES: Final = (
@@ -56,6 +62,11 @@ _TLS_DEPENDENCIES: Final = (
     ("peer_trusted_ca_file", "peer_cert_file"),
     ("peer_client_cert_auth", "peer_cert_file"),
     ("peer_cert_allowed_cn", "peer_cert_file"),
+    ("peer_cert_allowed_hostname", "peer_cert_file"),
+    ("peer_crl_file", "peer_cert_file"),
+    ("client_cert_allowed_cn", "trusted_ca_file"),
+    ("client_cert_allowed_hostname", "trusted_ca_file"),
+    ("client_crl_file", "trusted_ca_file"),
 )
 # Maps each address setting to the certificate setting that enables TLS for those addresses.
 _CERTIFICATE_SETTINGS: Final = {
@@ -88,14 +99,14 @@ class NodeConfig:
     )
     advertise_client: str = _option(
         "",
-        "The host:port at which clients reach this node. Defaults to --listen-client, where 0.0.0.0 is replaced by "
-        "the host of --advertise-peer.",
+        "Comma-separated host:port addresses at which clients reach this node. Defaults to --listen-client, where "
+        "0.0.0.0 is replaced by the host of --advertise-peer.",
         etcd="advertise-client-urls",
     )
     advertise_peer: str = _option(
         "",
-        "The host:port at which other nodes reach this node. Defaults to this node's address in --initial-cluster, or "
-        "to --listen-peer if --initial-cluster is not set.",
+        "Comma-separated host:port addresses at which other nodes reach this node. Defaults to this node's address in "
+        "--initial-cluster, or to --listen-peer if --initial-cluster is not set.",
         etcd="initial-advertise-peer-urls",
     )
     initial_cluster: Mapping[str, str] = field(
@@ -127,8 +138,9 @@ class NodeConfig:
     listen_metrics: str = _option(
         "",
         "Serve /metrics, /health, /livez and /readyz on these comma-separated host:port addresses instead of on "
-        "--listen-client. These addresses do not use TLS.",
+        "--listen-client. An address with https:// uses the client port's TLS settings.",
     )
+    listen_metrics_urls: str = _option("", "Like --listen-metrics, but --listen-client serves these pages too.")
     cors: str = _option(
         "", "Origins whose web pages may call this node over HTTP, such as https://app.example.com; * allows all."
     )
@@ -140,6 +152,11 @@ class NodeConfig:
     client_cert_auth: bool = _option(
         False, "Use the common name in a client's certificate as its user name. Requires --trusted-ca-file."
     )
+    client_cert_allowed_cn: str = _option("", "Accept a client only if its certificate has one of these common names.")
+    client_cert_allowed_hostname: str = _option(
+        "", "Accept a client only if its certificate is valid for one of these host names or IP addresses."
+    )
+    client_crl_file: str = _option("", "Reject client certificates that are in this revocation list (PEM or DER).")
     peer_cert_file: str = _option(
         "", "The certificate (PEM) that this node presents to other nodes. Enables mutual TLS between nodes."
     )
@@ -151,12 +168,25 @@ class NodeConfig:
     peer_cert_allowed_cn: str = _option(
         "", "Accept a connection from another node only if its certificate has one of these common names."
     )
+    peer_cert_allowed_hostname: str = _option("", "Like --client-cert-allowed-hostname, for other nodes.")
+    peer_crl_file: str = _option("", "Like --client-crl-file, for other nodes.")
+    tls_min_version: Literal["TLS1.2", "TLS1.3"] = _option(
+        "TLS1.2", "The oldest TLS version that this node speaks.", choices=("TLS1.2", "TLS1.3")
+    )
+    tls_max_version: Literal["TLS1.2", "TLS1.3"] = _option(
+        "TLS1.3", "The newest TLS version that this node speaks.", choices=("TLS1.2", "TLS1.3")
+    )
+    cipher_suites: str = _option(
+        "",
+        "The allowed cipher suites of TLS 1.2, by Go's names, such as TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256. As in "
+        "etcd, the suites of TLS 1.3 cannot be restricted.",
+    )
     allow_plaintext: bool = _option(
         False,
         "Also accept plaintext connections, and connect in plaintext to nodes that have no TLS yet. Use this while "
         "migrating a cluster to TLS.",
     )
-    tick_ms: int = _option(10, "The interval between ticks of the Raft clock.", unit="ms", least=1, most=1000)
+    tick_ms: int = _option(TICK_MS, "The interval between ticks of the Raft clock.", unit="ms", least=1, most=1000)
     heartbeat_ms: int = _option(
         50, "The interval between the leader's heartbeats.", unit="ms", least=1, most=60_000, etcd="heartbeat-interval"
     )
@@ -167,7 +197,7 @@ class NodeConfig:
         "adapted timeout is at least three heartbeat intervals and at most 4 times this value. A leader steps down if "
         "it has no contact with a majority for the base timeout.",
         unit="ms",
-        least=10,
+        least=5,
         most=600_000,
         etcd="election-timeout",
     )
@@ -202,6 +232,20 @@ class NodeConfig:
         duration="10m",
         least=0.1,
         most=31_536_000.0,
+    )
+    # The default exceeds that of `inflight_requests_max`, so an overloaded node returns errors before clients queue.
+    max_concurrent_streams: int = _option(
+        65_536,
+        "The maximum number of concurrent calls on one client connection. Clients queue any further calls.",
+        least=1,
+        most=(1 << 32) - 1,
+    )
+    grpc_keepalive_min_time: float = _option(
+        5.0,
+        "A client that keeps pinging at shorter intervals is disconnected.",
+        duration="5s",
+        least=0.001,
+        most=86_400.0,
     )
     inflight_requests_max: int = _option(
         10_000,
@@ -320,32 +364,34 @@ class NodeConfig:
         if self.data_dir.exists() and not self.data_dir.is_dir():
             raise ConfigError("data_dir", f"{self.data_dir} is not a directory")
         _check_tls(self)
-        if self.listen_metrics:
-            set_field(self, "listen_metrics", parse_addresses("listen_metrics", self.listen_metrics))
         set_field(self, "cors", ",".join(map(_parse_origin, split_list(self.cors))))
-        set_field(self, "listen_client", parse_addresses("listen_client", self.listen_client))
+        # During a migration to TLS, every client address accepts both kinds of connection.
+        plaintext = "http" if self.cert_file and not self.allow_plaintext else ""
+        set_field(self, "listen_client", parse_addresses("listen_client", self.listen_client, plaintext))
         set_field(self, "listen_peer", parse_addresses("listen_peer", self.listen_peer))
-        if self.advertise_client:
-            set_field(self, "advertise_client", _parse_advertised("advertise_client", self.advertise_client))
-        if self.advertise_peer:
-            set_field(self, "advertise_peer", _parse_advertised("advertise_peer", self.advertise_peer))
+        for name, kept_scheme in (
+            ("listen_metrics", "https"),
+            ("listen_metrics_urls", "https"),
+            ("advertise_client", plaintext),
+            ("advertise_peer", ""),
+        ):
+            if text := getattr(self, name):
+                parse = _parse_advertised if name.startswith("advertise") else parse_addresses
+                set_field(self, name, parse(name, text, kept_scheme))
         if self.join:
             set_field(self, "join", _parse_join(self))
         # These two calls only validate their settings.
         load_jwt_settings(self.auth_token)
         parse_retention(self.auto_compaction_mode, self.auto_compaction_retention)
-        for duplicate in set(self.listen_client.split(",")) & set(self.listen_peer.split(",")):
-            raise ConfigError("listen_peer", f"{duplicate} is also used for listen_client; the ports must differ")
-        for duplicate in set(self.listen_metrics.split(",")) & set(
-            f"{self.listen_client},{self.listen_peer}".split(",")
-        ):
-            raise ConfigError("listen_metrics", f"{duplicate} is already used for clients or peers; use another port")
+        _check_ports_differ(self)
         if not self.initial_cluster_token or len(self.initial_cluster_token) > 256:
             raise ConfigError("initial_cluster_token", "must have 1 to 256 characters")
         set_field(self, "initial_cluster", _parse_initial_members(self))
         set_field(self, "advertise_peer", self.advertise_peer or self.initial_cluster[self.name])
         set_field(self, "advertise_client", self.advertise_client or _default_advertise_client(self))
-        if self.heartbeat_ms % self.tick_ms or self.election_ms % self.tick_ms:
+        if self.tick_ms in (TICK_MS, self.heartbeat_ms):  # any interval is allowed, and is rounded down to whole ticks
+            set_field(self, "tick_ms", min(self.tick_ms, self.heartbeat_ms))
+        elif self.heartbeat_ms % self.tick_ms or self.election_ms % self.tick_ms:
             raise ConfigError(
                 "tick_ms", f"heartbeat_ms and election_ms must be multiples of this value ({self.tick_ms})"
             )
@@ -365,13 +411,24 @@ class NodeConfig:
         return {name: address for name, address in self.initial_cluster.items() if name != self.name}
 
     @property
-    def client_url(self) -> str:
-        """The client URL that this node publishes in the member list."""
-        return self._url(self.advertise_client, self.cert_file)
+    def peer_address(self) -> str:
+        """The advertised address at which other nodes reach this node until it has published all of them."""
+        addresses = self.advertise_peer.split(",")
+        return self.initial_cluster[self.name] if self.initial_cluster[self.name] in addresses else addresses[0]
 
-    def peer_url(self, address: str = "") -> str:
-        """Return the URL for a peer address. The default is this node's address."""
-        return self._url(address or self.advertise_peer, self.peer_cert_file)
+    @property
+    def client_urls(self) -> list[str]:
+        """The client URLs that this node publishes in the member list."""
+        return [each if "://" in each else self._url(each, self.cert_file) for each in self.advertise_client.split(",")]
+
+    @property
+    def peer_urls(self) -> list[str]:
+        """The peer URLs that this node publishes in the member list."""
+        return [self.peer_url(address) for address in self.advertise_peer.split(",")]
+
+    def peer_url(self, address: str) -> str:
+        """Return the URL for a peer address."""
+        return self._url(address, self.peer_cert_file)
 
     def _url(self, address: str, cert_file: str) -> str:
         # Clients connect to the URLs in the member list. During a migration to TLS (`allow_plaintext`), some clients
@@ -381,8 +438,11 @@ class NodeConfig:
     def exposure(self, auth_enabled: bool) -> str:
         """Describe the ports that other machines can reach without TLS or authentication. Return "" if none."""
         exposures = []
-        if not _LOOPBACK.match(address := _most_public_address(self.listen_client)):
-            missing_protections = [] if self.cert_file and not self.allow_plaintext else ["TLS"]
+        plaintext_first = sorted(self.listen_client.split(","), key=lambda address: "://" not in address)
+        if not _LOOPBACK.match(address := _most_public_address(",".join(plaintext_first))):
+            missing_protections = (
+                [] if self.cert_file and not self.allow_plaintext and "://" not in address else ["TLS"]
+            )
             # Client certificates count as authentication if TLS is mandatory and `trusted_ca_file` is set.
             if not auth_enabled and (missing_protections or not self.trusted_ca_file):
                 missing_protections.append("authentication")
@@ -414,13 +474,21 @@ def cluster_id(initial_cluster: Mapping[str, str], token: str) -> int:
     return _hash("cluster", token, *(f"{name}={address}" for name, address in sorted(initial_cluster.items())))
 
 
-def parse_addresses(field_name: str, text: str) -> str:
+def parse_addresses(field_name: str, text: str, kept_scheme: str = "") -> str:
     """Apply `parse_address` to each address in a comma-separated list, and drop duplicates.
+
+    A URL whose scheme is `kept_scheme` keeps it.
 
     Raises:
         ConfigError: an address is invalid.
     """
-    return ",".join(dict.fromkeys([parse_address(field_name, part) for part in split_list(text) or [text]]))
+    prefix = f"{kept_scheme}://"
+    parts = split_list(text) or [text]
+    return ",".join(
+        dict.fromkeys(
+            (prefix if part.lower().startswith(prefix) else "") + parse_address(field_name, part) for part in parts
+        )
+    )
 
 
 def parse_address(field_name: str, text: str) -> str:
@@ -470,7 +538,7 @@ def has_port(address: str) -> bool:
 
 def is_wildcard(address: str) -> bool:
     """Return whether `address` stands for all addresses of a machine."""
-    return address.rpartition(":")[0] in ("0.0.0.0", "[::]")
+    return address_of(address).rpartition(":")[0] in ("0.0.0.0", "[::]")
 
 
 def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
@@ -488,17 +556,19 @@ def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
 def parse_initial_cluster(text: str) -> dict[str, str]:
     """Parse `n1=host:port,n2=host:port` into a dict from name to peer address, preserving the order.
 
+    A name may be repeated with further addresses. One of them stands for the member until it has published them all.
+    Member ids depend on that address, so the choice does not depend on their order.
+
     Raises:
-        ConfigError: a part is malformed, or a name or an address appears twice.
+        ConfigError: a part is malformed, or two members have the same address.
     """
-    members: dict[str, str] = {}
+    addresses: dict[str, list[str]] = {}
     for part in split_list(re.sub(r"\s*=\s*", "=", text)):
         name, separator, address = part.partition("=")
         if not separator:
             raise ConfigError("initial_cluster", f"{part!r} must be NAME=host:port")
-        if name in members:
-            raise ConfigError("initial_cluster", f"{name} is listed twice; give only one peer address per member")
-        members[name] = address
+        addresses.setdefault(name, []).append(parse_address("initial_cluster", address))
+    members = {name: _most_public_address(",".join(sorted(each))) for name, each in addresses.items()}
     return _parse_members(members, "initial_cluster")
 
 
@@ -536,12 +606,28 @@ def _check_tls(config: NodeConfig) -> None:
     for name, certificate in _CERTIFICATE_SETTINGS.items():
         text = getattr(config, name)
         check_https(config, name, text, certificate)
-        if "http://" in text.lower() and getattr(config, certificate) and not config.allow_plaintext:
+        is_plaintext = [part.lower().startswith("http://") for part in split_list(text)]
+        if not any(is_plaintext) or not getattr(config, certificate) or config.allow_plaintext:
+            continue
+        # Clients may have a plaintext address beside one with TLS. Nodes use TLS for all their connections or for none.
+        if all(is_plaintext) or name not in ("listen_client", "advertise_client"):
             raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port requires TLS; use https://")
-    if "https://" in config.listen_metrics.lower():
-        raise ConfigError(
-            "listen_metrics", "this port does not support TLS; omit the setting to serve metrics on the client port"
-        )
+    for name in ("listen_metrics", "listen_metrics_urls"):
+        check_https(config, name, getattr(config, name), "cert_file")
+    if config.tls_min_version > config.tls_max_version:
+        raise ConfigError("tls_max_version", f"must be at least --tls-min-version ({config.tls_min_version})")
+    if config.cipher_suites and not openssl_ciphers(config.cipher_suites) and config.tls_max_version == "TLS1.2":
+        raise ConfigError("cipher_suites", "lists no suite of TLS 1.2, which --tls-max-version requires")
+
+
+def _check_ports_differ(config: NodeConfig) -> None:
+    users: dict[str, str] = {}
+    for name in ("listen_client", "listen_peer", "listen_metrics", "listen_metrics_urls"):
+        for address in map(address_of, split_list(getattr(config, name))):
+            if address in users:
+                advice = "use another port" if "metrics" in name else "the ports must differ"
+                raise ConfigError(name, f"{address} is also used for {users[address]}; {advice}")
+            users[address] = name
 
 
 def _parse_origin(text: str) -> str:
@@ -567,13 +653,15 @@ def _parse_members(members: Mapping[str, str], field_name: str) -> dict[str, str
     return checked
 
 
-def _parse_advertised(field_name: str, text: str) -> str:
-    address = parse_address(field_name, text)
-    if is_wildcard(address):
+def _parse_advertised(field_name: str, text: str, kept_scheme: str = "") -> str:
+    addresses = parse_addresses(field_name, text, kept_scheme).split(",")
+    if len(addresses) > ADVERTISED_MAX:
+        raise ConfigError(field_name, f"lists {len(addresses)} addresses; at most {ADVERTISED_MAX} are allowed")
+    for address in filter(is_wildcard, addresses):
         raise ConfigError(
-            field_name, f"{text!r} is a wildcard address; give an address at which this node is reachable"
+            field_name, f"{address!r} is a wildcard address; give an address at which this node is reachable"
         )
-    return address
+    return ",".join(addresses)
 
 
 def _parse_join(config: NodeConfig) -> str:
@@ -584,10 +672,12 @@ def _parse_join(config: NodeConfig) -> str:
 
 def _default_advertise_client(config: NodeConfig) -> str:
     """Return the `listen_client` address, with a wildcard host replaced by the host of `advertise_peer`."""
-    listen_address = _most_public_address(config.listen_client)
+    listen_address = _most_public_address(
+        ",".join(each for each in config.listen_client.split(",") if "://" not in each)
+    )
     if not is_wildcard(listen_address):
         return listen_address
-    host = config.advertise_peer.rpartition(":")[0]
+    host = config.peer_address.rpartition(":")[0]
     return f"{host}:{listen_address.rpartition(':')[2]}"
 
 
@@ -601,7 +691,7 @@ def _parse_initial_members(config: NodeConfig) -> dict[str, str]:
     """Validate and return `initial_cluster`, which defaults to this node alone."""
     members = _parse_members(config.initial_cluster, "initial_cluster")
     if not members:
-        own_address = config.advertise_peer or _most_public_address(config.listen_peer)
+        own_address = _most_public_address(config.advertise_peer or config.listen_peer)
         if is_wildcard(own_address):
             raise ConfigError(
                 "advertise_peer",

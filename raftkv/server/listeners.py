@@ -12,19 +12,13 @@ from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import MethodServer
 from raftkv.rpc.server import Server
 from raftkv.server import open_files
-from raftkv.server.config import NodeConfig
+from raftkv.server.config import NodeConfig, address_of
 
 RECEIVE_MARGIN_BYTES: Final = 512 * 1024
 """How far a message may exceed `max_request_bytes` before the gRPC layer rejects it. etcd has the same margin."""
 
 HEALTH_PATH: Final = "/grpc.health.v1.Health/Check"
 """Health checks are served even while the node has too many connections, so that a busy node does not appear dead."""
-
-CONCURRENT_STREAMS_MAX: Final = 65_536
-"""The maximum number of concurrent calls per connection. Client libraries silently queue any further calls.
-
-This limit exceeds the default of the setting `inflight_requests_max`, above which the node rejects requests. So an
-overloaded node returns errors before clients start queueing."""
 
 
 class BindError(Exception):
@@ -49,10 +43,6 @@ PING_TIMEOUT_S: Final = 20.0
 """A connection is dropped if the client does not acknowledge a ping within this time. Until then, a dead client keeps
 its streams, its watches and its positions in lock queues."""
 
-PING_EVERY_S_MIN: Final = 5.0
-"""A client that pings at shorter intervals is disconnected. The value matches etcd's, so etcd clients work
-unchanged."""
-
 
 def client_limits(config: NodeConfig) -> Limits:
     """Return the limits for the connections of clients."""
@@ -60,10 +50,10 @@ def client_limits(config: NodeConfig) -> Limits:
         message_bytes_max=config.max_request_bytes + RECEIVE_MARGIN_BYTES,
         call_window_bytes=1 << 20,  # the HTTP/2 flow-control window of each call
         window_bytes=16 << 20,  # the flow-control window of the whole connection
-        calls_max=CONCURRENT_STREAMS_MAX,
+        calls_max=config.max_concurrent_streams,
         keepalive_s=KEEPALIVE_S,
         ping_timeout_s=PING_TIMEOUT_S,
-        ping_interval_min_s=PING_EVERY_S_MIN,
+        ping_interval_min_s=config.grpc_keepalive_min_time,
         batches_writes=True,  # one socket write per event-loop iteration
         stops_reading_when_blocked=True,  # read no requests while the client leaves many responses unread
     )
@@ -86,18 +76,19 @@ def check(address: str, field: str) -> None:
     Raises:
         BindError: an address cannot be bound.
     """
-    for single_address in address.split(","):
+    for single_address in map(address_of, address.split(",")):
         if reason := _bind_error(single_address):
             raise BindError(single_address, field, reason)
 
 
-async def bind(server: Server, address: str, field: str) -> int:
+async def bind(server: Server, address: str, field: str, default_scheme: str = "https") -> int:
     """Bind `server` to one or more addresses.
 
     Args:
         server: the server, which has not started yet.
         address: one or more comma-separated addresses.
         field: the name of the setting that the address came from.
+        default_scheme: applies to an address that has no scheme. The server's TLS, if any, is used unless it is "http".
     Returns:
         The port of the first address.
     Raises:
@@ -105,9 +96,10 @@ async def bind(server: Server, address: str, field: str) -> int:
     """
     check(address, field)
     ports = []
-    for single_address in address.split(","):
+    for url in address.split(","):
+        scheme, _, single_address = url.rpartition("://")
         try:
-            ports.append(await server.bind(single_address))
+            ports.append(await server.bind(single_address, is_plaintext=(scheme or default_scheme) == "http"))
         except OSError as error:
             raise BindError(single_address, field, error.strerror or str(error)) from error
     return ports[0]

@@ -63,6 +63,7 @@ from raftkv.state.results import Refusal
 from raftkv.state.store import StateDamaged
 from raftkv.storage.data_dir import remove_node, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
+from raftkv.storage.etcd_dir import import_advice, refuse_etcd_dir
 from raftkv.storage.set_aside import set_aside
 
 SHUTDOWN_GRACE_S = 5.0
@@ -83,13 +84,14 @@ PUBLISH_RETRY_S = 1.0
 """The pause after the cluster has refused to store this node's addresses."""
 
 
-def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
+def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] = ()) -> int:
     """Run one node until it is requested to stop.
 
     Args:
         config: its settings.
         warnings: texts about environment variables that look like settings but have no effect. They are logged once
             logging is set up.
+        notes: texts about those of etcd's settings that change nothing here.
     Returns:
         0 after an orderly stop; 1 if the node could not start, with the reason on stderr.
     Raises:
@@ -103,6 +105,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     os.umask(umask_for(config.data_dir))
     for text in warnings:
         structlog.get_logger().warning("unknown_variable", detail=text)
+    for text in notes:
+        structlog.get_logger().info("etcd_setting", detail=text)
     if google_crc32c.implementation != "c":
         structlog.get_logger().warning(
             "slow_checksums",
@@ -110,6 +114,12 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
             "use a Python with glibc, or install the crc32c library and rebuild the package",
         )
     try:
+        if etcd_dir := refuse_etcd_dir(config.data_dir):
+            structlog.get_logger().warning(
+                "etcd_data_unused",
+                path=str(etcd_dir / "member"),
+                detail=f"this node serves its own data. To import etcd's instead, {import_advice(etcd_dir)}",
+            )
         # The previous process may have marked its state as corrupt, but exited before moving it.
         join_info = _set_aside_corrupt_state(config)
         while (exit_code := uvloop.run(_serve(config, tls, systemd, join_info))) in (RESTART, JOIN_ANEW):
@@ -310,8 +320,8 @@ async def _publish_member_attributes(runtime: Runtime, config: NodeConfig, syste
     attributes = state_pb2.MemberAttributes(
         id=runtime.node_id,
         name=config.name,
-        peer_urls=[config.peer_url()],
-        client_urls=[config.client_url],
+        peer_urls=config.peer_urls,
+        client_urls=config.client_urls,
     )
     payload = attributes.SerializeToString(deterministic=True)
     while runtime.machine.members.get(runtime.node_id) != attributes:

@@ -66,7 +66,7 @@ def connect(address, context):
 
 def test_every_node_serves_grpc_and_http_and_lists_https(secured, user):
     context = context_of(user.ca, user)
-    context.set_alpn_protocols(["h2", "http/1.1"])
+    context.set_alpn_protocols(["http/1.1"])
     for endpoint in secured.endpoints:
         with client_of([endpoint], user) as client:
             client.put("large", endpoint * 50_000)

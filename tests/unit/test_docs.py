@@ -14,7 +14,7 @@ import click
 import pytest
 
 import raftkv
-from raftkv.cli import cli, environment
+from raftkv.cli import cli, environment, etcd_flags
 from raftkv.replica.admission import standing
 from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
@@ -53,6 +53,19 @@ def settings() -> str:
 
 def test_every_setting_of_a_node_is_in_the_table() -> None:
     assert settings() in OPERATING, f"the table in docs/operate/configuration.md must be:\n{settings()}"
+
+
+def etcd_table() -> str:
+    """The table of etcd's flags, as docs/operate/configuration.md has to have it."""
+    lines = ["| Flags and feature gates | Treatment |", "|---|---|"]
+    for rule in etcd_flags.RULES:
+        names = ", ".join(f"`{name}`" for name in rule.names.split())
+        lines.append(f"| {names} | **{rule.treatment.value.capitalize()}:** {rule.text}. |")
+    return "\n".join(lines)
+
+
+def test_every_flag_of_etcd_is_in_the_table() -> None:
+    assert etcd_table() in OPERATING, f"the table in docs/operate/configuration.md must be:\n{etcd_table()}"
 
 
 def test_every_reason_not_to_serve_is_explained() -> None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final, Protocol
 from urllib.parse import unquote, urlsplit
@@ -57,25 +57,42 @@ class HttpRequest:
 
     __slots__ = ("headers", "method", "path", "query")
 
-    def __init__(self, event: h11.Request) -> None:
-        try:
-            target = urlsplit(event.target.decode("ascii"))
-        except ValueError:
-            raise h11.RemoteProtocolError("the request target is not a valid URL") from None
-        self.method = event.method.decode()
-        self.path, self.query = unquote(target.path), target.query
-        self.headers = {name.decode(): value.decode("utf-8", "backslashreplace") for name, value in event.headers}
+    def __init__(self, method: str, target: str, headers: Mapping[str, str]) -> None:
+        """Raise ValueError if `target` is not a URL."""
+        url = urlsplit(target)
+        self.method, self.path, self.query, self.headers = method, unquote(url.path), url.query, headers
 
 
-Handler = Callable[["HttpConnection", HttpRequest], Coroutine[Any, Any, None]]
+class HttpConnection(Protocol):
+    """What a handler sees of its client, over HTTP/1.1 or HTTP/2. `Http1Connection` describes the members."""
+
+    peer_address: str
+    common_name: str
+    listener: ResponseListener | None
+    abort_on_half_close: bool
+    buffers: Buffers | None
+    extra_headers: Headers
+
+    @property
+    def is_writing_paused(self) -> bool: ...
+    async def read(self) -> bytes: ...
+    def respond(self, status: int, body: bytes, content_type: str = ..., headers: Headers = ...) -> None: ...
+    def begin_stream(self, content_type: str) -> None: ...
+    def write(self, part: bytes) -> None: ...
+    def end_response(self) -> None: ...
+    def go_away(self) -> None: ...
+    def abort(self, reason: str) -> None: ...
+
+
+Handler = Callable[[HttpConnection, HttpRequest], Coroutine[Any, Any, None]]
 """A request handler. It must either respond or set `HttpConnection.listener` to an object that responds later. The
 handler is cancelled when the response is complete or the client disconnects."""
 
 
-class HttpConnection(asyncio.Protocol):
+class Http1Connection(asyncio.Protocol):
     """The server's end of a connection. Use it only on the event loop."""
 
-    def __init__(self, handler: Handler, on_lost: Callable[[HttpConnection], None]) -> None:
+    def __init__(self, handler: Handler, on_lost: Callable[[Http1Connection], None]) -> None:
         self.peer_address = ""
         self.common_name = ""  # from the client's TLS certificate, if any
         self.failure_reason = ""  # why this side refused a request or dropped the connection; the server logs it
@@ -264,7 +281,7 @@ class HttpConnection(asyncio.Protocol):
         try:
             event = self._next_event()
             if isinstance(event, h11.Request):
-                request = HttpRequest(event)
+                request = _request_of(event)
                 self._current_method, self._has_partial_head = request.method, False
                 self._stop_timer()
                 self._handler_task = asyncio.get_running_loop().create_task(self._serve(request))
@@ -403,3 +420,11 @@ class HttpConnection(asyncio.Protocol):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+def _request_of(event: h11.Request) -> HttpRequest:
+    headers = {name.decode(): value.decode("utf-8", "backslashreplace") for name, value in event.headers}
+    try:
+        return HttpRequest(event.method.decode(), event.target.decode("ascii"), headers)
+    except ValueError:
+        raise h11.RemoteProtocolError("the request target is not a valid URL") from None

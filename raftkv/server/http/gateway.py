@@ -220,7 +220,7 @@ def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]
 
 
 class _HttpCallTransport:
-    """Transports one gRPC `Call` over an HTTP/1.1 connection.
+    """Transports one gRPC `Call` over an HTTP request and its response.
 
     This class implements two interfaces. The call sends its output through `CallTransport`. The connection reports
     through `ResponseListener` that its socket is writable again (`on_writable`) or that the client is gone (`on_gone`).
@@ -251,10 +251,10 @@ class _HttpCallTransport:
     ) -> None:
         self.message_bytes_max = gateway.message_bytes_max
         self.buffers, self.room, self.response_cost = gateway.buffers, ConnectionRoom(), RESPONSE_COST
-        self.socket_read_count = 0  # a counter that `CallTransport` requires; unused for HTTP/1.1
+        self.socket_read_count = 0  # a counter that `CallTransport` requires; unused here
         # `common_name` comes from the client's TLS certificate, if there is one.
         self.peer_address, self.common_name = connection.peer_address, connection.common_name
-        self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # HTTP/1.1 has no streams or windows
+        self.call = Call(self, stream_id=0, headers=metadata, window_bytes=0)  # the connection does flow control
         self._gateway = gateway
         self._connection = connection
         self._route = route

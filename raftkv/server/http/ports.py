@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final
 
 from raftkv.rpc.server import Server
@@ -18,12 +19,14 @@ from raftkv.user_text import split_list
 
 METRICS_CONNECTIONS_MAX: Final = 16
 """The maximum number of persistent connections to the metrics port. Extra connections are closed after one response."""
+METRICS_REQUESTS_MAX: Final = 16
+"""The maximum number of concurrent requests on one HTTP/2 connection to the metrics port."""
 
 
 class HttpPorts:
-    """Serves HTTP on the client port and, if `--listen-metrics` is set, on a separate metrics port.
+    """Serves HTTP on the client port and on the metrics addresses, if there are any.
 
-    If there is a metrics port, the health checks and /metrics are served only there.
+    With `--listen-metrics`, the client port does not serve the health checks and /metrics.
     """
 
     def __init__(self, runtime: Runtime, services: Services, client_server: Server, tls: NodeTls) -> None:
@@ -49,18 +52,20 @@ class HttpPorts:
             "/metrics": metrics.handle_scrape,
         }
         client_pages = version_page if config.listen_metrics else pages
-        # A gRPC server calls its `http1_factory` for each connection that speaks HTTP/1.1.
-        client_server.http1_factory = HttpRouter(client_pages, self._gateway, cors_origins).create_connection
-        self._metrics_server = Server({}, limits)  # a gRPC server without methods
+        HttpRouter(client_pages, self._gateway, cors_origins).attach(client_server)
+        self._metrics_server = Server({}, replace(limits, calls_max=METRICS_REQUESTS_MAX))  # it has no gRPC methods
+        self._metrics_server.tls = tls.client_port
         # This hint is appended to the error for a gRPC call that is sent to the metrics port by mistake.
         self._metrics_server.unknown_path_hint = f": this port is for metrics; clients use {config.advertise_client}"
         self._metrics_server.connections_max = METRICS_CONNECTIONS_MAX
-        self._metrics_server.http1_factory = HttpRouter(pages, gateway=None, origins=cors_origins).create_connection
+        HttpRouter(pages, gateway=None, origins=cors_origins).attach(self._metrics_server)
 
     async def start(self) -> None:
         """Start listening on the metrics port, if one is configured. Raise `BindError` on failure."""
-        if self._config.listen_metrics:
-            await listeners.bind(self._metrics_server, self._config.listen_metrics, field="listen_metrics")
+        settings = [name for name in ("listen_metrics", "listen_metrics_urls") if getattr(self._config, name)]
+        for setting in settings:
+            await listeners.bind(self._metrics_server, getattr(self._config, setting), setting, default_scheme="http")
+        if settings:
             await self._metrics_server.start()
 
     async def stop(self) -> None:

@@ -10,9 +10,12 @@ from typing import Final
 from grpc import StatusCode
 
 from raftkv.rpc.call import CallStatus
-from raftkv.server.http.connection import Handler, HttpConnection, HttpRequest
+from raftkv.rpc.plain_call import PlainCall
+from raftkv.rpc.server import Server
+from raftkv.server.http.connection import Handler, Http1Connection, HttpConnection, HttpRequest
 from raftkv.server.http.gateway import Gateway, respond_with_status
 from raftkv.server.http.routes import PREFIXES, ROUTES
+from raftkv.server.http.stream import Http2Stream
 
 _CORS_HEADERS: Final = (
     ("Access-Control-Allow-Methods", "POST, GET, OPTIONS"),
@@ -35,7 +38,14 @@ class HttpRouter:
         self._gateway = gateway
         self._origins = origins
 
-    def create_connection(self, on_lost: Callable[[HttpConnection], None], over_limit_error: str) -> HttpConnection:
+    def attach(self, server: Server) -> None:
+        """Serve the requests of `server` that are not gRPC."""
+        server.http1_factory, server.plain_handler = self.create_connection, self._serve_stream
+
+    async def _serve_stream(self, call: PlainCall, over_limit_error: str) -> None:
+        await Http2Stream(call).serve(partial(self._route, over_limit_error=over_limit_error))
+
+    def create_connection(self, on_lost: Callable[[Http1Connection], None], over_limit_error: str) -> Http1Connection:
         """Create the protocol object for a new HTTP/1 connection.
 
         Args:
@@ -43,7 +53,7 @@ class HttpRouter:
             over_limit_error: an error message if the connection exceeds the server's connection limit, otherwise "".
                 A connection over the limit serves only one request and cannot use the gateway.
         """
-        return HttpConnection(
+        return Http1Connection(
             partial(self._route, over_limit_error=over_limit_error) if over_limit_error else self._route, on_lost
         )
 

@@ -37,7 +37,7 @@ from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
 from raftkv.replica.admission.standing import OTHER_HISTORY
-from raftkv.server.config import NAME_PATTERN, NodeConfig, address_of, has_port
+from raftkv.server.config import ADVERTISED_MAX, NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.server.errors import (
     InvalidField,
     InvalidMemberUrls,
@@ -62,7 +62,7 @@ LEARNERS_MAX: Final = 1
 The limit excludes *joining* members, which become voters automatically once they have caught up.
 """
 
-PEER_URLS_MAX: Final = 16
+PEER_URLS_MAX: Final = ADVERTISED_MAX
 IN_SYNC_FRACTION: Final = 0.9
 """The fraction of the committed log that a learner must have before it can be promoted manually, as in etcd."""
 

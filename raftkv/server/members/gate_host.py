@@ -63,7 +63,7 @@ class NodeGateHost:
             self,
             cluster_id=storage.identity.cluster_id,
             incarnation=incarnation,
-            address=config.advertise_peer,
+            address=config.peer_address,
             redial_ticks=int(RECONNECT_MAX_S * 1000) // config.tick_ms + 5,
             rejoins=config.rejoin,
         )

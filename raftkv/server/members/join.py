@@ -122,7 +122,7 @@ def _contact_addresses(config: NodeConfig) -> Sequence[str]:
 
 
 def _add_command(config: NodeConfig) -> str:
-    return f"raftkv member add {config.name} --peer {config.advertise_peer}"
+    return f"raftkv member add {config.name} --peer {config.peer_address}"
 
 
 async def _join_at_either_port(config: NodeConfig, tls: NodeTls, address: str) -> JoinInfo:
@@ -177,7 +177,7 @@ async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[st
             f"the cluster has no member {config.name} at {config.advertise_peer}: run `{_add_command(config)}` first, "
             "or start the node with --rejoin"
         )
-    request = MemberAddRequest(peerURLs=[config.peer_url()], name=config.name)
+    request = MemberAddRequest(peerURLs=config.peer_urls, name=config.name)
     try:
         added = MemberAddResponse.FromString(await call_node(dial, address, add_path, request.SerializeToString()))
     except CallStatus as status:
@@ -203,9 +203,13 @@ async def is_outdated(node: NodeApi, dial: Dial) -> bool:
             members = member_list.members
             if member_list.header.cluster_id == node.cluster_id:
                 return all(node.node_id != member.ID for member in members) and (
-                    config.rejoin or any(config.advertise_peer in map(address_of, each.peerURLs) for each in members)
+                    config.rejoin or any(_has_own_address(config, each) for each in members)
                 )
     return False
+
+
+def _has_own_address(config: NodeConfig, member: Member) -> bool:
+    return not set(config.advertise_peer.split(",")).isdisjoint(map(address_of, member.peerURLs))
 
 
 def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
@@ -215,7 +219,7 @@ def _own_entry(config: NodeConfig, members: Sequence[Member]) -> Member | None:
         JoinRefused: a different member already has this node's address or name.
     """
     for member in members:
-        if config.advertise_peer in map(address_of, member.peerURLs):
+        if _has_own_address(config, member):
             if member.name in ("", config.name):  # a member may have been added without a name
                 return member
             raise JoinRefused(f"the address {config.advertise_peer} already belongs to member {member.name}")

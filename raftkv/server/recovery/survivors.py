@@ -29,6 +29,7 @@ from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
 from raftkv.storage import store_identity
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
+from raftkv.storage.etcd_dir import refuse_etcd_dir
 from raftkv.storage.log_opening import watermark_path
 from raftkv.storage.log_store import LogStore
 from raftkv.storage.set_aside import read_facts
@@ -137,6 +138,8 @@ def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: st
             belong to different clusters.
         OSError: the disk is full or fails.
     """
+    for path in directories:
+        refuse_etcd_dir(path)
     scratch_dir = staging_dir / "copies"
     scratch_dir.mkdir()
     with ExitStack() as stack:

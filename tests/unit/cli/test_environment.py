@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from raftkv.cli.environment import etcd_hint, find_suspects, misspelling_warnings, unquote_values
+from raftkv.cli.environment import find_suspects, misspelling_warnings, unquote_values
 from raftkv.cli.node import _SETTINGS
 
 MEMBERS = "n1=a:1,n2=b:1"
@@ -64,12 +64,12 @@ def test_known_variables_and_those_of_kubernetes_give_no_warning() -> None:
     assert found(RAFTKV_PORT="2379") != []
 
 
-def test_etcds_variables_are_named_if_they_are_for_this_node() -> None:
-    ((text, harms),) = found(ETCD_INITIAL_CLUSTER=MEMBERS)
-    assert "is ignored; use RAFTKV_INITIAL_CLUSTER" in text
+def test_a_variable_that_etcd_lacks_stops_a_node_only_if_it_lists_its_members() -> None:
+    ((text, harms),) = found(ETCD_INITAL_CLUSTER=MEMBERS)
+    assert "did you mean ETCD_INITIAL_CLUSTER?" in text
     assert harms
-    assert not found(ETCD_INITIAL_CLUSTER="other=a:1", ETCD_NAME="other")
-    assert "is ignored; use RAFTKV_NAME" in etcd_hint("name", {"ETCD_NAME": "n1"})
+    assert found(ETCD_VERSION="3.5.9") == [("'ETCD_VERSION' is not a setting of etcd, and is ignored", False)]
+    assert not found(ETCD_NAME="n1", ETCD_PORT="tcp://10.0.0.1:2379", ETCD_SERVICE_HOST="10.0.0.1")
 
 
 def test_a_command_says_which_variable_was_meant() -> None:

@@ -86,7 +86,8 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"listen_client": "a!b:2379"}, "listen_client", "not a valid host name"),
     ({"listen_client": "https://127.0.0.1:2379"}, "listen_client", "TLS needs --cert-file"),
     ({"listen_client": "127.0.0.1:1,127.0.0.1:2380"}, "listen_peer", "is also used for listen_client"),
-    ({"advertise_client": "a:1,b:1"}, "advertise_client", "has 2 addresses; expected a single host:port"),
+    ({"advertise_client": "a:1,0.0.0.0:1"}, "advertise_client", "is a wildcard address"),
+    ({"advertise_peer": ",".join(f"a:{n}" for n in range(1, 18))}, "advertise_peer", "at most 16"),
     ({"data_dir": Path("~/raftkv")}, "data_dir", "only a shell expands ~"),
     ({"data_dir": Path("${DATA}/n1")}, "data_dir", "only a shell expands ~"),
     ({"listen_client": "unix:///x"}, "listen_client", "must be host:port, http://"),
@@ -103,7 +104,7 @@ WRONG: list[tuple[dict[str, Any], str, str]] = [
     ({"tick_ms": 0}, "tick_ms", "from 1 to 1000"),
     ({"tick_ms": 30}, "tick_ms", "must be multiples"),
     ({"heartbeat_ms": 100}, "election_ms", "at least 5 x heartbeat_ms (500)"),
-    ({"election_ms": 999_999_999}, "election_ms", "from 10 to 600000"),
+    ({"election_ms": 999_999_999}, "election_ms", "from 5 to 600000"),
     ({"request_timeout_s": 0.0}, "request_timeout_s", "from 0.1"),
     ({"max_request_bytes": 10}, "max_request_bytes", "from 1024"),
     ({"max_txn_ops": 0}, "max_txn_ops", "from 1"),
@@ -162,7 +163,7 @@ def test_a_node_that_listens_everywhere_must_say_where_it_is_reached(tmp_path: P
 
 @pytest.mark.parametrize(
     ("text", "problem"),
-    [("n1", "must be NAME=host:port"), ("n1=127.0.0.1:1,n1=127.0.0.1:2", "n1 is listed twice"), ("n1=x", "host:port")],
+    [("n1", "must be NAME=host:port"), ("n1=a:1,n2=a:1", "the same peer address"), ("n1=x", "host:port")],
 )
 def test_an_initial_cluster_that_cannot_be_read(text: str, problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):

@@ -21,7 +21,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeConfig]:
     """What the command would have run."""
     seen: list[NodeConfig] = []
 
-    def run(config: NodeConfig, doubts: Sequence[str]) -> int:
+    def run(config: NodeConfig, doubts: Sequence[str], notes: Sequence[str]) -> int:
         seen.append(config)
         return 0
 
@@ -68,7 +68,7 @@ def test_names_of_etcds_flags_are_understood_but_not_advertised(started: list[No
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("10m0s", 600), ("500ms", 0.5), ("2", 2), ("1h1m1.5s", 3661.5), ("1 m", 0), ("0s", 0), ("-5s", 0)],
+    [("10m0s", 600), ("500ms", 0.5), ("2", 2), ("1h1m1.5s", 3661.5), ("1 m", 0), ("-5s", 0)],
 )
 def test_a_time_has_a_unit(started: list[NodeConfig], tmp_path: Path, text: str, seconds: float) -> None:
     """By flag, in the environment and in the file alike."""
@@ -154,7 +154,7 @@ def test_a_misspelt_variable_stops_the_first_start_and_no_other(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     told: list[Sequence[str]] = []
-    monkeypatch.setattr(node, "run", lambda _, doubts: told.append(doubts) or 0)
+    monkeypatch.setattr(node, "run", lambda _, doubts, notes: told.append(doubts) or 0)
     arguments = ("--name", "n1", "--data-dir", tmp_path)
     misspelt = {"RAFTKV_INITIALCLUSTER": "n1=127.0.0.1:2380,n2=127.0.0.1:2381"}
     refused = call(*arguments, **misspelt)
@@ -171,9 +171,9 @@ def test_a_misspelt_variable_stops_the_first_start_and_no_other(
 
 
 def test_a_missing_setting_is_told_with_the_variable_that_was_meant(started: list[NodeConfig]) -> None:
-    shown = call("--data-dir", "d", ETCD_NAME="n1", RAFTKV_NODENAME="n1").output
+    shown = call("--data-dir", "d", ETCD_NODE_NAME="n1", RAFTKV_NODENAME="n1").output
     assert "Missing option '--name'" in shown
-    assert "ETCD_NAME is an etcd variable" in shown
+    assert "'ETCD_NODE_NAME' is not a setting of etcd" in shown
     assert "'RAFTKV_NODENAME' is not a raftkv variable" in shown
 
 

@@ -1,0 +1,51 @@
+"""Recognizes etcd's data directory, so that a node never mistakes it for an empty one."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from pathlib import Path
+
+from raftkv.storage.errors import StoreForeign
+
+
+def find_etcd_dir(data_dir: Path) -> Path | None:
+    """Return the etcd data directory that `data_dir` is, contains or lies in. Return None if there is none."""
+    data_dir = Path(os.path.realpath(data_dir))
+    candidates = [data_dir, data_dir.parent, *(path.parent for path in data_dir.parents if path.name == "member")]
+    with contextlib.suppress(OSError):  # whoever opens the directory reports that
+        candidates += sorted(data_dir.iterdir())  # Debian keeps the data in /var/lib/etcd/default
+    return next(filter(_is_etcd_dir, candidates), None)
+
+
+def refuse_etcd_dir(data_dir: Path) -> Path | None:
+    """Raise `StoreForeign` if `data_dir` has etcd's data in or around it, and none of raftkv's.
+
+    If it has both, return etcd's directory. Earlier versions started empty beside etcd's data, and what they have
+    stored there must still open.
+    """
+    etcd_dir = find_etcd_dir(data_dir)
+    if etcd_dir is None or any(os.path.lexists(data_dir / name) for name in ("log/CURRENT", "store", "log.watermark")):
+        return etcd_dir
+    raise StoreForeign(
+        data_dir, f"{etcd_dir / 'member'} holds etcd's data, which raftkv cannot use in place", import_advice(etcd_dir)
+    )
+
+
+def import_advice(etcd_dir: Path) -> str:
+    """Explain how to move the data in `etcd_dir` to raftkv."""
+    return (
+        "run `etcdctl snapshot save FILE`, then on each node `raftkv snapshot restore FILE --name NAME --data-dir NEW "
+        "--initial-cluster MEMBERS`, and start the node on NEW. If etcd was stopped cleanly, FILE may be "
+        f"{shlex.quote(str(etcd_dir / 'member/snap/db'))}, with --skip-hash-check. To start without that data, use a "
+        "directory elsewhere"
+    )
+
+
+def _is_etcd_dir(path: Path) -> bool:
+    member = path / "member"
+    # etcd's files are private to its user, and the node may run as another. `os.path` never raises.
+    return os.path.isdir(member) and (  # noqa: PTH112
+        not os.access(member, os.X_OK) or any(os.path.lexists(member / name) for name in ("snap", "wal"))
+    )
