@@ -84,6 +84,9 @@ UNREAD_BYTES_MAX: Final = 16 << 20
 beyond the high-water mark because ping acknowledgements and statuses are always written immediately."""
 CLOSE_TIMEOUT_S: Final = 1.0
 """After a connection error, how long the peer has to read our GOAWAY before we abort the connection."""
+UPLOAD_LINGER_S: Final = 1.0
+"""After an early response to a `PlainCall`, the rest of its request is discarded for this long before the stream is
+reset. curl drops a response that arrives together with the reset."""
 GOAWAY_TEXT_BYTES_MAX: Final = 500
 INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 
@@ -412,15 +415,23 @@ class Connection(asyncio.Protocol):
             self.send_status(call, status)
 
     def _send_trailers(self, call: Call, trailers: Metadata) -> None:
+        if isinstance(call, PlainCall):
+            with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
+                self._h2.end_stream(call.stream_id)
+            if not call.remote_closed:
+                self._loop.call_later(UPLOAD_LINGER_S, self._stop_upload, call.stream_id)
+            return
         initial_headers = () if call.has_response_headers else RESPONSE_HEADERS
         self._end_stream(call.stream_id, [*initial_headers, *trailers], call.remote_closed)
 
+    def _stop_upload(self, stream_id: int) -> None:
+        if self._close_status is None:
+            self._reset_stream(stream_id, ErrorCodes.NO_ERROR)
+            self._request_flush()
+
     def _end_stream(self, stream_id: int, headers: Metadata, remote_closed: bool) -> None:
         with contextlib.suppress(*_STREAM_CLOSED_ERRORS):
-            if headers:
-                self._h2.send_headers(stream_id, headers, end_stream=True)
-            else:
-                self._h2.end_stream(stream_id)
+            self._h2.send_headers(stream_id, headers, end_stream=True)
             if not remote_closed:
                 self._h2.reset_stream(stream_id, ErrorCodes.NO_ERROR)  # tell the client to stop sending
 

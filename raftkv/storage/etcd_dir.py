@@ -6,8 +6,13 @@ import contextlib
 import os
 import shlex
 from pathlib import Path
+from typing import Final
 
 from raftkv.storage.errors import StoreForeign
+from raftkv.storage.set_aside import REJOINING_FILE
+
+_OWN_FILES: Final = ("log/CURRENT", "log.watermark", "store", REJOINING_FILE)
+"""Any of these shows that a node has run in a directory."""
 
 
 def find_etcd_dir(data_dir: Path) -> Path | None:
@@ -26,7 +31,7 @@ def refuse_etcd_dir(data_dir: Path) -> Path | None:
     stored there must still open.
     """
     etcd_dir = find_etcd_dir(data_dir)
-    if etcd_dir is None or any(os.path.lexists(data_dir / name) for name in ("log/CURRENT", "store", "log.watermark")):
+    if etcd_dir is None or any(os.path.lexists(data_dir / name) for name in _OWN_FILES):
         return etcd_dir
     raise StoreForeign(
         data_dir, f"{etcd_dir / 'member'} holds etcd's data, which raftkv cannot use in place", import_advice(etcd_dir)

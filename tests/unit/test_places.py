@@ -45,7 +45,7 @@ def settings_of(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Any:
         name, *arguments = ran.stdout.splitlines()
         assert name == "node"
         found: list[NodeConfig] = []
-        monkeypatch.setattr(node, "run", lambda config, _: found.append(config) or 0)
+        monkeypatch.setattr(node, "run", lambda config, *_: found.append(config) or 0)
         result = CliRunner(env=dict(start.environment)).invoke(node_command.command, arguments)
         assert result.exit_code == 0, result.output
         return found[0]
