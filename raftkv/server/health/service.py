@@ -16,14 +16,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import cast
+from typing import Any
 
 import grpc
-from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftkv.rpc.methods import Context, MethodServer
 from raftkv.rpc.shares import Shares
+from raftkv.server.parsing import request_parser
+from raftkv.state.responses import field_header
 
 STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown
 LIVENESS = ""  # the service name that stands for the whole process
@@ -46,7 +47,7 @@ WATCHERS_MAX = 10_000
 SERVICE_NAME_MAX = 256
 
 
-class HealthService(health_pb2_grpc.HealthServicer):
+class HealthService:
     """The health of one node. Everything here runs on one event loop."""
 
     def __init__(self) -> None:
@@ -61,7 +62,14 @@ class HealthService(health_pb2_grpc.HealthServicer):
 
     def register(self, server: MethodServer) -> None:
         """Add this service to `server`, which must not have started yet."""
-        health_pb2_grpc.add_HealthServicer_to_server(self, cast("grpc.aio.Server", server))
+        # The generated code is not used, because its set of methods depends on the version of its package.
+        codec = request_parser(HealthCheckRequest), HealthCheckResponse.SerializeToString
+        handlers: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
+            "Check": grpc.unary_unary_rpc_method_handler(self.Check, *codec),
+            "List": grpc.unary_unary_rpc_method_handler(self.List),
+            "Watch": grpc.unary_stream_rpc_method_handler(self.Watch, *codec),
+        }
+        server.add_registered_method_handlers("grpc.health.v1.Health", handlers)
 
     def update(self, reasons: frozenset[str]) -> None:
         """Set the reasons for not serving, and notify the watchers. Once `STOPPING` is set, do nothing."""
@@ -89,6 +97,17 @@ class HealthService(health_pb2_grpc.HealthServicer):
             await context.abort(grpc.StatusCode.NOT_FOUND, f"raftkv: unknown service {request.service!r}")
         return HealthCheckResponse(status=status)
 
+    async def List(self, request: bytes, context: Context) -> bytes:
+        """Return the status of every service, as a HealthListResponse.
+
+        Older versions of grpcio-health-checking lack that message: `map<string, HealthCheckResponse> statuses = 1`.
+        """
+        response = b""
+        for service in (LIVENESS, *SERVICES_NEEDING_HEALTHY_NODE, *SERVICES_UP_UNTIL_SHUTDOWN):
+            status = HealthCheckResponse(status=self.status(service)).SerializeToString()
+            response += _field(1, _field(1, service.encode()) + _field(2, status))
+        return response
+
     async def Watch(self, request: HealthCheckRequest, context: Context) -> AsyncGenerator[HealthCheckResponse, None]:
         """Yield the current status and then every change, until the node stops."""
         await _check_name(request, context)
@@ -112,6 +131,10 @@ class HealthService(health_pb2_grpc.HealthServicer):
                 await change_event.wait()
         finally:
             self._watchers.add(context.peer_host, -1)
+
+
+def _field(number: int, content: bytes) -> bytes:
+    return field_header(number, len(content)) + content
 
 
 async def _check_name(request: HealthCheckRequest, context: Context) -> None:

@@ -8,8 +8,12 @@ from typing import Any
 import grpc
 import pytest
 from fake_node import Served, failure, until
+from google.protobuf import descriptor_pool
+from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from grpc_reflection.v1alpha import reflection
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 NAMES = (
@@ -93,3 +97,36 @@ async def test_a_stop_tells_watchers_and_waits_for_none(served: Served) -> None:
     assert caught.value.details() == "etcdserver: server stopped"
     async with asyncio.timeout(15):  # half of the time that the server would wait
         await served.server.stop(30)
+
+
+async def test_list_has_the_status_of_every_service(served: Served) -> None:
+    def listed(raw: bytes) -> dict[str, int]:
+        # A Struct is also a map from strings to messages, and a Value's field 1 is also an enum.
+        return {name: value.null_value for name, value in Struct.FromString(raw).fields.items()}
+
+    call = served.channel.unary_unary("/grpc.health.v1.Health/List", response_deserializer=listed)
+    statuses = await call(b"")
+    assert statuses.keys() >= {"", *served.services.names}
+    assert set(statuses.values()) == {SERVING}
+    served.health.update(frozenset(("no leader",)))
+    statuses = await call(b"")
+    assert (statuses[""], statuses["etcdserverpb.KV"]) == (SERVING, NOT_SERVING)
+
+
+@pytest.mark.parametrize("request_bytes", [b"", b"\xff"], ids=["empty", "malformed"])
+async def test_no_reflected_method_has_an_internal_error(served: Served, request_bytes: bytes) -> None:
+    ask = served.channel.stream_stream(f"/{reflection.SERVICE_NAME}/ServerReflectionInfo")
+    (answer,) = [each async for each in ask(iter([ServerReflectionRequest(list_services="").SerializeToString()]))]
+    paths = ["/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Future"]
+    for service in ServerReflectionResponse.FromString(answer).list_services_response.service:
+        methods = descriptor_pool.Default().FindServiceByName(service.name).methods
+        paths += [f"/{service.name}/{method.name}" for method in methods]
+    assert len(paths) > 50
+    for path in paths:
+        call = served.channel.unary_stream(path)(request_bytes, timeout=0.5)  # some methods wait for ever
+        try:
+            await call.read()
+        except grpc.aio.AioRpcError as error:
+            is_internal = error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
+            assert not is_internal or "is not a valid" in (error.details() or ""), path  # noqa: PT017
+        call.cancel()
