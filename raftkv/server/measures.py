@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.raft.types import NodeId
+from raftkv.state.operations import Operations
 
 BOUNDS_S: Final = tuple(0.001 * 2.0**power for power in range(-3, 14))
 """Upper bounds of the histogram buckets, from 125 microseconds to 8 seconds. They include all bounds of etcd's disk
@@ -41,6 +42,34 @@ class Histogram:
         return sum(self.buckets)
 
 
+class Durations:
+    """The durations of requests, by outcome."""
+
+    __slots__ = ("failed", "succeeded")
+
+    def __init__(self) -> None:
+        self.succeeded = Histogram()
+        self.failed = Histogram()
+
+    def timer(self) -> _Timer:
+        """Return a context manager that times its block. An exception counts as a failure."""
+        return _Timer(self)
+
+
+class _Timer:
+    __slots__ = ("_durations", "_started_at")
+
+    def __init__(self, durations: Durations) -> None:
+        self._durations = durations
+
+    def __enter__(self) -> None:
+        self._started_at = time.monotonic()
+
+    def __exit__(self, error_type: object, error: object, traceback: object) -> None:
+        histogram = self._durations.succeeded if error_type is None else self._durations.failed
+        histogram.observe(time.monotonic() - self._started_at)
+
+
 @dataclass(slots=True)
 class LinkMeasures:
     """Statistics for the outgoing stream to one peer."""
@@ -63,6 +92,15 @@ class Measures:
         """The number of writes that timed out, or whose outcome is not known."""
         self.fsyncs = Histogram()  # the time to write and fsync the Raft log
         self.applies = Histogram()  # the time to apply each batch of committed entries
+        self.slow_applies = 0
+        self.requests: defaultdict[str, Durations] = defaultdict(Durations)
+        """The time from a request's arrival until its response, by etcd's name for the type of request."""
+        self.ranges = Durations()  # the time to read a range from the state
+        self.operations = Operations()  # without the reads that `ranges` counts
+        self.running_defragmentations = 0
+        self.health_checks: Counter[bool] = Counter()  # requests for /health, by whether they passed
+        self.late_heartbeats = 0
+        self._last_heartbeat = (0, 0.0)  # term, monotonic time
         self.loop_lag = Histogram()
         """How late the event loop ran each Raft tick."""
         self.failovers = Histogram()
@@ -75,6 +113,14 @@ class Measures:
         self.leader_heard_at = 0.0
         """The monotonic time of the last contact with the leader, or 0 if there has been no leader yet."""
         self._leader_term = 0  # the term of the last recorded leader
+
+    def record_heartbeats(self, term: int, count: int, interval_s: float) -> None:
+        """Record a heartbeat to each of `count` peers. As in etcd, they are late after more than two intervals."""
+        last_term, last_at = self._last_heartbeat
+        now = time.monotonic()
+        if term == last_term and now - last_at > 2 * interval_s:
+            self.late_heartbeats += count
+        self._last_heartbeat = (term, now)
 
     def record_leader(self, leader: NodeId, term: int) -> None:
         """Record the current leader (0 if none). Regaining contact within the same term is not a leader change."""

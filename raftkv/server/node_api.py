@@ -17,6 +17,7 @@ from raftkv.raft.types import ConfChange, ConfState
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.server.config import NodeConfig
 from raftkv.server.freshness import Freshness
+from raftkv.server.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
 from raftkv.state.commands import CommandKind
@@ -97,6 +98,8 @@ class NodeApi(Protocol):
 
     on_out_of_service: Callable[[str], None]
     """Called with the reason when `out_of_service` is set."""
+
+    measures: Measures
 
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""

@@ -145,6 +145,7 @@ class Runtime:
         """Held while a member's peer URL is checked and stored, so that two members cannot get the same URL."""
         self.stopping = False  # whether the node has begun to stop
         self.measures = Measures()  # the node's metrics
+        self.machine.operations = self.measures.operations
         self.activity = Activity(replica.raft, incarnation, self.machine.revision)  # events for the dashboard
         self._raft = replica.raft
         self._loop = asyncio.get_running_loop()
@@ -525,7 +526,11 @@ class Runtime:
 
     async def defragment(self) -> None:
         """Reclaim the disk space of compacted and deleted keys. The node keeps serving in the meantime."""
-        await self.space.defragment()
+        self.measures.running_defragmentations += 1
+        try:
+            await self.space.defragment()
+        finally:
+            self.measures.running_defragmentations -= 1
 
     async def spool_snapshot(self) -> SpooledSnapshot:
         """Return a snapshot file of the current state, for a client's backup."""
@@ -721,6 +726,9 @@ class Runtime:
                 self._deliver_skipped_ticks()
             if self._raft.now >= self._next_periodic_work_tick:  # `now` counts ticks
                 self._do_periodic_work()
+            if self._raft.heartbeat_due:
+                interval_s = max(self.config.heartbeat_ms, self.config.tick_ms) / 1000
+                self.measures.record_heartbeats(self._raft.term, len(self._raft.conf.members()) - 1, interval_s)
             has_requests = not self.requests.idle
             self._driver.run(resumes_apply=resumes_apply)
             if has_requests:
@@ -790,6 +798,7 @@ class Runtime:
         if self._tracer.timings:
             self._tracer.applied(applies, duration_s)
         if duration_s > APPLY_SLOW_S:
+            self.measures.slow_applies += 1
             self._slow_log.record_apply(duration_s, applies)
         if self._corruption_check.pending_request is not None:  # a hash request is waiting for its log index
             self._corruption_check.applied()
@@ -825,6 +834,7 @@ class Runtime:
         try:
             self.machine = self.storage.switch_state()
             self.machine.answers_for = (self.node_id, self.replica.incarnation)
+            self.machine.operations = self.measures.operations
         except (StoreUnusable, StateDamaged) as error:
             self.exit_fatal(error)
         self.on_applied()

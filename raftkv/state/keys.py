@@ -23,6 +23,7 @@ executed only once.
     m/spilled/<store key>              this `e/r` entry belongs to an unfinished batch; see unfinished.py
     m/sweep                            the change id at which deletion of compacted data resumes; absent when finished
     m/size                             applied index, and the total size of `c`, `h` and `r`; see size.py
+    m/keys                             a revision, and the number of live keys at that revision; see key_count.py
     m/conf                             the membership as of the applied index; see `conf` in machine.py
     m/member/<id>                      a member's name and URLs, as published by that member
     m/alarm/<id><type>                 an active alarm of a member; the value is 01 if that member's state has diverged
@@ -67,6 +68,7 @@ STATE_KEY = b"m/state"
 SPILLED_PREFIX = b"m/spilled/"
 SWEEP_KEY = b"m/sweep"
 SIZE_KEY = b"m/size"
+KEY_COUNT_KEY = b"m/keys"
 CONF_KEY = b"m/conf"
 MEMBER_PREFIX = b"m/member/"
 MEMBER_END = b"m/member0"
@@ -107,6 +109,7 @@ RECORD_KEY_LENGTH = struct.Struct(">I")
 RECORD_KEY_LENGTH_OFFSET = 37
 STATE = struct.Struct(">BQQQqQ")  # format, applied index, applied term, revision, compact revision, rolling hash
 INDEX_AND_SIZE = struct.Struct(">QQ")  # applied index, bytes
+REVISION_AND_COUNT = struct.Struct(">QQ")  # revision, number of live keys
 AUTH_REVISIONS = struct.Struct(">QQ")  # auth revision, auth revision that enabled authentication
 USER_ID = struct.Struct(">Q")
 MEMBER_ID = struct.Struct(">Q")

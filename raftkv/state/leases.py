@@ -202,6 +202,7 @@ class Leases:
         key = LEASE_PREFIX + LEASE_ID.pack(lease)
         overlay.set_lease_entry(key, None)  # None deletes the entry
         overlay.hash_input.append(key + bytes((flags,)))
+        deleted_before = overlay.deleted_keys
         start: bytes | None = b""
         while start is not None:
             keys, start = _next_keys(self.keys_of(overlay, lease, start))
@@ -214,6 +215,7 @@ class Leases:
                     cost = 0
             overlay.spill_if_full()
             yield cost + SEEK_COST
+        overlay.operations.add(0, 0, overlay.deleted_keys - deleted_before)
         self._lease_keys.remove_lease(lease)
         if self._events is not None:
             self._events.append((change, lease))

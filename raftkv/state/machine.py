@@ -62,6 +62,7 @@ from raftkv.state import hashing, leases, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
+from raftkv.state.key_count import KeyCount
 from raftkv.state.keys import (
     ALARM_END,
     ALARM_ID,
@@ -95,6 +96,7 @@ from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.leases import LeaseEvent, LeaseRecord, Leases
 from raftkv.state.listing_cache import ListingCache
 from raftkv.state.mvcc import ReadableStore, Reader
+from raftkv.state.operations import Operations
 from raftkv.state.overlay import SPILL_CHANGES, Overlay
 from raftkv.state.plain_puts import apply_plain_puts
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -241,6 +243,8 @@ class StateMachine:
             self._members[MEMBER_ID.unpack_from(key, len(MEMBER_PREFIX))[0]] = value
         self.size = KeySpaceSize(store, self.applied_index)
         """The size of the key space in this replica's store."""
+        self.key_count = KeyCount(store, self.revision)
+        self.operations = Operations()
         self.hashes = hashing.RecentHashes(self.applied_index, self.rolling_hash)
         """The rolling hashes at the latest indexes. Nodes compare them to find a replica that has diverged."""
 
@@ -315,7 +319,7 @@ class StateMachine:
         self.auth, self.is_applying = auth, is_applying
 
     def _apply_batch(self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None) -> Steps[Results]:
-        overlay = Overlay(self.store, self.revision, self._listings, self._lease_keys, self._counts)
+        overlay = Overlay(self.store, self.revision, self._listings, self._lease_keys, self._counts, self.operations)
         overlay.spill_changes = self.spill_changes
         overlay.write_spilled = partial(self._write_spilled, overlay.hash_input)
         self._result_bytes_left = RESULT_BYTES_MAX
@@ -340,6 +344,7 @@ class StateMachine:
         pending[STATE_KEY] = self._encode_header()
         self.size.bytes += overlay.added_bytes
         self.deleted_keys += overlay.deleted_keys
+        self.key_count.add(overlay.created_keys - overlay.deleted_keys, self.revision, pending)
         pending[SIZE_KEY] = self.size.encode(self.applied_index)
         if conf is not None:
             self.conf = conf
@@ -458,6 +463,7 @@ class StateMachine:
             # An empty value is not encoded at all, so the overhead identifies a plain put only if there is a value.
             if value and len(payload) - len(key) - len(value) <= _PLAIN_PUT_OVERHEAD_MAX and not quotas.prefixes:
                 overlay.put(key, value, lease=0)
+                self.operations.puts += 1
                 return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
             steps = txn.apply_put(overlay, put, compact_revision, lease_exists, quotas, filler)
         elif kind == CommandKind.TXN:

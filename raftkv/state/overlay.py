@@ -43,6 +43,7 @@ from raftkv.state.keys import (
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.listing_cache import ListingCache
 from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.operations import Operations
 from raftkv.state.range_counts import RangeCounts
 from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 from raftkv.state.steps import STEP_COST, Steps
@@ -67,6 +68,7 @@ class Overlay:
         listings: ListingCache,
         lease_keys: LeaseKeyCache,
         counts: RangeCounts | None = None,
+        operations: Operations | None = None,
     ) -> None:
         self.pending: dict[bytes, bytes | None] = {}
         """Store keys with their new values; None means deleted. The dict only grows, until a spill replaces it."""
@@ -86,7 +88,8 @@ class Overlay:
         self.write_spilled: Callable[[dict[bytes, bytes | None]], None] | None = None
         """Writes a piece of the batch to the store. Without it, the overlay never spills."""
         self.has_spilled = False
-        self.deleted_keys = 0
+        self.created_keys = self.deleted_keys = 0
+        self.operations = operations or Operations()
         self._counts = counts
         self._store = store
         self.listings = listings
@@ -172,6 +175,7 @@ class Overlay:
             replaced_id = NO_CHANGE_ID  # the key is new, so this put replaces no earlier change
             create_revision = revision
             version = 1
+            self.created_keys += 1
             self.added_bytes += len(key) + LIVE_KEY_OVERHEAD  # the size of the new `c` entry
             if lease:
                 self.set_lease_entry(KEYS_BY_LEASE_PREFIX + LEASE_ID.pack(lease) + key, b"")

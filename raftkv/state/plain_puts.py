@@ -88,7 +88,7 @@ def apply_plain_puts(
     put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
     changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
-    added_bytes = 0
+    added_bytes = created_keys = 0
     last_session = -1  # the session of the previous call, or -1
     answers: SessionAnswers
     command: CommandFields | None
@@ -185,6 +185,7 @@ def apply_plain_puts(
         change_id = key_meta[:CHANGE_ID_BYTES]
         if old_meta is None:
             added_bytes += NEW_KEY_BYTES + key_length
+            created_keys += 1
         else:
             history_key = history_prefix(key) + change_id
             pending[history_key] = old_meta
@@ -215,6 +216,9 @@ def apply_plain_puts(
         revision += 1
     else:
         command = None
-    overlay.revision = revision - 1
-    overlay.added_bytes += added_bytes
+    if added_bytes:
+        overlay.operations.puts += revision - 1 - overlay.revision
+        overlay.revision = revision - 1
+        overlay.added_bytes += added_bytes
+        overlay.created_keys += created_keys
     return command

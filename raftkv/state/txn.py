@@ -127,6 +127,7 @@ def apply_put(
         return Refusal(code, overlay.revision, compact_revision)
     if _requires_key(request) and overlay.get(LIVE_KEY_PREFIX + request.key) is None:
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision, compact_revision)
+    overlay.operations.add_put(request)
     if not request.prev_kv:
         yield _put(overlay, request, compact_revision)
         return PutDone(overlay.revision + 1)
@@ -143,6 +144,7 @@ def apply_delete(
     """Apply a delete outside of a transaction. The caller must then call `overlay.close_revision`."""
     if request.guards and not guards_hold(overlay.reader(compact_revision), request.guards):
         return Refusal(RefusalCode.GUARD_FAILED, overlay.revision, compact_revision)
+    overlay.operations.add(request.prev_kv, 0, 1)
     response = DeleteRangeResponse()
     yield from _delete(overlay, request, compact_revision, response, filler)
     return response
@@ -174,6 +176,7 @@ def apply_txn(
     response = TxnResponse()
     yield from _run_branch(overlay, branch, compact_revision, response, filler)
     response.header.revision = overlay.read_revision  # this revision includes the transaction's writes
+    overlay.operations.add_txn(request, response, is_read_only=False)
     return response
 
 

@@ -7,7 +7,9 @@ scrapes, the node only updates plain counters and histograms, which it keeps in 
 from __future__ import annotations
 
 import asyncio
+import gzip
 import itertools
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,7 +18,13 @@ from typing import Any, Final
 
 from grpc import StatusCode
 from prometheus_client import ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+    UnknownMetricFamily,
+)
 from prometheus_client.exposition import choose_encoder
 
 import raftkv
@@ -26,7 +34,7 @@ from raftkv.raft.types import Role
 from raftkv.rpc.server import Server
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.http.connection import HttpConnection, HttpRequest
-from raftkv.server.measures import Histogram
+from raftkv.server.measures import Durations, Histogram
 from raftkv.server.runtime import Runtime
 from raftkv.server.services import Services
 from raftkv.server.services.maintenance import ETCD_VERSION
@@ -48,6 +56,10 @@ _ALERTING_CODES: Final = (
 )
 """Codes that alerts depend on. Their series are exported with the value 0 until the first error. If a series first
 appeared with the value 1, Prometheus would see no increase."""
+_KEY_COUNT_WAIT_S: Final = 0.2
+"""How long the scrape that starts a count of the keys waits for it. After that, the count goes on in the background."""
+_UNSUFFIXED_COUNTER_TYPE: Final = re.compile(rb"(# TYPE etcd_server_health_\w+) untyped")
+"""prometheus-client appends "_total" to every counter, so etcd's counters without that suffix start out untyped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,22 +82,39 @@ class Metrics:
         self._server = client_server
         self._tls = tls
         self._encode_lock = asyncio.Lock()  # scrapes run one at a time, so they occupy at most one thread
+        self._key_counting: asyncio.Task[None] | None = None
 
     async def handle_scrape(self, connection: HttpConnection, request: HttpRequest) -> None:
         """Respond to a scrape. The values are collected on the event loop and encoded in a thread."""
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
+        is_compressed = _accepts_gzip(request.headers.get("accept-encoding", ""))
+
+        def encode_body(scrape: _Scrape) -> bytes:
+            text = _UNSUFFIXED_COUNTER_TYPE.sub(rb"\1 counter", encode(scrape))
+            return gzip.compress(text, compresslevel=1) if is_compressed else text
+
+        await self._count_keys_if_unknown()
         async with self._encode_lock:
             scrape = _Scrape(
                 [
                     *self._consensus_metrics(),
                     *self._state_metrics(),
+                    *self._operation_metrics(),
                     *self._network_metrics(),
                     *self._call_metrics(),
                     *self._process_metrics(),
                 ]
             )
-            text = await asyncio.to_thread(encode, scrape)
-        connection.respond(HTTPStatus.OK, text, content_type)
+            body = await asyncio.to_thread(encode_body, scrape)
+        encoding = (("Content-Encoding", "gzip"),) if is_compressed else ()
+        connection.respond(HTTPStatus.OK, body, content_type, (("Vary", "Accept-Encoding"), *encoding))
+
+    async def _count_keys_if_unknown(self) -> None:
+        runtime, is_counting = self._runtime, self._key_counting is not None and not self._key_counting.done()
+        if runtime.machine.key_count.value is None and not is_counting and not runtime.stopping:
+            # Not `runtime.spawn`, because the metrics port may be scraped before the runtime has started.
+            self._key_counting = asyncio.create_task(self._services.count_keys())
+            await asyncio.wait([self._key_counting], timeout=_KEY_COUNT_WAIT_S)
 
     def _consensus_metrics(self) -> Iterator[Metric]:
         runtime, measures, raft = self._runtime, self._runtime.measures, self._runtime.replica.raft
@@ -94,11 +123,16 @@ class Metrics:
         yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", runtime.leader == runtime.node_id)
         yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
         yield _counter("etcd_server_leader_changes_seen", "Leader changes seen by this node.", measures.leader_changes)
-        yield _counter("etcd_server_proposals_committed", "The commit index.", status.commit)
-        yield _counter("etcd_server_proposals_applied", "The applied index.", runtime.machine.applied_index)
+        yield _gauge("etcd_server_proposals_committed_total", "The commit index.", status.commit)
+        yield _gauge("etcd_server_proposals_applied_total", "The applied index.", runtime.machine.applied_index)
         yield _gauge("etcd_server_proposals_pending", "Writes in flight on this node.", runtime.requests.command_count)
         yield _counter(
             "etcd_server_proposals_failed", "Writes that timed out or whose outcome is unknown.", measures.writes_failed
+        )
+        yield _counter(
+            "etcd_server_heartbeat_send_failures",
+            "Heartbeats that this leader sent more than two intervals after the previous one.",
+            measures.late_heartbeats,
         )
         yield _gauge("raftkv_term", "The term of this node.", status.term)
         yield _gauge("raftkv_voters", "Number of voting members.", len(status.conf.voters))
@@ -144,6 +178,16 @@ class Metrics:
             "The revision of the last compaction.",
             max(0, machine.compact_revision),  # `compact_revision` is -1 until the first compaction
         )
+        key_count = machine.key_count.value
+        yield _gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", {} if key_count is None else key_count)
+        yield _counter("etcd_server_slow_apply", "Batches that took over 100 ms to apply.", measures.slow_applies)
+        yield _gauge(
+            "etcd_disk_defrag_inflight", "1 while a Defragment call runs.", bool(measures.running_defragmentations)
+        )
+        yield _gauge("etcd_debugging_mvcc_watcher_total", "The same as raftkv_watches.", len(watches))
+        yield _gauge(
+            "etcd_debugging_mvcc_slow_watcher_total", "The same as raftkv_watches_behind.", watches.behind_count
+        )
         yield _gauge("raftkv_watches", "Watches at this node.", len(watches))
         yield _gauge(
             "raftkv_watches_behind", "Watches that are catching up or blocked by a slow client.", watches.behind_count
@@ -155,6 +199,25 @@ class Metrics:
         active_alarms = {kind for _, kind in machine.alarms}
         alarms = {AlarmType.Name(kind): kind in active_alarms for kind in (NOSPACE, CORRUPT, LOST_WRITES)}
         yield _gauge("raftkv_alarm", "1 while the alarm is active.", alarms, "alarm")
+        by_member = {(f"{member:x}", AlarmType.Name(AlarmType.ValueType(kind))): 1 for member, kind in machine.alarms}
+        yield _gauge("etcd_debugging_server_alarms", "1 per active alarm.", by_member, "server_id", "alarm_type")
+
+    def _operation_metrics(self) -> Iterator[Metric]:
+        measures = self._runtime.measures
+        operations, ranges = measures.operations, _by_success(measures.ranges)
+        range_count = operations.ranges + sum(histogram.count for histogram in ranges.values())
+        yield _counter("etcd_mvcc_range", "Reads of a key or a range, including compares.", range_count)
+        yield _counter("etcd_mvcc_put", "Puts that this node has applied.", operations.puts)
+        yield _counter("etcd_mvcc_delete", "Deletes that this node has applied.", operations.deletes)
+        yield _counter("etcd_mvcc_txn", "Atomic groups of more than one read or write.", operations.txns)
+        yield _histogram("etcd_server_range_duration_seconds", "Time to read a range.", ranges, "success")
+        requests = {
+            (request_type, success): histogram
+            for request_type, durations in measures.requests.items()
+            for success, histogram in _by_success(durations).items()
+            if histogram.count
+        }
+        yield _histogram("etcd_server_request_duration_seconds", "Response latency.", requests, "type", "success")
 
     def _network_metrics(self) -> Iterator[Metric]:
         runtime, server = self._runtime, self._server
@@ -216,6 +279,15 @@ class Metrics:
             {ETCD_VERSION: 1},
             "server_version",
         )
+        yield _gauge(
+            "etcd_cluster_version",
+            "The etcd version that raftkv is compatible with, without its patch number.",
+            {ETCD_VERSION.rpartition(".")[0]: 1},
+            "cluster_version",
+        )
+        checks = runtime.measures.health_checks
+        yield UnknownMetricFamily("etcd_server_health_success", "Requests for /health that passed.", checks[True])
+        yield UnknownMetricFamily("etcd_server_health_failures", "Requests for /health that failed.", checks[False])
         yield _gauge("etcd_server_id", "The id of this member.", {f"{runtime.node_id:x}": 1}, "server_id")
         yield _gauge(
             "raftkv_node_info",
@@ -235,6 +307,16 @@ class Metrics:
         yield _gauge(
             "raftkv_certificate_expiry_timestamp_seconds", "When a certificate expires.", expiry_timestamps, "setting"
         )
+
+
+def _accepts_gzip(header: str) -> bool:
+    """Return whether an Accept-Encoding header names gzip, other than with the weight 0."""
+    codings = header.lower().replace(" ", "").split(",")
+    return any(coding.partition(";")[0] == "gzip" and not re.search(r";q=0\.?0*$", coding) for coding in codings)
+
+
+def _by_success(durations: Durations) -> dict[str, Histogram]:
+    return {"true": durations.succeeded, "false": durations.failed}
 
 
 # In the helpers below, `values` is a single value if there are no labels. Otherwise it is {label value: value} for one

@@ -64,6 +64,7 @@ class Probes:
     async def _health(self, connection: HttpConnection, request: HttpRequest) -> None:
         query = parse_qs(request.query)
         reason = await self._unhealthy_reason(query.get("exclude", []), query.get("serializable") == ["true"])
+        self._node.measures.health_checks[not reason] += 1
         body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import cast
 
 import grpc
-from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.node_api import NodeApi
+from raftkv.server.parsing import request_parser
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.auth import AuthService
 from raftkv.server.services.background_reads import BackgroundReads
@@ -53,6 +54,7 @@ class Services:
             config.inflight_bytes_max, config.max_response_bytes, SMALL_RESPONSES_BYTES
         )
         self._background_reads = BackgroundReads(node, self.buffers.outgoing)
+        self.count_keys = self._background_reads.count_keys
         self.watches = WatchHub(
             lambda: node.machine,
             asyncio.get_running_loop(),
@@ -102,9 +104,12 @@ class Services:
         # Reflection lists only each service's first name, which is raftkv's. It cannot describe the etcd names,
         # because this process deliberately loads no descriptors of etcd's messages.
         reflected_names = (*(service.names[0] for service in all_services), HEALTH_NAME, reflection.SERVICE_NAME)
-        servicer = reflection.aio.ReflectionServicer(reflected_names)
-        add_reflection = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
-        add_reflection(servicer, cast("grpc.aio.Server", server))  # type: ignore[no-untyped-call]  # it is generated
+        reflect = grpc.stream_stream_rpc_method_handler(
+            reflection.aio.ReflectionServicer(reflected_names).ServerReflectionInfo,
+            request_parser(ServerReflectionRequest),
+            ServerReflectionResponse.SerializeToString,
+        )
+        server.add_registered_method_handlers(reflection.SERVICE_NAME, {"ServerReflectionInfo": reflect})
 
     def _on_applied(self) -> None:
         self._access.on_applied()  # must run first, so that a watch that has lost its permission gets no changes

@@ -18,7 +18,8 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
-from typing import TypeVar
+from time import monotonic
+from typing import TypeVar, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
 from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes, Payload, payload_of
@@ -32,8 +33,10 @@ from raftkv.state.leases import keys_of
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import TooLarge
 from raftkv.state.responses import Encoder, Filler, field_header
-from raftkv.state.results import HashKVResult, Outline, Read
+from raftkv.state.results import HashKVResult, Outline, Read, Refused
 from raftkv.state.steps import Steps, TooMuchWork, finish
+from raftkv.state.store import StateDamaged
+from raftkv.storage.errors import NodeFatal
 
 T = TypeVar("T")
 
@@ -80,6 +83,10 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
             ResponseTooLarge: see `max_response_bytes`.
         """
+        with self._node.measures.ranges.timer():
+            return await self._range(request, context)
+
+    async def _range(self, request: RangeRequest, context: Context | None) -> Payload:
         node = self._node
         try:
             response = node.machine.range(request, LOOP_COST_MAX)
@@ -105,7 +112,13 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
-        response = node.machine.range(request)
+        durations, started_at = node.measures.ranges, monotonic()  # `timer` would slow down the most common read
+        try:
+            response = node.machine.range(request)
+        except Refused:
+            durations.failed.observe(monotonic() - started_at)
+            raise
+        durations.succeeded.observe(monotonic() - started_at)
         response.age_us = request.max_staleness_us
         fill_header(node, response.header)
         return response.SerializeToString()
@@ -121,12 +134,16 @@ class BackgroundReads:
         try:
             response = node.machine.read_txn(request, LOOP_COST_MAX)
             fill_header(node, response.header)
-            return self._if_it_fits(response.SerializeToString(), context)
+            encoded = self._if_it_fits(response.SerializeToString(), context)
         except TooMuchWork:
             response = TxnResponse()  # it must not stay in memory during the wait
+        else:
+            node.measures.operations.add_txn(request, response, is_read_only=True)
+            return encoded
         reader, filler = self._snapshot(), Filler(0)
         await self._check_work(request, reader)
         outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
+        node.measures.operations.add_txn(request, cast("TxnResponse", outline.response), is_read_only=True)
         outline.reader = reader
         return await self._build(outline, context)
 
@@ -259,6 +276,17 @@ class BackgroundReads:
 
         return await self.in_thread(read)
 
+    async def count_keys(self) -> None:
+        """Count the keys of a state that does not know their number. From then on, the state keeps track."""
+        finish_count = self._node.machine.key_count.begin_count()
+        reader = self._snapshot()
+        try:
+            finish_count(await self._run(reader.count(b"", None, reader.now)))
+        except Stopping:
+            pass
+        except (NodeFatal, StateDamaged) as error:
+            self._node.exit_fatal(error)
+
     async def stream(self, request: RangeRequest) -> AsyncGenerator[bytes, None]:
         """Serve a range in chunks, all as of the same revision. Only the last chunk has a header, `more` and `count`.
 
@@ -269,7 +297,7 @@ class BackgroundReads:
         machine = node.machine
         view = machine.view()
         chunks = _chunks(machine.reader(view), request)
-        next_chunk: concurrent.futures.Future[RangeResponse | None] | None = None
+        next_chunk: concurrent.futures.Future[RangeResponse] | None = None
 
         def release_view(_: object = None) -> None:  # `add_done_callback` passes the future
             chunks.close()
@@ -277,13 +305,14 @@ class BackgroundReads:
 
         try:
             while True:
-                next_chunk = self._submit(lambda: next(chunks, None))
-                chunk = await asyncio.wrap_future(next_chunk)
-                if chunk is None:
-                    return
-                if chunk.HasField("header"):
+                next_chunk = self._submit(lambda: next(chunks))
+                with node.measures.ranges.timer():  # each chunk counts as a range
+                    chunk = await asyncio.wrap_future(next_chunk)
+                if is_last := chunk.HasField("header"):
                     fill_header(node, chunk.header)
                 yield RangeStreamResponse(range_response=chunk).SerializeToString()
+                if is_last:
+                    return
         finally:
             # If the caller was cancelled, the thread may still be reading a chunk. Close the view after that read ends.
             if next_chunk is None:

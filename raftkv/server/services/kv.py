@@ -127,12 +127,14 @@ class KVService:
         """Evaluate the comparisons, then run the success or the failure operations."""
         request = self.parse_txn(raw)
         if is_read_only(request):
-            return await self.read_txn(self._access.caller(context), request, deadline_of(context), context)
-        if self._reads.may_be_too_much_work(request):
-            await self.check_work(self._access.caller(context), request, deadline_of(context))
-        if needs_space(request):
-            await self._quota.check_space(len(raw))
-        return await self._write(CommandKind.TXN, raw, context)
+            with self._node.measures.requests["ReadonlyTxn"].timer():
+                return await self.read_txn(self._access.caller(context), request, deadline_of(context), context)
+        with self._node.measures.requests["Txn"].timer():
+            if self._reads.may_be_too_much_work(request):
+                await self.check_work(self._access.caller(context), request, deadline_of(context))
+            if needs_space(request):
+                await self._quota.check_space(len(raw))
+            return await self._write(CommandKind.TXN, raw, context)
 
     async def _write(self, kind: CommandKind, raw: bytes, context: Context) -> Payload:
         result = await self._access.caller(context).propose(kind, raw, deadline_of(context))

@@ -52,6 +52,18 @@ __all__ = [
 DEADLINE_MARGIN_S = 0.05
 """The node abandons a request this long before the caller's deadline. The margin is capped at 10% of the timeout."""
 
+_USER_AND_ROLE_METHODS = (
+    *("UserAdd", "UserDelete", "UserChangePassword", "UserGrantRole", "UserGet", "UserRevokeRole", "UserList"),
+    *("RoleAdd", "RoleGrantPermission", "RoleGet", "RoleRevokePermission", "RoleDelete", "RoleList"),
+)
+REQUEST_TYPES = {
+    **{name: name for name in ("Range", "Put", "DeleteRange", "LeaseGrant", "LeaseRevoke", "Alarm")},
+    **{name: name for name in ("Authenticate", "AuthEnable", "AuthDisable", "AuthStatus")},
+    **{name: f"Auth{name}" for name in _USER_AND_ROLE_METHODS},
+    "Compact": "Compaction",
+}
+"""The key in `Measures.requests` for each method that has one. That of a Txn depends on whether it writes."""
+
 
 def requires_leader(context: Context) -> bool:
     """Return whether the caller would rather fail than wait for a leader, as with clientv3's `WithRequireLeader`."""
@@ -196,6 +208,7 @@ class MethodRegistry:
         # A budget limits how much work may start in one event-loop iteration. Each call takes CALL_COST from it.
         budget = self._admission.write_budget if method.mutates else self._admission.read_budget
         uses_budget = method.inflight_limited or method.waits_for_others
+        durations = node.measures.requests[REQUEST_TYPES[method.name]] if method.name in REQUEST_TYPES else None
 
         def dispatch(request: bytes, context: Context) -> Awaitable[Payload]:
             traceparent = context.header("traceparent")
@@ -216,6 +229,7 @@ class MethodRegistry:
             counts.started += 1
             started_at = time.monotonic()
             size = len(request)
+            has_succeeded = False
             try:
                 inflight.enter(size, is_unary=True)
                 try:
@@ -235,6 +249,7 @@ class MethodRegistry:
                         rate_limiter.charge_response(caller, len(response))
                 finally:
                     inflight.leave(size)
+                has_succeeded = True
             except asyncio.CancelledError:
                 counts.failed[grpc.StatusCode.CANCELLED] += 1
                 raise
@@ -242,8 +257,11 @@ class MethodRegistry:
                 await self._fail(error, method, counts, context, size)
                 raise AssertionError("abort does not return") from error
             finally:
+                duration_s = time.monotonic() - started_at
                 if not method.waits_for_others:
-                    counts.durations.observe(time.monotonic() - started_at)
+                    counts.durations.observe(duration_s)
+                if durations is not None:
+                    (durations.succeeded if has_succeeded else durations.failed).observe(duration_s)
             counts.ok += 1
             return response
 

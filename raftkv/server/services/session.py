@@ -27,7 +27,7 @@ from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
-from raftkv.server.services.methods import MethodCounts, Service, ServiceMethod, Stream
+from raftkv.server.services.methods import REQUEST_TYPES, MethodCounts, Service, ServiceMethod, Stream
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
@@ -91,7 +91,9 @@ class SessionService:
             counts = self._counts[f"raftkv.v1.{name}"]
             if inflight is None:
                 return Route(handler, counts, inflight=unlimited_inflight(), rate_limiter=None)
-            return Route(handler, counts, inflight, rate_limiter)
+            request_type = REQUEST_TYPES.get(name.partition("/")[2])
+            durations = self._node.measures.requests[request_type] if request_type else None
+            return Route(handler, counts, inflight, rate_limiter, durations)
 
         return {
             pb.SESSION_METHOD_PUT: route("KV/Put", self._put, writes),
@@ -136,7 +138,9 @@ class SessionService:
 
     def _txn(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         txn = self._kv.parse_txn(payload)
-        if is_read_only(txn):
+        only_reads = is_read_only(txn)
+        request.durations = self._node.measures.requests["ReadonlyTxn" if only_reads else "Txn"]
+        if only_reads:
             stream = request.stream
             stream.respond_in_task(request, self._kv.read_txn(stream.caller, txn, request.deadline, stream.context))
             return

@@ -26,6 +26,7 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
+from time import monotonic
 from typing import Any
 
 import grpc
@@ -47,6 +48,7 @@ from raftkv.server.errors import (
 )
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.limits import Inflight, unlimited_inflight
+from raftkv.server.measures import Durations
 from raftkv.server.node_api import NodeApi
 from raftkv.server.services.admission import Admission, RateLimiter, build_rejection, to_session_error
 from raftkv.server.services.background_reads import BackgroundReads
@@ -93,7 +95,9 @@ class StreamRequest:
     """An in-flight request. It has the methods of a future, so that the node can deliver a result to it directly."""
 
     __slots__ = (
+        "arrived_at",
         "deadline",
+        "durations",
         "encode_result",
         "future",
         "id",
@@ -111,6 +115,8 @@ class StreamRequest:
         self.id = message.id
         self.method = message.method
         self.route = stream.routes.get(self.method, _UNKNOWN_ROUTE)
+        self.durations = self.route.durations
+        self.arrived_at = monotonic()
         self.trace: RequestTrace | None = None
         self.size = size  # the payload's length
         self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
@@ -156,6 +162,7 @@ class Route:
     counts: MethodCounts  # how many requests have started, succeeded and failed
     inflight: Inflight  # limits the number and total size of in-flight requests
     rate_limiter: RateLimiter | None  # limits each caller's requests and bytes per second
+    durations: Durations | None = None
 
 
 def _refuse_unknown(request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
@@ -545,6 +552,8 @@ class SessionStreamHandler:
                 status = status_for_error(error, method=name, mutates=method in MUTATIONS, request_bytes=request.size)
             session_error = to_session_error(status)
         request.route.counts.add_error(status)
+        if request.durations is not None:
+            request.durations.failed.observe(monotonic() - request.arrived_at)
         if request.trace is not None:
             request.trace.finish(status.name)
         self._queue_response(request, payload=b"", error=session_error)
@@ -553,6 +562,8 @@ class SessionStreamHandler:
         if error is None:
             route = request.route
             route.counts.ok += 1
+            if request.durations is not None:
+                request.durations.succeeded.observe(monotonic() - request.arrived_at)
             if request.trace is not None:
                 payload += request.trace.finish()  # appends the encoded trace data
             size = len(payload)

@@ -28,6 +28,7 @@ from raftkv.server.config import NodeConfig
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.service import HealthService
+from raftkv.server.measures import Measures
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
@@ -63,6 +64,7 @@ class FakeNode:
         self.cluster_id = self.config.cluster_id
         self.history_id = 0
         self.machine = StateMachine(MemoryStore())
+        self.measures = Measures()
         self.peer_urls_lock = asyncio.Lock()
         self._led_at = 0.0
         self.leader = self.node_id
