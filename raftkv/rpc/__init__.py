@@ -16,6 +16,7 @@ The modules are:
     channel       a client channel with the interface of grpc.aio; reconnects automatically
     dialing       opens a client connection: DNS, TCP, TLS and the HTTP/2 handshake
     call          one gRPC call, on either side
+    plain_call    an HTTP/2 request that is not gRPC, on the server
     connection    one HTTP/2 connection and its calls
     http2         our subclass of h2's connection state machine
     light_stream  a cheap replacement for h2's stream object, for unary calls
