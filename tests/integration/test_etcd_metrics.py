@@ -244,3 +244,18 @@ def test_a_stalled_leader_counts_its_late_heartbeats(tmp_path):
         for endpoint in nodes.endpoints:
             wait_healthy(endpoint)
         until(has_late_heartbeats)
+
+
+def test_a_node_that_installs_a_snapshot_knows_the_number_of_keys(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        first, joined = nodes.client["n1"], nodes.client["n2"]
+        nodes.start("n1", "--snapshot-count=10", "--snapshot-catchup-entries=1")
+        wait_healthy(first)
+        for number in range(100):
+            post(first, "kv/put", key=b64(str(number % 70)))
+        nodes.start("n2", "--join", nodes.peer["n1"])
+        wait_healthy(joined)
+        assert metric(joined, "raftkv_snapshots_total", outcome="installed") > 0
+        puts = metric(joined, "etcd_mvcc_put_total")
+        post(joined, "kv/put", key=b64("new"))
+        assert (metric(joined, KEYS), metric(joined, "etcd_mvcc_put_total")) == (71, puts + 1)

@@ -79,11 +79,11 @@ def test_a_sweep_goes_in_steps_and_on_after_a_restart(kv: Driver) -> None:
     assert not kv.machine.sweeping
     assert not StateMachine(kv.store).sweeping
     # Only the tombstone at the compact revision is left.
-    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"m", b"m", b"r"]
+    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"m", b"m", b"m", b"r"]
     kv.put(b"x")
     kv.compact(8)
     kv.sweep()
-    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"c", b"m", b"m", b"r"]
+    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"c", b"m", b"m", b"m", b"r"]
 
 
 def test_a_compaction_during_a_sweep(kv: Driver) -> None:
@@ -93,7 +93,7 @@ def test_a_compaction_during_a_sweep(kv: Driver) -> None:
     kv.machine.sweep(1)
     kv.compact(7)
     kv.sweep()
-    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"m", b"m", b"r"]
+    assert [key[:1] for key, _ in kv.store.iterate(b"", None)] == [b"m", b"m", b"m", b"r"]
 
 
 def test_a_sweep_step_is_bounded_in_bytes() -> None:

@@ -81,7 +81,7 @@ def check_nothing_left(model: Model, store: MemoryStore) -> None:
     assert kinds.count(b"c") == len(model.items)
     assert kinds.count(b"r") == records
     assert kinds.count(b"h") == history
-    assert kinds.count(b"m") == 2  # the head of the state, and its size
+    assert kinds.count(b"m") == 2 + (model.revision > 1)  # the head of the state, its size and its number of keys
     assert kinds.count(b"l") == len(model.leases) + sum(bool(item.lease) for item in model.items.values())
     # A session has an entry for itself, one for its small answers, and one for each large answer.
     assert kinds.count(b"e") == sum(
