@@ -18,7 +18,9 @@ from typing import Any
 from raftkv.local import LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
 
-ETCD_COMMAND = (sys.executable, str(Path(__file__).parents[2] / "bench" / "etcd_node.py"))
+BENCH = Path(__file__).parents[2] / "bench"
+ETCD_COMMAND = (sys.executable, str(BENCH / "etcd_node.py"))
+ETCD_TLS_COMMAND = (sys.executable, str(BENCH / "etcd_tls_node.py"))
 SIZES = {"etcd": 3, "raftkv": 5}
 
 
@@ -92,12 +94,13 @@ class Etcdctl:
     """Debian's etcdctl, as its users call it."""
 
     endpoints: tuple[str, ...]
+    flags: tuple[str, ...] = ()
 
     def run_bytes(
         self, *arguments: str, stdin: bytes = b"", timeout_s: float = 60.0
     ) -> subprocess.CompletedProcess[bytes]:
         """Run a command to its end, whatever its exit code."""
-        command = ["etcdctl", *arguments]
+        command = ["etcdctl", *self.flags, *arguments]
         return subprocess.run(
             command,
             input=stdin,
@@ -136,12 +139,14 @@ class Etcdctl:
 
 
 @contextlib.contextmanager
-def running_cluster(kind: str, folder: Path, size: int | None = None) -> Iterator[Cluster]:
-    """Processes on loopback: real etcd, or our own nodes."""
+def running_cluster(
+    kind: str, folder: Path, size: int | None = None, *, command: Sequence[str] = (), tls: bool = False
+) -> Iterator[Cluster]:
+    """Processes on loopback: real etcd, or our own nodes. With `tls`, etcd needs ETCD_TLS_COMMAND as `command`."""
     if kind == "etcd" and shutil.which("etcd") is None:
         raise FileNotFoundError("no etcd on PATH")
-    command = ETCD_COMMAND if kind == "etcd" else NODE_COMMAND
-    with LocalCluster(size or SIZES[kind], directory=folder, command=command) as local:
+    command = command or (ETCD_COMMAND if kind == "etcd" else NODE_COMMAND)
+    with LocalCluster(size or SIZES[kind], directory=folder, command=command, tls=tls) as local:
         yield Cluster(kind, local)
         if kind == "etcd":
             local.close(grace_s=0)  # after SIGTERM its leader tries for seconds to hand over to members that are gone
