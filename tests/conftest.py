@@ -19,7 +19,7 @@ hypothesis.settings.load_profile("ci")
 
 SYSTEM_PROGRAMS = (
     "etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "node",
-    "gcc", "curl", "chromium", "firefox-esr", "prometheus", "promtool", "psql",
+    "gcc", "curl", "openssl", "chromium", "firefox-esr", "prometheus", "promtool", "psql",
 )  # fmt: skip
 LEFT_OUT = pytest.StashKey[list[str]]()
 

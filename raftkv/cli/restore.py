@@ -182,8 +182,11 @@ def export(backup: Path, file: Path, overwrite: bool) -> None:
 
 
 def _contents(converted: Converted) -> str:
+    from raftkv.cli.output import format_size
+
     counts = {"key": converted.keys, "lease": converted.leases, "user": converted.users, "role": converted.roles}
-    return ", ".join(f"{count} {noun}{'s' * (count != 1)}" for noun, count in counts.items())
+    parts = [f"{count} {noun}{'s' * (count != 1)}" for noun, count in counts.items()]
+    return f"{', '.join(parts)}; {format_size(converted.size_bytes)} of the storage quota"
 
 
 def _print_notes(converted: Converted) -> None:

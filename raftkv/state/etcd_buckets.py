@@ -27,7 +27,7 @@ from itertools import chain, islice
 
 from google.protobuf.message import DecodeError
 
-from raftkv._pb.auth_pb2 import Role, User, UserAddOptions
+from raftkv._pb.auth_pb2 import Permission, Role, User, UserAddOptions
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmMember
 from raftkv._pb.state_pb2 import EtcdLease, StoredUser
@@ -35,6 +35,7 @@ from raftkv.state import keys
 from raftkv.state.auth import ROOT
 from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META_WITHOUT_ID, LEASE_ID, RECORD_HEAD, StateHeader
 from raftkv.state.leases import TTL_S_MAX
+from raftkv.state.size import RECORD_STORE_KEY_BYTES
 from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
 Entry = tuple[bytes, bytes]
@@ -48,7 +49,7 @@ _COMPACT_KEYS = (b"finishedCompactRev", b"scheduledCompactRev")
 _BATCH_BYTES = 1 << 20
 _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|[12][0-9]|3[01])\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
 _HASH_OF_NOTHING = b"$2b$10$" + b"." * 53  # no password matches; without any hash, none could be set either
-_ETCD_QUOTA_BYTES = 2 << 30
+_QUOTA_BYTES = 2 << 30  # the default of both etcd and raftkv
 _NAMES_SHOWN = 5
 
 
@@ -62,6 +63,8 @@ class Converted:
     leases: int = 0
     users: int = 0
     roles: int = 0
+    size_bytes: int = 0
+    """About how much of the new cluster's storage quota the data takes."""
     notes: list[str] = field(default_factory=list)
 
 
@@ -93,7 +96,7 @@ def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Conver
     with _reading():
         found = _read_meta(read)
         _write_in_batches(store, chain(_leases(read, found), _auth(read, found, digest)))
-        _replay(_changes(read, found), store, found.compact_revision)
+        _replay(_changes(read, found), store, found)
     with contextlib.closing(store.view()) as view:
         live_keys = view.iterate(keys.LIVE_KEY_PREFIX, keys.LIVE_KEY_END)
         _write_in_batches(store, _attach_to_leases(live_keys, store, found))
@@ -102,7 +105,13 @@ def import_etcd(read: ReadBucket, store: KeyValueStore, digest: bytes) -> Conver
     store.write([(keys.STATE_KEY, header.encode())], ())
     if found.compact_revision > 0:  # etcd may have been in the middle of a compaction
         store.write([(keys.SWEEP_KEY, CHANGE_ID.pack(0, 0))], ())
+    _note_size(found)
     return found
+
+
+def _note_size(found: Converted) -> None:
+    if found.size_bytes > _QUOTA_BYTES // 2:
+        found.notes.append("The data takes more than half of the default quota of 2 GiB. Check --quota-backend-bytes.")
 
 
 @contextlib.contextmanager
@@ -146,22 +155,24 @@ def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyVal
             yield CHANGE_ID.pack(revision, position), kv, not is_put
 
 
-def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStore, compact_revision: int) -> None:
+def _replay(changes: Iterable[tuple[bytes, KeyValue, bool]], store: KeyValueStore, found: Converted) -> None:
     """Write live keys, history and records as `Overlay` does, but with etcd's revisions and versions."""
-    first_after_compaction = CHANGE_ID.pack(compact_revision + 1, 0)
+    first_after_compaction = CHANGE_ID.pack(found.compact_revision + 1, 0)
     pending: dict[bytes, bytes | None] = {}
     pending_bytes = 0
     for change_id, kv, is_deletion in changes:
         key, live_key = kv.key, keys.LIVE_KEY_PREFIX + kv.key
         old_meta = pending[live_key] if live_key in pending else store.get(live_key)
         if old_meta is not None:
-            pending[keys.history_prefix(key) + change_id] = old_meta
+            pending[history_key := keys.history_prefix(key) + change_id] = old_meta
+            found.size_bytes += len(history_key) + len(old_meta)
         elif is_deletion and change_id >= first_after_compaction:
             continue  # it has deleted nothing
         replaced_id = keys.NO_CHANGE_ID if old_meta is None else old_meta[:CHANGE_ID_BYTES]
         numbers, value = ((0, 0, 0), b"") if is_deletion else ((kv.create_revision, kv.version, kv.lease), kv.value)
         head = RECORD_HEAD.pack(keys.TOMBSTONE * is_deletion, replaced_id, *numbers, len(key), len(value))
         pending[keys.RECORD_PREFIX + change_id] = head + key + value
+        found.size_bytes += RECORD_STORE_KEY_BYTES + len(head) + len(key) + len(value)
         pending[live_key] = None if is_deletion else change_id + KEY_META_WITHOUT_ID.pack(*numbers)
         if (pending_bytes := pending_bytes + 200 + 3 * len(key) + len(value)) > _BATCH_BYTES:
             write_all(store, pending)
@@ -175,6 +186,7 @@ def _attach_to_leases(live_keys: Iterable[Entry], store: KeyValueStore, found: C
     orphan_count = 0
     for live_key, key_meta in live_keys:
         found.keys += 1
+        found.size_bytes += len(live_key) + len(key_meta)
         lease = key_meta[-LEASE_ID.size :]
         if lease == keys.NO_LEASE:
             continue
@@ -209,7 +221,12 @@ def _auth(read: ReadBucket, found: Converted, secret: bytes) -> Iterator[Entry]:
     for _, value in read(b"authRoles"):
         role = Role.FromString(value)
         role.DiscardUnknownFields()
-        role_names.add(_text("role", role.name))
+        role_names.add(name := _text("role", role.name))
+        # etcd grants nothing for an empty key or an unknown type. Here, they would grant a lot.
+        valid = [perm for perm in role.keyPermission if perm.key and perm.permType in Permission.Type.values()]
+        if len(valid) < len(role.keyPermission):
+            role = Role(name=role.name, keyPermission=valid)
+            found.notes.append(f"The role {name!r} has permissions without effect in etcd, which are dropped.")
         found.roles += 1
         yield keys.ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True)
     has_root = False
@@ -279,6 +296,7 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
     header = StateHeader.decode(small.get(keys.STATE_KEY, b""))
     found.revision, found.compact_revision = header.revision, header.compact_revision
     add_bucket(b"key", _etcd_changes(entries, found))
+    _note_size(found)
     # With only `scheduledCompactRev`, etcd would ignore a compact revision that lies after the last change.
     compacted = _REVISION.pack(max(0, header.compact_revision), b"_", 0)
     add_bucket(b"meta", [(key, compacted) for key in _COMPACT_KEYS if header.compact_revision >= 0])
@@ -286,7 +304,7 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
     found.leases, found.users, found.roles = len(leases), len(users), len(roles)
     add_bucket(b"lease", _etcd_leases(leases, found.notes))
     add_bucket(b"authUsers", [(name, _etcd_user(StoredUser.FromString(value))) for name, value in users])
-    add_bucket(b"authRoles", roles)
+    add_bucket(b"authRoles", [(name, _etcd_role(Role.FromString(value))) for name, value in roles])
     revisions = small.get(keys.AUTH_REVISIONS_KEY)
     revision, enabled_at = (1, 0) if revisions is None else keys.AUTH_REVISIONS.unpack(revisions)
     add_bucket(b"auth", [(b"authEnabled", b"\1" if enabled_at else b"\0"), (b"authRevision", revision.to_bytes(8))])
@@ -303,7 +321,7 @@ def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[En
 
 def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]:
     """Yield the entries of the bucket `key`. Compacted records that the sweep has left do no harm in etcd either."""
-    revision = size = 0
+    revision = 0
     for record_key, record in records:
         revision, position = CHANGE_ID.unpack_from(record_key, 1)
         flags, _, create_revision, version, lease, key_length, _ = RECORD_HEAD.unpack_from(record)
@@ -313,12 +331,10 @@ def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]
         if not is_deletion:
             kv.create_revision, kv.mod_revision, kv.version, kv.lease = create_revision, revision, version, lease
             kv.value = record[value_start:]
-        size += len(record) + 32
+        found.size_bytes += len(record) + 32
         yield _REVISION.pack(revision, b"_", position) + b"t" * is_deletion, kv.SerializeToString()
-    if found.revision > max(1, revision, found.compact_revision):
+    if found.revision > max(1, revision):
         yield _REVISION.pack(found.revision, b"_", 0), b""  # as `etcdutl` records a revision without a change
-    if size > _ETCD_QUOTA_BYTES * 0.7:
-        found.notes.append("The data is near or above etcd's default quota of 2 GiB. Set --quota-backend-bytes.")
 
 
 def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
@@ -329,6 +345,12 @@ def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
         yield key, EtcdLease(id=lease, ttl=-(-ttl_ms // 1000)).SerializeToString()
     if rounded_count:
         notes.append(f"etcd counts TTLs in seconds, so those of some leases ({rounded_count}) are rounded up.")
+
+
+def _etcd_role(role: Role) -> bytes:
+    for permission in role.keyPermission:
+        permission.key = permission.key or b"\0"  # the first possible key; etcd grants nothing from an empty one
+    return role.SerializeToString()
 
 
 def _etcd_user(user: StoredUser) -> bytes:

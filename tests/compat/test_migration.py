@@ -12,8 +12,12 @@ import pytest
 
 from raftkv import Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
+from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.state.keys import STATE_KEY, StateHeader
 from tests.compat.clusters import Etcdctl, get_json, until
 from tests.ports import own_port
+from tests.unit.state.state_driver import Driver
+from tests.unit.storage.backups import write_backup
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -90,6 +94,11 @@ class Store:
             "snapshot", "save", str(self.folder / name)
         )
         return self.folder / name
+
+    def restore_for_etcd(self, file):
+        """Create the data directory `back`, and return the revision that etcdctl finds in the file."""
+        Etcdctl(())("snapshot", "restore", str(file), *self.flags("back"), f"--initial-advertise-peer-urls={self.peer}")
+        return Etcdctl(()).json("snapshot", "status", str(file))["revision"]
 
 
 def raftkv(*arguments):
@@ -182,13 +191,25 @@ def test_a_round_trip_changes_nothing(tmp_path, seed):
         compact_revision = random_history(store, choose, 300)
         before, backup = everything(store, compact_revision), store.save("backup")
     assert raftkv("snapshot", "export", backup, tmp_path / "to-etcd").stderr == ""
-    etcdctl = Etcdctl(())
-    assert etcdctl.json("snapshot", "status", str(tmp_path / "to-etcd"))["revision"] == before["revision"]
-    peer_flag = f"--initial-advertise-peer-urls={store.peer}"
-    etcdctl("snapshot", "restore", str(tmp_path / "to-etcd"), *store.flags("back"), peer_flag)
+    assert store.restore_for_etcd(tmp_path / "to-etcd") == before["revision"]
     with store.serving(["etcd"], "back"):
         assert everything(store, compact_revision) == before
         random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
+
+
+def test_a_revision_without_a_change_reaches_etcd(tmp_path):
+    store, revision = Store(tmp_path), 10**9
+    state = Driver()
+    state.put(b"k", b"v")
+    state.store.write([(STATE_KEY, StateHeader(9, 2, revision, revision, 0).encode())], ())  # as after a restore
+    backup = write_backup(tmp_path / "backup", state.store, SnapshotMeta(9, 2, ConfState((7,))))
+    raftkv("snapshot", "export", backup, tmp_path / "to-etcd")
+    assert store.restore_for_etcd(tmp_path / "to-etcd") == revision
+    with store.serving(["etcd"], "back"):
+        assert [kv.key for kv in store.call("KV", "Range", key=b"\0", range_end=b"\0").kvs] == [b"k"]
+        assert store.call("KV", "Put", key=b"k").header.revision == revision + 1
+        assert (store.events(2), len(store.events(revision))) == (revision, 1)
+        store.call("KV", "Compact", revision=revision + 1, physical=True)
 
 
 def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(tmp_path):

@@ -80,6 +80,7 @@ def test_a_random_state_comes_back_and_goes_on_as_the_original(seed):
     copy, after = imported(buckets)
     assert (after.revision, after.keys, after.leases) == (before.revision, before.keys, before.leases)
     assert observable(copy) == observable(original)
+    assert after.size_bytes == finish(count_steps(copy.store.view()))
     for _ in range(100):
         step(original, copy)
     assert observable(copy) == observable(original)
@@ -145,6 +146,17 @@ def test_users_keep_their_rights_and_new_users_get_new_ids():
     driver, _ = imported({**buckets, b"auth": []})
     driver.call(AuthChange(user_add=StoredUser(name="new")))
     assert len(driver.machine.auth.users_by_id) == 3
+
+
+def test_no_permission_gains_or_loses_its_effect():
+    kept, from_the_start = {"key": b"a"}, {"key": b"", "range_end": b"\0"}
+    role = Role(name=b"r", keyPermission=[from_the_start, kept, {"key": b"b", "permType": 3}])
+    driver, found = imported({b"authRoles": [(b"r", role.SerializeToString())]})
+    assert driver.machine.auth.roles["r"] == Role(name=b"r", keyPermission=[kept])
+    assert "'r'" in found.notes[0]
+    driver.call(AuthChange(role_grant_permission={"name": "r", "perm": from_the_start}))
+    ((_, stored),) = exported(driver)[0][b"authRoles"]
+    assert Role.FromString(stored) == Role(name=b"r", keyPermission=[{"key": b"\0", "range_end": b"\0"}, kept])
 
 
 @pytest.mark.parametrize(

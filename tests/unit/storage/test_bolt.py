@@ -124,7 +124,7 @@ def test_an_export_appears_whole_or_not_at_all(tmp_path):
         return CliRunner().invoke(snapshot, ["export", *map(str, arguments)])
 
     done = export("--format", "etcd", backup, file)
-    assert done.stdout == f"Exported revision 42 to {file}: 0 keys, 0 leases, 0 users, 0 roles\n"
+    assert done.stdout.startswith(f"Exported revision 42 to {file}: 0 keys, 0 leases, 0 users, 0 roles; 0 B of")
     assert done.stderr == "Note: etcd has no prefix quotas, so these are dropped: 'team/'.\n"
     assert (inspect(file).revision, file.stat().st_mode & 0o777) == (42, 0o600)
     assert "--overwrite" in export(backup, file).stderr
