@@ -18,7 +18,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 from raftkv.user_text import split_list, unquoted
@@ -61,7 +61,11 @@ def unquote_values() -> None:
 
 
 def find_suspects(
-    settings: Collection[str], given: Collection[str], node: str, environment: Mapping[str, str]
+    settings: Collection[str],
+    given: Collection[str],
+    node: str,
+    environment: Mapping[str, str],
+    flag_of_variable: Callable[[str], str | None],
 ) -> list[SuspectVariable]:
     """Return the variables that were probably meant as node settings but have no effect.
 
@@ -70,9 +74,8 @@ def find_suspects(
         given: the names of the settings that the user has set.
         node: the node's name.
         environment: the variables to check.
+        flag_of_variable: returns the flag of etcd that an ETCD_* variable sets, or None.
     """
-    from raftkv.cli.etcd_settings import flag_of_variable  # imported lazily: every command imports this module
-
     setting_by_bare_name = {name.upper(): name for name in settings}
     would_start_alone = not {"initial_cluster", "join"} & set(given)  # as a new single-node cluster
     suspects = []

@@ -131,7 +131,9 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
     explicit_settings = [
         name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
     ]
-    suspects = environment.find_suspects(_SETTINGS, explicit_settings, node_config.name, os.environ)
+    suspects = environment.find_suspects(
+        _SETTINGS, explicit_settings, node_config.name, os.environ, etcd_settings.flag_of_variable
+    )
     if not (node_config.data_dir / "log").exists():  # the node has no data yet
         for suspect in suspects:
             if suspect.blocks_first_start:
@@ -176,7 +178,13 @@ class _NodeCommand(click.Command):
         except click.MissingParameter as error:
             # Report only variables with unknown names. `find_suspects` also looks for variables that were meant to
             # supply an unset setting, but `given=_SETTINGS` disables that. It then needs no node name.
-            suspects = environment.find_suspects(_SETTINGS, given=_SETTINGS, node="", environment=os.environ)
+            suspects = environment.find_suspects(
+                _SETTINGS,
+                given=_SETTINGS,
+                node="",
+                environment=os.environ,
+                flag_of_variable=etcd_settings.flag_of_variable,
+            )
             hints = [suspect.text for suspect in suspects]
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
             raise click.UsageError(text, ctx) from error

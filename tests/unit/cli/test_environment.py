@@ -7,13 +7,15 @@ import os
 import pytest
 
 from raftkv.cli.environment import find_suspects, misspelling_warnings, unquote_values
+from raftkv.cli.etcd_settings import flag_of_variable
 from raftkv.cli.node import _SETTINGS
 
 MEMBERS = "n1=a:1,n2=b:1"
 
 
 def found(given: tuple[str, ...] = ("name", "data_dir"), **environment: str) -> list[tuple[str, bool]]:
-    return [(each.text, each.blocks_first_start) for each in find_suspects(_SETTINGS, given, "n1", environment)]
+    suspects = find_suspects(_SETTINGS, given, "n1", environment, flag_of_variable)
+    return [(each.text, each.blocks_first_start) for each in suspects]
 
 
 @pytest.mark.parametrize(
