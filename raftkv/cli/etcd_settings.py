@@ -84,16 +84,21 @@ def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Ma
     """
     result = EtcdSettings()
     unknown_arguments: list[str] = []
-    from_flags = _with_gates(dict(_read_arguments(arguments, own_flags, unknown_arguments)))
+    from_flags: dict[str, Given] = {}
+    for flag, each in _read_arguments(arguments, own_flags, unknown_arguments):
+        from_flags.pop(flag, None)  # keep the order of the last uses, which decides between a flag and its alias
+        from_flags[flag] = each
+    from_flags = _with_gates(from_flags)
     from_variables = _with_gates(dict(_read_variables(environment)))
     from_file: dict[str, Given] = {}
     if (file := from_flags.get("config-file", from_variables.get("config-file"))) and file.value:
         from_file = _with_gates(dict(_read_file(Path(file.value))))
         result.defaults["name"] = Given(_DEFAULT_NAME, "etcd's default")
-    given = {**from_variables, **from_file, **from_flags}
+    given = {flag: each for flag, each in (from_variables | from_file).items() if flag not in from_flags} | from_flags
     result.flags = frozenset(given)
-    # As in etcd, this value stands for "this node alone", whatever its name.
-    if "initial-cluster" in given and given["initial-cluster"].value == _DEFAULT_CLUSTER:
+    # As in etcd, this value stands for "this node alone", whatever its name. A flag that lists this node is literal.
+    is_literal = "initial-cluster" in from_flags and ("name" not in given or given["name"].value == _DEFAULT_NAME)
+    if "initial-cluster" in given and given["initial-cluster"].value == _DEFAULT_CLUSTER and not is_literal:
         del given["initial-cluster"]
     if (debug := given.pop("debug", None)) and _boolean(debug) == "true" and "log-level" not in from_flags:
         given["log-level"] = Given("debug", debug.origin)
@@ -154,6 +159,9 @@ def _read_arguments(
     remaining = iter(arguments)
     for argument in remaining:
         name, has_value, value = re.sub(r"^--?", "", argument).partition("=")
+        if argument.startswith("--no-") and own_flags.get(negated := argument.removeprefix("--no-")):
+            yield negated, Given("false", argument)
+            continue
         flag = name if name in own_flags else etcd_flags.flag_named(name)
         if flag is None or not argument.startswith("-"):
             unknown.append(argument)
@@ -200,6 +208,8 @@ def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
             raise click.UsageError(
                 f"{origin} is not a setting of etcd" + "".join(f"; did you mean {m!r}?" for m in matches)
             )
+        if re.search("[\0\ud800-\udfff]", value):  # no path can contain these
+            raise click.UsageError(f"{origin}: {value!r} has an invalid escape; put backslashes in single quotes")
         if re.fullmatch(r"\d(\.\d+)?e\+\d\d?", value):  # templates write large numbers this way
             value = str(int(float(value)))
         if flag in etcd_flags.DURATIONS and re.fullmatch(r"[0-9]{1,19}", value):
@@ -230,5 +240,5 @@ def _leaves(content: object, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str,
     items = content if isinstance(content, list) else [content]
     if not all(isinstance(item, str) for item in items):
         raise click.UsageError(f"--config-file: {'.'.join(keys)} must be a value or a list of values")
-    if text := ",".join(str(item) for item in items if item not in ("", "~", "null")):
+    if text := ",".join(str(item) for item in items if item not in ("", "~", "null", "Null", "NULL")):
         yield keys, text

@@ -163,12 +163,13 @@ def test_the_sections_and_numbers_of_the_file(start):
         experimental-watch-progress-notify-interval: 5000000000
         quota-backend-bytes: 8.589934592e+09
         wal-dir: null
+        peer-crl-file: NULL
         """,
     )
     assert (config.cert_file, config.client_cert_auth, config.client_cert_allowed_cn) == ("c", True, "x")
     assert (config.peer_trusted_ca_file, config.peer_cert_allowed_hostname) == ("pa", "y,z")
     assert (config.watch_progress_notify_interval, config.quota_backend_bytes) == (5, 8 << 30)
-    assert config.data_dir == Path("n1.etcd")
+    assert (config.data_dir, config.peer_crl_file) == (Path("n1.etcd"), "")
 
 
 def test_precedence(start):
@@ -195,6 +196,12 @@ def test_precedence(start):
         ("-log-level=fatal", {"log_level": "error"}),
         ("--debug", {"log_level": "debug"}),
         ("--rejoin=T", {"rejoin": True}),
+        (f"{TLS} --no-client-cert-auth --client-cert-auth", {"client_cert_auth": True}),
+        ("--listen-client a:1 --listen-client-urls b:1 --listen-client c:1", {"listen_client": "c:1"}),
+        (
+            "--name default --listen-peer 0.0.0.0:2380 --initial-cluster default=http://localhost:2380",
+            {"initial_cluster": {"default": "localhost:2380"}},
+        ),
         ("--rejoin --rejoin=0", {"rejoin": False}),
         ("--quota-backend-bytes -1", {"quota_backend_bytes": 1 << 50}),
         ("--tls-max-version= --snapshot-count=0", {"tls_max_version": "TLS1.3", "snapshot_entries": 10_000}),
@@ -267,6 +274,7 @@ def test_a_refusal_is_the_same_by_flag_variable_and_file(start, flag, value, adv
         ("peer-transport-security: {certfile: c}", "did you mean 'cert-file'?"),
         ("peer-transport-security: {auto-tls: true}", "peer-transport-security.auto-tls in etcd.yml is not supported"),
         ("cors: [[a]]", "must be a value or a list"),
+        (r'client-crl-file: "certs\01.crl"', "invalid escape"),
         ("name: [", "cannot be read"),
         ('name = "n1"', "for TOML, use --config"),
     ],
