@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from raftkv.server.config import NodeConfig
 from raftkv.server.errors import ConfigError
-from raftkv.user_text import as_utf8, split_list
+from raftkv.user_text import as_utf8, split_list, unquoted
 
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
 
@@ -25,7 +25,7 @@ class CertificatePolicy:
         Raises:
             ConfigError: the revocation list cannot be used.
         """
-        self._common_names = split_list(getattr(config, f"{side}_cert_allowed_cn"))
+        self._common_names = _common_names(getattr(config, f"{side}_cert_allowed_cn"), side)
         self._hosts = split_list(getattr(config, f"{side}_cert_allowed_hostname"))
         self._crl_setting = f"{side}_crl_file"
         self.crl_file: str = getattr(config, self._crl_setting)
@@ -73,6 +73,13 @@ class CertificatePolicy:
                 if certificate and (serial := int(str(certificate["serialNumber"]), 16)) in self._revoked_serials:
                     return f"the serial number {serial:x} is revoked"
         return ""
+
+
+def _common_names(text: str, side: str) -> set[str]:
+    """Split a list of common names at its commas. As in etcd, a name may contain spaces."""
+    names = {name for part in unquoted(text).split(",") if (name := unquoted(part))}
+    # Released versions split the peers' list at spaces too, and an upgrade must not lock a node out.
+    return names | set(split_list(text)) if side == "peer" else names
 
 
 def _serials_in(crl: bytes) -> frozenset[int]:

@@ -140,6 +140,14 @@ async def test_cipher_suites(ports, side):
     assert not await ports.session(version=TLS_1_2, ciphers="ECDHE+AESGCM")
 
 
+@both_sides
+async def test_an_allowed_common_name_may_contain_spaces(ports, side):
+    await ports.serve(side, **{f"{side}_cert_allowed_cn": "other, etcd user"})
+    assert await ports.session(ports.issue("etcd user"))
+    assert not await ports.session(ports.issue("stranger"))
+    assert bool(await ports.session(ports.user)) == (side == "peer")  # as released, spaces separate the peers' names
+
+
 def test_openssl_knows_every_suite():
     for name in cipher_suites._TLS_1_2_SUITES:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).set_ciphers(cipher_suites.openssl_ciphers(name))
