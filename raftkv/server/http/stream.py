@@ -21,6 +21,7 @@ class Http2Stream:
         self.buffers: Buffers | None = None  # unused: the call counts its own unsent output
         self.extra_headers: Headers = ()
         self._call = call
+        self._expects_continue = call.headers.get("expect", "").lower() == "100-continue"
         self._handler_task: asyncio.Task[None] | None = None
 
     async def serve(self, handler: Handler) -> None:
@@ -56,7 +57,11 @@ class Http2Stream:
         return self._call.blocked
 
     async def read(self) -> bytes:
-        return await self._call.read() or b""
+        call = self._call
+        if self._expects_continue and not call.has_response_headers and call.final_status is None:
+            self._expects_continue = False
+            call.connection.send_headers(call, [(":status", "100")])
+        return await call.read() or b""
 
     def respond(self, status: int, body: bytes, content_type: str = TEXT_CONTENT_TYPE, headers: Headers = ()) -> None:
         self._send_response(status, body, content_type, headers)

@@ -36,7 +36,7 @@ class Client:
             data = await asyncio.wait_for(self.reader.read(1 << 16), 30)
             assert data, "the connection was closed"
             for event in self.h2.receive_data(data):
-                if isinstance(event, events.ResponseReceived):
+                if isinstance(event, events.ResponseReceived | events.InformationalResponseReceived):
                     self.headers[event.stream_id] = dict(event.headers)
                 elif isinstance(event, events.DataReceived):
                     self.bodies[event.stream_id] += event.data
@@ -86,6 +86,14 @@ async def test_requests_share_a_connection_and_fail_alone(client):
     for stream, (status, text) in streams.items():
         answer = await client.response(stream)
         assert (answer[0], text in answer[1]) == (status, True), answer
+
+
+async def test_a_client_that_waits_for_100_continue_gets_it(client):
+    stream = client.request("POST", "/v3/kv/range", end=False, headers=[("expect", "100-continue")])
+    await client.until(lambda: stream in client.headers)
+    assert client.headers[stream][b":status"] == b"100"
+    client.h2.send_data(stream, b"{}", end_stream=True)
+    assert (await client.response(stream))[0] == 200
 
 
 async def test_an_upload_that_goes_on_after_its_response_is_reset(client):
