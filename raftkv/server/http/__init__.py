@@ -1,7 +1,8 @@
-"""The HTTP/1.1 endpoints that share the client port with gRPC. The modules are:
+"""The HTTP endpoints that share the client port with gRPC, over HTTP/1.1 and HTTP/2. The modules are:
 
 ports         attaches the endpoints to a node's ports
 connection    the server side of one HTTP/1.1 connection, built on h11
+stream        the server side of one HTTP/2 request that is not gRPC
 router        dispatches requests by path, and enforces CORS
 probes        /version, /health, /livez, /readyz
 metrics       /metrics
