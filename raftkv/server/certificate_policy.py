@@ -14,6 +14,9 @@ from raftkv.server.errors import ConfigError
 from raftkv.user_text import as_utf8, split_list, unquoted
 
 _PEM_LIST: Final = re.compile(rb"-----BEGIN X509 CRL-----.*?(?:-----END X509 CRL-----|\Z)", re.DOTALL)
+# OpenSSL accepts some certificates that Python cannot decode, and does not verify those that the chain does not need.
+_DECODING_ERRORS: Final = (ValueError, ssl.SSLError)
+_UNREADABLE: Final = "a certificate in its chain cannot be decoded"
 
 
 class CertificatePolicy:
@@ -52,7 +55,10 @@ class CertificatePolicy:
 
     def objection(self, connection: ssl.SSLObject) -> str:
         """Return why the certificate of an accepted connection is not allowed, or "" if it is."""
-        certificate: dict[str, Any] = connection.getpeercert() or {}
+        try:
+            certificate: dict[str, Any] = connection.getpeercert() or {}
+        except _DECODING_ERRORS:
+            return _UNREADABLE
         name = dict(pair for part in certificate.get("subject", ()) for pair in part).get("commonName", "")
         if self._common_names and name not in self._common_names:
             return f"the common name {name!r} is not allowed here"
@@ -69,7 +75,11 @@ class CertificatePolicy:
         """
         if self._revoked_serials:
             chain = connection._sslobj.get_unverified_chain() or ()  # type: ignore[attr-defined]  # public in 3.13
-            for certificate in (connection.getpeercert(), *(each.get_info() for each in chain)):
+            try:
+                certificates = [connection.getpeercert(), *(each.get_info() for each in chain)]
+            except _DECODING_ERRORS:
+                return _UNREADABLE
+            for certificate in certificates:
                 if certificate and (serial := int(str(certificate["serialNumber"]), 16)) in self._revoked_serials:
                     return f"the serial number {serial:x} is revoked"
         return ""

@@ -21,6 +21,7 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
 from raftkv.server.tls import NodeTls
+from tests.unit.server.test_http_connection import until
 
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
 
@@ -146,6 +147,16 @@ async def test_an_allowed_common_name_may_contain_spaces(ports, side):
     assert await ports.session(ports.issue("etcd user"))
     assert not await ports.session(ports.issue("stranger"))
     assert bool(await ports.session(ports.user)) == (side == "peer")  # as released, spaces separate the peers' names
+
+
+async def test_a_damaged_certificate_in_the_chain_is_rejected_with_a_reason(ports, caplog):
+    ports.revoke(ports.user)
+    await ports.serve(client_crl_file=ports.crl)
+    spare = ssl.PEM_cert_to_DER_cert(ports.issue("spare", hosts=("abcdef",)).pem.decode())
+    damaged = ssl.DER_cert_to_PEM_cert(spare.replace(b"abcdef", b"ab\xff\xfeef"))
+    ports.user.file.write_bytes(ports.user.chain + damaged.encode())
+    assert not await ports.session()
+    await until(lambda: "cannot be decoded" in caplog.text)
 
 
 def test_openssl_knows_every_suite():
