@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from fake_node import FakeNode, Served, serve
+from tests.unit.server.fake_node import FakeNode, Served, serve
 
 
 @pytest.fixture

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from fake_node import Served, until
-
 from raftkv._pb import election_pb2, election_pb2_grpc, kv_pb2, lease_pb2, lock_pb2, lock_pb2_grpc
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served, until
 
 
 def locks(served: Served) -> lock_pb2_grpc.LockAsyncStub:

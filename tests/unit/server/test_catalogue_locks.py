@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 
 import grpc
 import pytest
-from fake_node import Served, failure, until
 
 from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, lock_pb2_grpc
 from raftkv.client import AsyncClient, LockLost
@@ -22,6 +21,7 @@ from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served, failure, until
 
 Check = Callable[[Served], Awaitable[None]]
 Patch = Callable[[pytest.MonkeyPatch], None]

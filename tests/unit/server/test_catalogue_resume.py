@@ -12,7 +12,6 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
-from fake_node import Served
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest, RequestOp, TxnRequest
 from raftkv._pb.watch_pb2 import WatchRequest
@@ -21,6 +20,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.server.logs.unexpected import internal_errors
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served
 
 Check = Callable[[Served], Awaitable[None]]
 Patch = Callable[[pytest.MonkeyPatch], None]

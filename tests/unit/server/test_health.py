@@ -7,13 +7,14 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import Served, failure, until
 from google.protobuf import descriptor_pool
 from google.protobuf.struct_pb2 import Struct
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
+
+from tests.unit.server.fake_node import Served, failure, until
 
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 NAMES = (

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import grpc
 import pytest
-from fake_node import FakeNode, until
 
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.types import ConfChange, ConfChangeKind
@@ -22,6 +21,7 @@ from raftkv.server.members import join as joining
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, is_outdated, join
 from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind, context_with_command
+from tests.unit.server.fake_node import FakeNode, until
 
 OWN_ADDRESS = "127.0.0.1:2580"
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from fake_node import Served, failure, trailers, until
-from lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 from raftkv._pb import election_pb2, kv_pb2, lock_pb2
 from raftkv.server.auth.access import Access, Caller
@@ -19,6 +17,8 @@ from raftkv.server.services.lock_queue import HeldKey, LockQueue
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 both = pytest.mark.parametrize("value", [None, b"v"], ids=["Lock", "Campaign"])
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 
 import grpc
-from fake_node import Served, failure, trailers, until
-from lock_calls import elections, grant, keys, lock, lock_now, waiting
 
 from raftkv._pb import cluster_pb2, election_pb2, kv_pb2, lease_pb2, session_pb2, watch_pb2
+from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, waiting
 
 REASON = "not a member"
 DESCRIBING = {"raftkv.v1.Maintenance/Status", "raftkv.v1.Cluster/MemberList"}

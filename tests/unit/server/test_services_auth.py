@@ -6,10 +6,10 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import Served, failure, trailers
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv.server.health.service import HealthService
+from tests.unit.server.fake_node import Served, failure, trailers
 
 Code = grpc.StatusCode
 SERVICE = pb.DESCRIPTOR.services_by_name["Auth"]

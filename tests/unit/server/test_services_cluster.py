@@ -7,12 +7,12 @@ from pathlib import Path
 
 import grpc
 import pytest
-from fake_node import FakeNode, FakeSpool, Served, failure, serve, trailers, until
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from raftkv._pb import cluster_pb2, kv_pb2
 from raftkv._pb import maintenance_pb2 as pb
+from tests.unit.server.fake_node import FakeNode, FakeSpool, Served, failure, serve, trailers, until
 
 Code = grpc.StatusCode
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import FakeNode, Served, failure, serve, trailers, until
 
 from raftkv._pb import kv_pb2 as pb
 from raftkv.rpc.call import Call
@@ -30,6 +29,7 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.mvcc import Reader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import CorruptRecord
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
 
 Code = grpc.StatusCode
 PREFIX = b"\0"

@@ -11,7 +11,6 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import FakeNode, Served, failure, serve, trailers, until
 
 from raftkv._pb import kv_pb2
 from raftkv._pb import lease_pb2 as pb
@@ -21,6 +20,7 @@ from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
 from raftkv.state.commands import CommandKind
 from raftkv.state.leases import LeaseRecord
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
 
 Code = grpc.StatusCode
 

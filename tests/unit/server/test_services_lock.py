@@ -7,13 +7,13 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import Served, failure, trailers, until
-from lock_calls import campaign, elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 from raftkv._pb import election_pb2, kv_pb2, lock_pb2
 from raftkv.server.errors import RequestTimeout
 from raftkv.server.services import lock_queue
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.unit.server.lock_calls import campaign, elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 Code = grpc.StatusCode
 

@@ -9,7 +9,6 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import Served, failure, trailers
 
 from raftkv._pb import cluster_pb2 as pb
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange
@@ -18,6 +17,7 @@ from raftkv.raft.types import ConfChangeKind, Store
 from raftkv.server.grpc_errors import ErrorStatus, RelayedError
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
+from tests.unit.server.fake_node import Served, failure, trailers
 
 Code = grpc.StatusCode
 NEW = "http://127.0.0.1:2580"

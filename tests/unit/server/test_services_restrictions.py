@@ -7,7 +7,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from fake_node import FakeNode, Served, failure, serve, trailers, until
 
 from raftkv._pb import session_pb2
 from raftkv._pb.kv_pb2 import PutRequest
@@ -25,6 +24,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone
 from raftkv.state.store import MemoryStore
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, under
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
 
 TOO_MANY = "etcdserver: too many requests"
 KEEP_ALIVE = [{"method": session_pb2.SESSION_METHOD_LEASE_KEEP_ALIVE}]

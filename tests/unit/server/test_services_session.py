@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import FakeNode, Served, failure, serve, until
 
 from raftkv._pb import kv_pb2, lease_pb2
 from raftkv._pb import session_pb2 as pb
@@ -23,6 +22,7 @@ from raftkv.server.services import session_stream
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.state.commands import CommandKind, decode_session_call
 from raftkv.state.results import Refusal, RefusalCode, Result
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, until
 
 Code = grpc.StatusCode
 PUT = pb.SESSION_METHOD_PUT

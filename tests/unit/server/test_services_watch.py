@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 import pytest
-from fake_node import FakeNode, Served, serve, trailers, until
 
 from raftkv._pb import kv_pb2
 from raftkv._pb.common_pb2 import Event
@@ -21,6 +20,7 @@ from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.unit.server.fake_node import FakeNode, Served, serve, trailers, until
 
 Code = grpc.StatusCode
 

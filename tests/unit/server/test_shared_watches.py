@@ -11,13 +11,13 @@ import random
 from collections.abc import Callable
 
 import pytest
-from fake_node import Served
 
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.client import AsyncClient, Watch
 from raftkv.client.coordination.watch_stream import WatchQueue, WatchStream
 from raftkv.client.results import WatchBatch
 from raftkv.state.commands import CommandKind
+from tests.unit.server.fake_node import Served
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 WRITES = 400

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from state_driver import SessionCall
-
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import (
     CompactionRequest,
@@ -26,6 +24,7 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseGrantResponse, LeaseRev
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Done, RefusalCode
+from tests.unit.state.state_driver import SessionCall
 
 CALLS: dict[int, Any] = {
     CommandKind.PUT: PutRequest,

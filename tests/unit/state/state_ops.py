@@ -6,8 +6,6 @@ import random
 from collections.abc import Sequence
 from typing import Any, TypeVar
 
-from state_driver import SessionCall
-
 from raftkv._pb.kv_pb2 import (
     CompactionRequest,
     Compare,
@@ -27,6 +25,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
 )
 from raftkv.state.commands import CommandKind
+from tests.unit.state.state_driver import SessionCall
 
 T = TypeVar("T")
 LEASES = (1, 2, 2**63 - 1)

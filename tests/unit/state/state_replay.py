@@ -8,14 +8,13 @@ import struct
 import sys
 from pathlib import Path
 
-from state_driver import group
-from state_ops import Chooser, Ops
-
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.state.commands import decode_batch, encode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import group
+from tests.unit.state.state_ops import Chooser, Ops
 
 ENTRIES = 200
 

@@ -9,7 +9,6 @@ import random
 from collections.abc import Callable
 
 import pytest
-from state_driver import SessionCall
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, TxnResponse
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
@@ -18,6 +17,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Result, encode_result
 from raftkv.state.sessions import ANSWERS_MAX, SessionAnswers, Sessions
 from raftkv.state.store import KeyValueStore, MemoryStore
+from tests.unit.state.state_driver import SessionCall
 
 Check = Callable[[], None]
 Patch = Callable[[pytest.MonkeyPatch], None]

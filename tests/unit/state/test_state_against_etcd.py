@@ -10,13 +10,13 @@ from typing import Any
 
 import grpc
 import pytest
-from state_driver import Driver
-from state_ops import Chooser, Ops
 
 from raftkv._pb import kv_pb2
 from raftkv.local.ports import reserve_free
 from raftkv.state import validate
 from raftkv.state.results import Refusal, RefusalCode
+from tests.unit.state.state_driver import Driver
+from tests.unit.state.state_ops import Chooser, Ops
 
 pytestmark = pytest.mark.system
 

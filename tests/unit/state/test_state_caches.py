@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import group
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
@@ -18,6 +17,7 @@ from raftkv.state.leases import keys_of
 from raftkv.state.listing_cache import ListingCache
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import group
 
 LONG = b"l" * listing_cache.KEY_BYTES_MAX
 KEYS = (

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from state_driver import Driver
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest
 from raftkv.state import hashing
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import HashKVResult, Refusal, RefusalCode, Refused
+from tests.unit.state.state_driver import Driver
 
 
 @pytest.fixture

@@ -5,8 +5,6 @@ from __future__ import annotations
 import struct
 
 import pytest
-from state_driver import Driver, attachments
-from state_ops import Chooser, Ops
 
 from raftkv._pb.auth_pb2 import Role, User
 from raftkv._pb.common_pb2 import KeyValue
@@ -19,6 +17,8 @@ from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
 from raftkv.state.size import count_steps
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore, StateDamaged
+from tests.unit.state.state_driver import Driver, attachments
+from tests.unit.state.state_ops import Chooser, Ops
 
 HASH = b"$2a$10$" + b"a" * 21 + b"." + b"b" * 31
 

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import Driver, op
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, RangeRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.state_pb2 import LeaseExpire
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, RefusalCode
+from tests.unit.state.state_driver import Driver, op
 
 
 def take(kv: Driver, lock: bytes = b"lock", **fields: Any) -> int:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import Driver
-from state_ops import Chooser, Ops
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, RangeRequest
 from raftkv.state.keys import KEY_COUNT_KEY, LIVE_KEY_END, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 from raftkv.state.txn import is_read_only
+from tests.unit.state.state_driver import Driver
+from tests.unit.state.state_ops import Chooser, Ops
 
 
 @settings(max_examples=40, deadline=None)

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from state_driver import Driver, command
 
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, PutResponse, RangeRequest, TxnRequest
@@ -20,6 +19,7 @@ from raftkv.state.results import Done, Refusal, RefusalCode, Refused
 from raftkv.state.steps import SEEK_COST, TooMuchWork
 from raftkv.state.store import MemoryStore, StateDamaged
 from raftkv.storage.state_store import StateStore
+from tests.unit.state.state_driver import Driver, command
 
 SORT = RangeRequest.SortTarget
 ALL = {"key": b"\0", "range_end": b"\0"}

@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from state_driver import Driver, attachments, stored_leases
 
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
@@ -19,6 +18,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import Done, Refusal, RefusalCode
 from raftkv.state.store import MemoryStore
 from raftkv.storage.state_store import StateStore
+from tests.unit.state.state_driver import Driver, attachments, stored_leases
 
 INT64_MAX = 2**63 - 1
 

@@ -7,9 +7,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import Driver, answer, attachments, group, op, stored_leases
-from state_model import Model
-from state_ops import KEYS, Chooser, Ops
 
 from raftkv._pb.common_pb2 import Event, KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
@@ -19,6 +16,9 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.ranges import read_range
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import Driver, answer, attachments, group, op, stored_leases
+from tests.unit.state.state_model import Model
+from tests.unit.state.state_ops import KEYS, Chooser, Ops
 
 SEED = st.integers(0, 2**32 - 1)
 

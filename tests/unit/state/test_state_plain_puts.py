@@ -10,8 +10,6 @@ from unittest.mock import patch
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import Driver, SessionCall, command, op
-from state_ops import KEYS, VALUES, Chooser, Ops
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, Guard, PutRequest, RangeRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
@@ -24,6 +22,8 @@ from raftkv.state.commands import Command, CommandFields, CommandKind, Group, en
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import Driver, SessionCall, command, op
+from tests.unit.state.state_ops import KEYS, VALUES, Chooser, Ops
 
 SEED = st.integers(0, 2**32 - 1)
 FRESH = tuple(b"%d" % number for number in range(100))

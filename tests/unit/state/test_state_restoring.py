@@ -7,8 +7,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import KINDS, Driver, SessionCall, attachments, op, stored_leases
-from state_ops import Chooser, Ops
 
 from raftkv._pb.kv_pb2 import Compare, Guard, PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
@@ -43,6 +41,8 @@ from raftkv.state.restoring import (
 )
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.store import MemoryStore, StateDamaged
+from tests.unit.state.state_driver import KINDS, Driver, SessionCall, attachments, op, stored_leases
+from tests.unit.state.state_ops import Chooser, Ops
 
 
 def restored(kv: Driver, bump: int = BUMP_MIN) -> Driver:

@@ -7,7 +7,6 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from state_driver import AsUser, Driver, SessionCall, op
 
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
@@ -23,6 +22,7 @@ from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, read_state
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import AsUser, Driver, SessionCall, op
 
 KEYS = [b"a", b"a/", b"a/1", b"a/2", b"a/b/1", b"a/b/2", b"a0", b"b", b"b/1", b"\xff", b"\xff\xff"]
 

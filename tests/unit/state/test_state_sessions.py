@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import KINDS, Driver, SessionCall, op
 
 from raftkv._pb.kv_pb2 import (
     CompactionRequest,
@@ -42,6 +41,7 @@ from raftkv.state.results import Done, PutDone, Refusal, RefusalCode, decode_res
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX, TTL_MS_MIN, SessionChange
 from raftkv.state.store import MemoryStore
 from raftkv.storage.state_store import StateStore
+from tests.unit.state.state_driver import KINDS, Driver, SessionCall, op
 
 
 @pytest.fixture(params=["memory", "leveldb"])

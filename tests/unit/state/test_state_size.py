@@ -7,8 +7,6 @@ from typing import Any
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from state_driver import Driver
-from state_ops import Chooser, Ops
 
 from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest, RangeRequest
 from raftkv.state import size
@@ -16,6 +14,8 @@ from raftkv.state.keys import SIZE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import KeyValueView
 from raftkv.state.txn import is_read_only
+from tests.unit.state.state_driver import Driver
+from tests.unit.state.state_ops import Chooser, Ops
 
 
 def counted(machine: StateMachine) -> int:

@@ -6,8 +6,6 @@ import random
 from itertools import pairwise
 
 import pytest
-from state_driver import AsUser, Driver, SessionCall, answer, group, op
-from state_ops import Chooser, Ops
 
 from raftkv._pb import auth_pb2
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
@@ -25,6 +23,8 @@ from raftkv.state.responses import Encoder
 from raftkv.state.results import Outline, Withheld
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore
+from tests.unit.state.state_driver import AsUser, Driver, SessionCall, answer, group, op
+from tests.unit.state.state_ops import Chooser, Ops
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 K = {"key": b"k/", "range_end": b"k0"}

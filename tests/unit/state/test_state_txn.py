@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from state_driver import Driver, op
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, RangeRequest, RequestOp, TxnRequest
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.txn import is_read_only, is_serializable
+from tests.unit.state.state_driver import Driver, op
 
 EQUAL, GREATER, LESS, NOT_EQUAL = Compare.EQUAL, Compare.GREATER, Compare.LESS, Compare.NOT_EQUAL
 

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from state_driver import op
 
 from raftkv._pb.kv_pb2 import (
     Compare,
@@ -35,6 +34,7 @@ from raftkv.state.validate import (
     check_size,
     check_txn,
 )
+from tests.unit.state.state_driver import op
 
 LIMITS = RequestLimits(key_bytes_max=10, request_bytes_max=100, txn_ops_max=4, txn_depth_max=3)
 
