@@ -26,7 +26,7 @@ from raftkv.local import AsyncLocalCluster
 SWITCHABLE_NODE = """
 import signal
 from raftkv.__main__ import main
-from raftkv.server.measures import Histogram
+from raftkv.server.observe.measures import Histogram
 ways = {signal.SIGUSR1: Histogram.observe, signal.SIGUSR2: id}  # `id` takes one argument, at the least cost
 for number in ways:
     signal.signal(number, lambda number, _: setattr(Histogram, "observe", ways[number]))

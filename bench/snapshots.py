@@ -32,7 +32,7 @@ from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.server.tasks import in_stoppable_thread
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.machine import StateMachine
-from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
 
 COMMANDS = 500  # in each log entry

@@ -17,48 +17,48 @@ from typing import Any, NoReturn
 import click
 
 from raftkv import __version__, process_title, standard_streams
-from raftkv.cli import environment
-from raftkv.cli.errors import print_error
-from raftkv.cli.options import SuggestingGroup, client_options, write_options
+from raftkv.cli.common import environment
+from raftkv.cli.common.errors import print_error
+from raftkv.cli.common.options import SuggestingGroup, client_options, write_options
 
 # Command name -> (help section, "module:attribute" of the command, help line). The help lines are kept here so that
 # `raftkv --help` need not import the commands.
 _COMMANDS = {
-    "put": ("Keys and values", "kv:put", "Write a key."),
-    "get": ("Keys and values", "kv:get", "Read a key, a range or a prefix."),
-    "del": ("Keys and values", "kv:delete", "Delete a key, a range or a prefix."),
-    "txn": ("Keys and values", "txn:txn", "Run one transaction, read from stdin."),
-    "compact": ("Keys and values", "kv:compact", "Discard the history before a revision."),
-    "watch": ("Keys and values", "watch:watch", "Show changes to keys as they happen."),
-    "lease": ("Coordination", "lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
-    "lock": ("Coordination", "lock:lock", "Hold a lock, or run a command under it."),
-    "elect": ("Coordination", "lock:elect", "Campaign in an election, or observe its leader."),
-    "auth": ("Access", "auth:auth", "Authentication: enable, disable, status."),
-    "user": ("Access", "auth:user", "Users: add, get, list, passwd, grant-role, revoke-role, delete."),
-    "role": ("Access", "auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
-    "quota": ("Access", "quota:quota", "Limit the keys and bytes under a prefix: set, list, delete."),
-    "dashboard": ("Cluster", "dashboard:command", "Show the cluster live in a browser."),
-    "status": ("Cluster", "endpoint:status", "Show the state of each endpoint."),
-    "health": ("Cluster", "endpoint:health", "Check the health of each endpoint."),
-    "trace": ("Cluster", "trace:trace", "Show where one put or get spends its time."),
-    "hash": ("Cluster", "endpoint:hashkv", "Compare the content hash of each endpoint."),
-    "endpoint": ("Cluster", "endpoint:endpoint", "Run status, health or hashkv with etcdctl's syntax."),
-    "member": ("Cluster", "member:member", "Show the members."),
-    "move-leader": ("Cluster", "member:move_leader", "Transfer leadership to another member."),
-    "alarm": ("Cluster", "maintenance:alarm", "List or clear alarms."),
-    "defrag": ("Cluster", "maintenance:defrag", "Reclaim unused disk space."),
-    "snapshot": ("Cluster", "maintenance:snapshot", "Full backups: save, status, restore."),
-    "recover": ("Cluster", "restore:recover", "Rebuild a cluster that has permanently lost its quorum."),
-    "lost-writes": ("Cluster", "lost_writes:command", "Export the writes that a LOST_WRITES alarm names."),
-    "demo": ("On this machine", "demo:command", "Watch five nodes lose their leader three times."),
+    "put": ("Keys and values", "keys.kv:put", "Write a key."),
+    "get": ("Keys and values", "keys.kv:get", "Read a key, a range or a prefix."),
+    "del": ("Keys and values", "keys.kv:delete", "Delete a key, a range or a prefix."),
+    "txn": ("Keys and values", "keys.txn:txn", "Run one transaction, read from stdin."),
+    "compact": ("Keys and values", "keys.kv:compact", "Discard the history before a revision."),
+    "watch": ("Keys and values", "keys.watch:watch", "Show changes to keys as they happen."),
+    "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
+    "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
+    "elect": ("Coordination", "coordination.lock:elect", "Campaign in an election, or observe its leader."),
+    "auth": ("Access", "admin.auth:auth", "Authentication: enable, disable, status."),
+    "user": ("Access", "admin.auth:user", "Users: add, get, list, passwd, grant-role, revoke-role, delete."),
+    "role": ("Access", "admin.auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
+    "quota": ("Access", "admin.quota:quota", "Limit the keys and bytes under a prefix: set, list, delete."),
+    "dashboard": ("Cluster", "local.dashboard:command", "Show the cluster live in a browser."),
+    "status": ("Cluster", "admin.endpoint:status", "Show the state of each endpoint."),
+    "health": ("Cluster", "admin.endpoint:health", "Check the health of each endpoint."),
+    "trace": ("Cluster", "admin.trace:trace", "Show where one put or get spends its time."),
+    "hash": ("Cluster", "admin.endpoint:hashkv", "Compare the content hash of each endpoint."),
+    "endpoint": ("Cluster", "admin.endpoint:endpoint", "Run status, health or hashkv with etcdctl's syntax."),
+    "member": ("Cluster", "admin.member:member", "Show the members."),
+    "move-leader": ("Cluster", "admin.member:move_leader", "Transfer leadership to another member."),
+    "alarm": ("Cluster", "admin.maintenance:alarm", "List or clear alarms."),
+    "defrag": ("Cluster", "admin.maintenance:defrag", "Reclaim unused disk space."),
+    "snapshot": ("Cluster", "admin.maintenance:snapshot", "Full backups: save, status, restore."),
+    "recover": ("Cluster", "admin.restore:recover", "Rebuild a cluster that has permanently lost its quorum."),
+    "lost-writes": ("Cluster", "admin.lost_writes:command", "Export the writes that a LOST_WRITES alarm names."),
+    "demo": ("On this machine", "local.demo:command", "Watch five nodes lose their leader three times."),
     "cluster": (
         "On this machine",
-        "cluster:cluster",
+        "local.cluster:cluster",
         "Run a cluster here: up, status, kill, partition, heal, restart, upgrade, logs, down.",
     ),
-    "sim": ("On this machine", "sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
-    "chaos": ("On this machine", "chaos:chaos", "Inject faults under load and check the results."),
-    "node": ("On this machine", "node:command", "Run one node."),
+    "sim": ("On this machine", "local.sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
+    "chaos": ("On this machine", "local.chaos:chaos", "Inject faults under load and check the results."),
+    "node": ("On this machine", "node.command:command", "Run one node."),
     "completion": ("On this machine", "completion:command", "Print a shell completion script."),
     "version": ("On this machine", "version:version", "Print the versions of raftkv and its dependencies."),
 }

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from raftkv.storage.engine import Engine
+from raftkv.storage.leveldb.engine import Engine
 
 _SLEEP_STEP_S = 0.02  # short steps let a delayed sync finish soon after the fault is removed
 

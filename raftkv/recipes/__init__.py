@@ -7,37 +7,37 @@ docs/build/recipes.md lists the recipes by use case.
 
 from __future__ import annotations
 
-from raftkv.recipes.attempt import Attempt
-from raftkv.recipes.barrier import Barrier
-from raftkv.recipes.base_cache import CacheStats
-from raftkv.recipes.bulkhead import Bulkhead
-from raftkv.recipes.cache import Cache
-from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
-from raftkv.recipes.codec import Codec
-from raftkv.recipes.counter import Counter
-from raftkv.recipes.deadlines import TimeIsUp, deadline, time_left
-from raftkv.recipes.double_barrier import DoubleBarrier
-from raftkv.recipes.event_log import EventLog, LogEvent, VersionConflict
-from raftkv.recipes.event_snapshots import LogState
-from raftkv.recipes.following import FollowedKeys, follow
+from raftkv.recipes.caches.base_cache import CacheStats
+from raftkv.recipes.caches.cache import Cache
+from raftkv.recipes.caches.key_cache import KeyCache
+from raftkv.recipes.coordination.barrier import Barrier
+from raftkv.recipes.coordination.bulkhead import Bulkhead
+from raftkv.recipes.coordination.counter import Counter
+from raftkv.recipes.coordination.double_barrier import DoubleBarrier
+from raftkv.recipes.coordination.following import FollowedKeys, follow
+from raftkv.recipes.coordination.leader_task import LeaderTask
+from raftkv.recipes.coordination.priority_queue import PriorityQueue
+from raftkv.recipes.coordination.queue import Claim, Item, Queue
+from raftkv.recipes.coordination.read_write_lock import ReadLock, ReadWriteLock, WriteLock
+from raftkv.recipes.coordination.registry import Instance, Registration, Registry
+from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
+from raftkv.recipes.coordination.semaphore import Permit, Semaphore
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
-from raftkv.recipes.idempotency import current_attempt, once
 from raftkv.recipes.ids import IdParts, Ids
-from raftkv.recipes.key_cache import KeyCache
-from raftkv.recipes.leader_task import LeaderTask
-from raftkv.recipes.priority_queue import PriorityQueue
-from raftkv.recipes.queue import Claim, Item, Queue
-from raftkv.recipes.rate_limit import RateLimit
-from raftkv.recipes.read_write_lock import ReadLock, ReadWriteLock, WriteLock
-from raftkv.recipes.registry import Instance, Registration, Registry
-from raftkv.recipes.retrying import retry
-from raftkv.recipes.safe_mode import SafeMode
-from raftkv.recipes.saga.saga import Saga
-from raftkv.recipes.saga.state import SagaEntry, SagaState
-from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
-from raftkv.recipes.scheduled_task import ScheduledRun, ScheduledTask
-from raftkv.recipes.semaphore import Permit, Semaphore
-from raftkv.recipes.shared_breaker import share_breaker
+from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
+from raftkv.recipes.resilience.deadlines import TimeIsUp, deadline, time_left
+from raftkv.recipes.resilience.rate_limit import RateLimit
+from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.safe_mode import SafeMode
+from raftkv.recipes.resilience.shared_breaker import share_breaker
+from raftkv.recipes.support.codec import Codec
+from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.recipes.workflows.event_log import EventLog, LogEvent, VersionConflict
+from raftkv.recipes.workflows.event_snapshots import LogState
+from raftkv.recipes.workflows.idempotency import current_attempt, once
+from raftkv.recipes.workflows.saga.saga import Saga
+from raftkv.recipes.workflows.saga.state import SagaEntry, SagaState
+from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 
 __all__ = [
     "Attempt",

@@ -29,11 +29,11 @@ from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
-from raftkv.recipes.forks import register_for_fork
-from raftkv.recipes.names import Named, recipe_key_prefix, store_or_check_setting
-from raftkv.recipes.ownership import Ownership, try_to_own
-from raftkv.recipes.shared_leases import in_background
-from raftkv.recipes.sync_async_checks import check_client
+from raftkv.recipes.support.forks import register_for_fork
+from raftkv.recipes.support.names import Named, recipe_key_prefix, store_or_check_setting
+from raftkv.recipes.support.ownership import Ownership, try_to_own
+from raftkv.recipes.support.shared_leases import in_background
+from raftkv.recipes.support.sync_async_checks import check_client
 
 TIME_BITS: Final = 41
 WORKER_BITS: Final = 10

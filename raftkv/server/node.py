@@ -30,8 +30,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.replica.replica import Replica
 from raftkv.rpc.server import Server
-from raftkv.server import listeners, open_files, process_tuning, services
-from raftkv.server.config import NodeConfig
+from raftkv.server import services
 from raftkv.server.disk.node_storage import (
     EXIT_FATAL,
     JoinInfo,
@@ -46,24 +45,27 @@ from raftkv.server.health.service import HealthService
 from raftkv.server.http.ports import HttpPorts
 from raftkv.server.logs import exceptions
 from raftkv.server.logs import writer as log_writer
-from raftkv.server.lost_writes import report_lost_writes
 from raftkv.server.members.join import ADD_PATH, MEMBERS_PATH, JoinRefused, MemberListService, is_outdated, join
 from raftkv.server.members.rejoin import rejoin
 from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH
-from raftkv.server.runtime import Runtime
+from raftkv.server.process import listeners, open_files
+from raftkv.server.process import tuning as process_tuning
+from raftkv.server.process.systemd import Systemd
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.recovery.lost_writes import report_lost_writes
+from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.samples.service import SampleService
 from raftkv.server.services.activity import ActivityService
+from raftkv.server.settings.config import NodeConfig
 from raftkv.server.snapshots.receiver import SnapshotReceiver
-from raftkv.server.systemd import Systemd
-from raftkv.server.tls import NodeTls
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
 from raftkv.state.store import StateDamaged
 from raftkv.storage.data_dir import remove_node, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
-from raftkv.storage.etcd_dir import import_advice, refuse_etcd_dir
+from raftkv.storage.etcd.etcd_dir import import_advice, refuse_etcd_dir
 from raftkv.storage.set_aside import set_aside
 
 SHUTDOWN_GRACE_S = 5.0

@@ -15,11 +15,11 @@ from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState
 from raftkv.replica.leases.lessor import LeaseTimeLeft
-from raftkv.server.config import NodeConfig
 from raftkv.server.freshness import Freshness
-from raftkv.server.measures import Measures
+from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
+from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result

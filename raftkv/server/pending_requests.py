@@ -20,7 +20,7 @@ from raftkv.replica.proposals import PendingCommand
 from raftkv.replica.reads import PendingRead
 from raftkv.replica.replica import Replica
 from raftkv.server.errors import Executed, OutcomeHidden, OutOfService, RequestTimeout, TimeoutKind
-from raftkv.server.measures import Histogram, Measures
+from raftkv.server.observe.measures import Histogram, Measures
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
 

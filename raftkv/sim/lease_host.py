@@ -1,4 +1,4 @@
-"""The adapter between `LeaseManager` and a simulated node. `raftkv.server.lease_host` is its real counterpart.
+"""The adapter between `LeaseManager` and a simulated node. `raftkv.server.runtime.lease_host` is its real counterpart.
 
 `LeaseManager` is the production code that expires leases and client sessions. It reaches its node through the
 `LeaseHost` interface, which lets the simulator supply the messaging and the proposals.

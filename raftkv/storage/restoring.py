@@ -23,12 +23,12 @@ from pathlib import Path
 
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
-from raftkv.storage.backup import Backup
 from raftkv.storage.data_dir import check_reachable
 from raftkv.storage.errors import StoreOccupied
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_opening import FIRST_STATE_NAME
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.opening import FIRST_STATE_NAME
+from raftkv.storage.log.store import LogStore
+from raftkv.storage.snapshots.backup import Backup
 from raftkv.storage.state_store import StateStore
 
 ConvertState = Callable[[StateStore], tuple[Index, Term]]

@@ -29,8 +29,8 @@ from typing import Any
 
 from raftkv.file_sync import sync_descriptor
 from raftkv.storage.data_dir import node_files
-from raftkv.storage.engine import is_locked
 from raftkv.storage.errors import StoreUnusable
+from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.watermark import sync_directory
 

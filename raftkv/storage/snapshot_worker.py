@@ -23,10 +23,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final
 
-from raftkv.storage.keys import pack_meta, unpack_meta
-from raftkv.storage.received_file import build_state
-from raftkv.storage.snapshots import write_file
-from raftkv.storage.state_copy import CopyContent, opened_copy
+from raftkv.storage.log.keys import pack_meta, unpack_meta
+from raftkv.storage.snapshots.files import write_file
+from raftkv.storage.snapshots.received_file import build_state
+from raftkv.storage.snapshots.state_copy import CopyContent, opened_copy
 
 _STDIN, _STDOUT = 0, 1  # file descriptors
 

@@ -37,12 +37,19 @@ from pathlib import Path
 from google_crc32c import value as crc32c
 
 from raftkv.file_sync import sync_descriptor, sync_directory
-from raftkv.storage._leveldb import leveldb
-from raftkv.storage.engine import AFTER_EVERY_KEY, Engine, EngineOptions, error_text, is_locked, verified_records
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, CorruptRecord, StoreDamaged
-from raftkv.storage.key_filter import KeyFilter
-from raftkv.storage.keys import CRC_RESIDUE
-from raftkv.storage.leveldb_files import log_files, repair_manifest, repair_unsynced_tail
+from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.engine import (
+    AFTER_EVERY_KEY,
+    Engine,
+    EngineOptions,
+    error_text,
+    is_locked,
+    verified_records,
+)
+from raftkv.storage.leveldb.files import log_files, repair_manifest, repair_unsynced_tail
+from raftkv.storage.leveldb.key_filter import KeyFilter
+from raftkv.storage.log.keys import CRC_RESIDUE
 
 STATE_OPTIONS = EngineOptions(
     # Twice LevelDB's default, which halves the number of flushes and merges. This makes a put 7% cheaper and costs 5 MB

@@ -19,10 +19,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from raftkv.storage import keys
-from raftkv.storage._leveldb import leveldb
 from raftkv.storage.data_dir import check_reachable
-from raftkv.storage.engine import Engine, error_text
 from raftkv.storage.errors import (
     CorruptRecord,
     StoreDamaged,
@@ -31,10 +28,13 @@ from raftkv.storage.errors import (
     StoreLocked,
     StoreUnusable,
 )
-from raftkv.storage.keys import BadRecord, Identity
-from raftkv.storage.leveldb_files import find_torn_write, repair_manifest
-from raftkv.storage.log_opening import watermark_path
-from raftkv.storage.log_store import LOG_OPTIONS, LogStore
+from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.engine import Engine, error_text
+from raftkv.storage.leveldb.files import find_torn_write, repair_manifest
+from raftkv.storage.log import keys
+from raftkv.storage.log.keys import BadRecord, Identity
+from raftkv.storage.log.opening import watermark_path
+from raftkv.storage.log.store import LOG_OPTIONS, LogStore
 from raftkv.storage.watermark import Watermark
 
 # The advice for the operator in error messages.

@@ -3,7 +3,7 @@
 import sys
 
 from raftkv.__main__ import main
-from raftkv.storage.engine import Engine
+from raftkv.storage.leveldb.engine import Engine
 
 batch, write = Engine.batch, Engine.write
 Engine.batch = lambda self, *, sync: batch(self, sync=False)  # type: ignore[method-assign]

@@ -20,10 +20,10 @@ import raftkv
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmResponse
 from raftkv.local import LocalCluster
-from raftkv.server.config import address_of
+from raftkv.server.settings.config import address_of
 from raftkv.state.commands import CommandKind
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import mark, unreported
 from raftkv.storage.watermark import Watermark
 from tests.integration.test_lost_disks import Factory, data_of, facts

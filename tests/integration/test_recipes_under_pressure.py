@@ -35,9 +35,9 @@ from raftkv.recipes import (
     Step,
     blocking,
     follow,
-    leader_task,
     once,
 )
+from raftkv.recipes.coordination import leader_task
 from tests.integration.nodes import Nodes
 
 pytestmark = pytest.mark.integration

@@ -9,7 +9,7 @@ import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
-from raftkv.storage._leveldb import leveldb
+from raftkv.storage.leveldb.binding import leveldb
 
 pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 

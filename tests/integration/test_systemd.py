@@ -51,7 +51,7 @@ def test_a_node_is_ready_only_when_its_cluster_is(manager, tmp_path, monkeypatch
 
 
 def run(address, then=""):
-    program = f"from raftkv.server.systemd import Systemd; systemd = Systemd(); systemd.on_stopping(); {then}"
+    program = f"from raftkv.server.process.systemd import Systemd; systemd = Systemd(); systemd.on_stopping(); {then}"
     environment = {**os.environ, "NOTIFY_SOCKET": address}
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
 

@@ -8,9 +8,9 @@ import ssl
 from raftkv import TLS
 from raftkv.chaos import scenario
 from raftkv.chaos.run import Run
-from raftkv.cli.chaos import _remote_cluster
-from raftkv.cli.options import Settings
-from raftkv.cli.tls import TLSSettings
+from raftkv.cli.common.options import Settings
+from raftkv.cli.common.tls import TLSSettings
+from raftkv.cli.local.chaos import _remote_cluster
 from raftkv.local.certificates import Authority
 
 EMPTY_SETTINGS_FRAME = bytes.fromhex("000000040000000000")

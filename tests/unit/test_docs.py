@@ -14,10 +14,12 @@ import click
 import pytest
 
 import raftkv
-from raftkv.cli import cli, environment, etcd_flags
+from raftkv.cli import cli
+from raftkv.cli.common import environment
+from raftkv.cli.node import etcd_flags
 from raftkv.replica.admission import standing
-from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
+from raftkv.server.settings.config import NodeConfig
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])

@@ -12,9 +12,9 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from raftkv.cli import node as node_command
+from raftkv.cli.node import command as node_command
 from raftkv.server import node
-from raftkv.server.config import NodeConfig
+from raftkv.server.settings.config import NodeConfig
 from tests import places
 from tests.places import Start
 

@@ -21,8 +21,6 @@ Most classes here wrap the asyncio class of the same name, and run it in the cli
 
 from __future__ import annotations
 
-from raftkv.recipes.attempt import Attempt
-from raftkv.recipes.base_cache import CacheStats
 from raftkv.recipes.blocking.cache import Cache, KeyCache
 from raftkv.recipes.blocking.coordination import (
     Barrier,
@@ -46,18 +44,20 @@ from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.saga import Saga
-from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
-from raftkv.recipes.codec import Codec
-from raftkv.recipes.deadlines import TimeIsUp, deadline, time_left
-from raftkv.recipes.event_log import LogEvent, VersionConflict
-from raftkv.recipes.event_snapshots import LogState
+from raftkv.recipes.caches.base_cache import CacheStats
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
-from raftkv.recipes.idempotency import current_attempt
 from raftkv.recipes.ids import IdParts
-from raftkv.recipes.retrying import retry
-from raftkv.recipes.safe_mode import SafeMode
-from raftkv.recipes.saga.state import SagaEntry, SagaState
-from raftkv.recipes.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
+from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
+from raftkv.recipes.resilience.deadlines import TimeIsUp, deadline, time_left
+from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.safe_mode import SafeMode
+from raftkv.recipes.support.codec import Codec
+from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.recipes.workflows.event_log import LogEvent, VersionConflict
+from raftkv.recipes.workflows.event_snapshots import LogState
+from raftkv.recipes.workflows.idempotency import current_attempt
+from raftkv.recipes.workflows.saga.state import SagaEntry, SagaState
+from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
 
 __all__ = [
     "Attempt",

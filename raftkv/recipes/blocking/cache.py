@@ -21,11 +21,11 @@ from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
-from raftkv.recipes import cache, key_cache
-from raftkv.recipes.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.blocking.context_adapter import blocking_context
-from raftkv.recipes.cache_entries import V
-from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.caches import cache, key_cache
+from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
+from raftkv.recipes.caches.cache_entries import V
+from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 T = TypeVar("T")
 THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache

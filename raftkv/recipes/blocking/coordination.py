@@ -40,7 +40,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import LeaseArg, Text  # `Text` is `str | bytes`
 from raftkv.client.options import Default, Duration, TimeoutArg
 from raftkv.client.txn import Op
-from raftkv.recipes import (
+from raftkv.recipes.coordination import (
     barrier,
     counter,
     double_barrier,
@@ -52,11 +52,11 @@ from raftkv.recipes import (
     scheduled_task,
     semaphore,
 )
-from raftkv.recipes import priority_queue as priority_queues
-from raftkv.recipes.names import Named
-from raftkv.recipes.recipe_lock import RecipeLock
-from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
-from raftkv.recipes.timetables import timetable
+from raftkv.recipes.coordination import priority_queue as priority_queues
+from raftkv.recipes.coordination.recipe_lock import RecipeLock
+from raftkv.recipes.coordination.timetables import timetable
+from raftkv.recipes.support.names import Named
+from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")

@@ -14,12 +14,12 @@ from typing import Any, TypeVar
 from raftkv.client import Client, Guard
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # str or bytes
-from raftkv.recipes import event_log
-from raftkv.recipes.attempt import Attempt
-from raftkv.recipes.codec import Codec  # anything with `dumps` and `loads`
-from raftkv.recipes.event_log import VERSION_MAX, LogEvent
-from raftkv.recipes.event_snapshots import LogState
-from raftkv.recipes.sync_async_checks import check_client, check_synchronous
+from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`
+from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
+from raftkv.recipes.workflows import event_log
+from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.recipes.workflows.event_log import VERSION_MAX, LogEvent
+from raftkv.recipes.workflows.event_snapshots import LogState
 
 StateT = TypeVar("StateT")
 

@@ -13,9 +13,9 @@ from typing import ParamSpec, TypeVar, cast
 from raftkv.client import Client
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
-from raftkv.recipes.codec import Codec
-from raftkv.recipes.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
-from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.support.codec import Codec
+from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.workflows.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -15,7 +15,7 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
 from raftkv.recipes import ids
-from raftkv.recipes.sync_async_checks import check_client
+from raftkv.recipes.support.sync_async_checks import check_client
 
 
 class Ids(Wrapper):

@@ -11,11 +11,12 @@ from raftkv.client import Client, KeyValue
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
-from raftkv.recipes import bulkhead, rate_limit, shared_breaker
 from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.blocking.coordination import BlockingHolding
-from raftkv.recipes.circuit_breaker import CircuitBreaker
-from raftkv.recipes.sync_async_checks import check_client
+from raftkv.recipes.coordination import bulkhead
+from raftkv.recipes.resilience import rate_limit, shared_breaker
+from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
+from raftkv.recipes.support.sync_async_checks import check_client
 
 
 class RateLimit(Wrapper):

@@ -22,15 +22,15 @@ from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import Text  # `Text` is `str | bytes`
 from raftkv.client.options import Duration
-from raftkv.recipes.deadlines import raise_if_expired, remaining_s
-from raftkv.recipes.names import check_count
-from raftkv.recipes.saga import saga
-from raftkv.recipes.saga.execution import STORE_RESULT_WAIT_S
-from raftkv.recipes.saga.saga import Resolution, SagaId
-from raftkv.recipes.saga.state import SagaState
-from raftkv.recipes.saga.steps import Step, StepAttempt
-from raftkv.recipes.shared_leases import in_background  # starts a task that may outlive its caller
-from raftkv.recipes.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
+from raftkv.recipes.support.names import check_count
+from raftkv.recipes.support.shared_leases import in_background  # starts a task that may outlive its caller
+from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.recipes.workflows.saga import saga
+from raftkv.recipes.workflows.saga.execution import STORE_RESULT_WAIT_S
+from raftkv.recipes.workflows.saga.saga import Resolution, SagaId
+from raftkv.recipes.workflows.saga.state import SagaState
+from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
 
 POLL_MAX_S: Final = 3600.0  # `SimpleQueue.get` rejects an infinite timeout
 

@@ -24,8 +24,8 @@ from raftkv._pb.kv_pb2 import TxnRequest
 from raftkv.rpc.methods import Context
 from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import RequestError
-from raftkv.server.jwt_settings import load_jwt_settings
 from raftkv.server.node_api import NodeApi
+from raftkv.server.settings.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
 from raftkv.state.commands import CommandKind, encode_as_user
 from raftkv.state.results import Refusal, RefusalCode, Refused, Result

@@ -19,8 +19,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftkv.server.errors import TooManyRequests
-from raftkv.server.limits import RETRY_AFTER_S
-from raftkv.server.token_buckets import TokenBuckets
+from raftkv.server.load.limits import RETRY_AFTER_S
+from raftkv.server.load.token_buckets import TokenBuckets
 
 CONNECTION_GUESSES = 5  # the size of bucket 1
 USER_GUESSES = 10  # the size of bucket 2

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv._pb.state_pb2 import StoredUser
-from raftkv.server.jwt_settings import JwtSettings
+from raftkv.server.settings.jwt_settings import JwtSettings
 from raftkv.state.auth import IDENTITY, AuthState
 
 CACHED_TOKENS_MAX = 20_000

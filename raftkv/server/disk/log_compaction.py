@@ -22,8 +22,8 @@ import structlog
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Index, SnapshotMeta
 from raftkv.replica.effects import Apply
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.settings.config import NodeConfig
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 
 MARK_INTERVAL_BYTES = 1 << 20

@@ -26,8 +26,8 @@ from typing import TypeVar
 
 from raftkv.raft.types import Entry, HardState
 from raftkv.replica.effects import Persist
-from raftkv.server.measures import Histogram
-from raftkv.storage.log_store import LogStore
+from raftkv.server.observe.measures import Histogram
+from raftkv.storage.log.store import LogStore
 
 T = TypeVar("T")
 

@@ -24,20 +24,20 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
-from raftkv.server.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
+from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_opening import log_has_members, watermark_path
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.leveldb.table_mapping import use_up_mappings
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.opening import log_has_members, watermark_path
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import REJOINING_FILE, newest_facts
 from raftkv.storage.state_store import StateStore
-from raftkv.storage.table_mapping import use_up_mappings
 from raftkv.storage.watermark import Watermark
 
 EXIT_FATAL = 70

@@ -27,11 +27,11 @@ from typing import Final
 import structlog
 
 from raftkv._pb.kv_pb2 import CompactionRequest
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import RequestError
-from raftkv.server.limits import stored_results_max
-from raftkv.server.retention import AutoCompaction, parse_retention
+from raftkv.server.load.limits import stored_results_max
+from raftkv.server.settings.config import NodeConfig
+from raftkv.server.settings.retention import AutoCompaction, parse_retention
 from raftkv.server.tasks import Spawn, to_thread_uncancellable
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX

@@ -19,8 +19,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.raft.types import Index, NodeId
-from raftkv.server.config import NodeConfig
 from raftkv.server.pending_requests import Waiter
+from raftkv.server.settings.config import NodeConfig
 
 PAUSE_S: Final = 1.0
 """The pause between two reads."""

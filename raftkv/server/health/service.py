@@ -23,7 +23,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 
 from raftkv.rpc.methods import Context, MethodServer
 from raftkv.rpc.shares import Shares
-from raftkv.server.parsing import request_parser
+from raftkv.server.settings.parsing import request_parser
 from raftkv.state.responses import field_header
 
 STOPPING = "stopping"  # the reason for NOT_SERVING during shutdown

@@ -34,11 +34,11 @@ from raftkv.raft.types import Role
 from raftkv.rpc.server import Server
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.http.connection import HttpConnection, HttpRequest
-from raftkv.server.measures import Durations, Histogram
-from raftkv.server.runtime import Runtime
+from raftkv.server.observe.measures import Durations, Histogram
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.services import Services
 from raftkv.server.services.maintenance import ETCD_VERSION
-from raftkv.server.tls import NodeTls
 from raftkv.state.results import RefusalCode
 
 _BUCKET_BOUNDS: Final = (*map(str, Histogram.bounds), "+Inf")

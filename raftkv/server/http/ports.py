@@ -6,15 +6,15 @@ from dataclasses import replace
 from typing import Final
 
 from raftkv.rpc.server import Server
-from raftkv.server import listeners
 from raftkv.server.http import probes  # serves /version, /health, /livez and /readyz
 from raftkv.server.http.connection import Handler
 from raftkv.server.http.gateway import Gateway
 from raftkv.server.http.metrics import Metrics
 from raftkv.server.http.router import HttpRouter
-from raftkv.server.runtime import Runtime
+from raftkv.server.process import listeners
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.services import Services
-from raftkv.server.tls import NodeTls
 from raftkv.user_text import split_list
 
 METRICS_CONNECTIONS_MAX: Final = 16

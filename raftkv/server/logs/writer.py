@@ -33,9 +33,9 @@ from typing import Any
 
 import structlog
 
-from raftkv.server.config import NodeConfig
 from raftkv.server.logs import exceptions
-from raftkv.server.tracing import add_trace_id
+from raftkv.server.observe.tracing import add_trace_id
+from raftkv.server.settings.config import NodeConfig
 
 LINE_BYTES_MAX = 16_000
 """Docker splits lines at 16 KiB, and some other log collectors drop lines of that length."""

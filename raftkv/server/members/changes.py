@@ -37,7 +37,6 @@ from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.raft.errors import InvalidConfChange, NotLeader
 from raftkv.raft.types import NODE_ID_MAX, ConfChange, ConfChangeKind
 from raftkv.replica.admission.standing import OTHER_HISTORY
-from raftkv.server.config import ADVERTISED_MAX, NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.server.errors import (
     InvalidField,
     InvalidMemberUrls,
@@ -53,6 +52,7 @@ from raftkv.server.errors import (
     WrongVersion,
 )
 from raftkv.server.node_api import MemberInfo, NodeApi, fill_header
+from raftkv.server.settings.config import ADVERTISED_MAX, NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.state.commands import CommandKind, context_with_command
 from raftkv.state.results import Refusal, Refused
 

@@ -17,11 +17,11 @@ from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import ROLLBACK_LEVEL
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import RECONNECT_MAX_S, Peers
+from raftkv.server.settings.config import NodeConfig
 from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside
 

@@ -32,7 +32,6 @@ from raftkv._pb.cluster_pb2 import (
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
-from raftkv.server.config import NodeConfig, address_of
 from raftkv.server.disk.node_storage import JoinInfo
 from raftkv.server.errors import NoLeader, RequestError
 from raftkv.server.grpc_errors import status_for_error
@@ -41,7 +40,8 @@ from raftkv.server.members.changes import MemberChanges
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
 from raftkv.server.peers.links import DIAL_TIMEOUT_S
-from raftkv.server.tls import NodeTls
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings.config import NodeConfig, address_of
 from raftkv.state.results import Refusal, RefusalCode, Refused
 
 MEMBERS_PATH: Final = "/raftkv.v1.Peer/Members"

@@ -24,7 +24,7 @@ from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.server.tracing import TraceReply, TraceRequest
+from raftkv.server.observe.tracing import TraceReply, TraceRequest
 from raftkv.state.commands import Command
 
 PeerMessage = (

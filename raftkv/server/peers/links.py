@@ -23,7 +23,7 @@ from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial, dial
-from raftkv.server.measures import LinkMeasures
+from raftkv.server.observe.measures import LinkMeasures
 from raftkv.server.peers import codec  # converts messages to and from protobuf
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.greeting import from_status, to_headers

@@ -21,9 +21,9 @@ from itertools import chain
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, Index, Term
-from raftkv.server.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
+from raftkv.server.settings.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
 from raftkv.state.etcd_buckets import Converted as Converted
 from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
 from raftkv.state.keys import StateHeader
@@ -36,13 +36,13 @@ from raftkv.state.restoring import (
     summarize,
 )
 from raftkv.state.store import StateDamaged
-from raftkv.storage.backup import ShowProgress, open_backup
-from raftkv.storage.bolt import BoltWriter, is_etcd_snapshot, open_etcd_snapshot
-from raftkv.storage.engine import error_text
 from raftkv.storage.errors import NodeFatal, SnapshotFailed, StoreUnusable
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_opening import FIRST_STATE_NAME
+from raftkv.storage.etcd.bolt import BoltWriter, is_etcd_snapshot, open_etcd_snapshot
+from raftkv.storage.leveldb.engine import error_text
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.restoring import copy_owner, create_log, new_data_dir, restore_data_dir
+from raftkv.storage.snapshots.backup import ShowProgress, open_backup
 from raftkv.storage.state_store import StateStore
 
 

@@ -29,11 +29,11 @@ from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
 from raftkv.storage import store_identity
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreUnusable
-from raftkv.storage.etcd_dir import refuse_etcd_dir
-from raftkv.storage.log_opening import watermark_path
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.etcd.etcd_dir import refuse_etcd_dir
+from raftkv.storage.log.opening import watermark_path
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import read_facts
-from raftkv.storage.snapshots import DISK_RESERVE_BYTES
+from raftkv.storage.snapshots.files import DISK_RESERVE_BYTES
 from raftkv.storage.state_store import StateStore
 from raftkv.storage.surviving import RECOVERY_ADVICE, Survivor, errors_naming_original, lock_survivor
 

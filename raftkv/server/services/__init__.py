@@ -18,7 +18,6 @@ from raftkv.rpc.methods import MethodServer
 from raftkv.server.auth.access import Access
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.node_api import NodeApi
-from raftkv.server.parsing import request_parser
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.auth import AuthService
 from raftkv.server.services.background_reads import BackgroundReads
@@ -34,6 +33,7 @@ from raftkv.server.services.prefix_quotas import PrefixQuotaService
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session import SessionService
 from raftkv.server.services.watch import WatchService
+from raftkv.server.settings.parsing import request_parser
 from raftkv.server.watch.hub import WatchHub
 
 HEALTH_NAME = "grpc.health.v1.Health"

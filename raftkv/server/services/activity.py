@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, Callable
 
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket
 from raftkv.raft.types import NodeId
-from raftkv.server.activity import Activity, Subscription
 from raftkv.server.auth.access import Access
-from raftkv.server.measures import Histogram, Measures
 from raftkv.server.node_api import NodeApi, fill_header
+from raftkv.server.observe.activity import Activity, Subscription
+from raftkv.server.observe.measures import Histogram, Measures
 from raftkv.server.services.methods import Context, Service, ServiceMethod
 
 INTERVAL_S = 0.1  # the interval between reports

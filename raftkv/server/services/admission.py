@@ -17,12 +17,12 @@ from raftkv._pb.session_pb2 import SessionError
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
-from raftkv.server.config import NodeConfig
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import ErrorStatus, status_for_error
-from raftkv.server.limits import RETRY_AFTER_S, Inflight, InflightShare
+from raftkv.server.load.limits import RETRY_AFTER_S, Inflight, InflightShare
+from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.services import budgets
-from raftkv.server.token_buckets import TokenBuckets
+from raftkv.server.settings.config import NodeConfig
 
 
 class RateLimiter:

@@ -18,7 +18,7 @@ from raftkv._pb.state_pb2 import AuthChange, StoredUser
 from raftkv.server.auth.access import Access, Caller, RequiredLogin, refusal_error, try_to_catch_up
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.errors import AuthFailed, AuthNotEnabled, InvalidField, NoLeader, PermissionNotGiven, RoleNameEmpty
-from raftkv.server.limits import request_limits
+from raftkv.server.load.limits import request_limits
 from raftkv.server.node_api import NodeApi, encode_response
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.services.restrictions import propose_restriction

@@ -26,8 +26,8 @@ from raftkv._pb.election_pb2 import (
 )
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import LeaderNotGiven, NobodyElected, NotElected
+from raftkv.server.load.pools import CallPool
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.pools import CallPool
 from raftkv.server.services.lock_queue import KeyGone, LockQueue, queue_key_range
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
 from raftkv.server.watch.buffers import HistoryGone

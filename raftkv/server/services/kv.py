@@ -36,7 +36,7 @@ from raftkv.server.errors import (
     TimeoutKind,
     TooManyRequests,
 )
-from raftkv.server.limits import request_limits
+from raftkv.server.load.limits import request_limits
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of

@@ -40,9 +40,9 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.errors import WrongVersion
-from raftkv.server.limits import request_limits
+from raftkv.server.load.limits import request_limits
+from raftkv.server.load.pools import ReplicatedPool
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.pools import ReplicatedPool
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, Stream, deadline_of
 from raftkv.server.services.quota import StorageQuota

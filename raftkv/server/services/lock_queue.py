@@ -59,9 +59,9 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv.lock_keys import is_contender
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import InvalidField, NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
-from raftkv.server.limits import request_limits
+from raftkv.server.load.limits import request_limits
+from raftkv.server.load.pools import CallPool, ReplicatedPool
 from raftkv.server.node_api import NodeApi
-from raftkv.server.pools import CallPool, ReplicatedPool
 from raftkv.server.services.background_reads import LOOP_COST_MAX, BackgroundReads
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener

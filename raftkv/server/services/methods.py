@@ -27,13 +27,13 @@ from raftkv.rpc.server import OverloadCheck
 from raftkv.server.auth.access import Access, RequiredLogin, token_of
 from raftkv.server.errors import DeadlineExceeded, NoLeader, OutOfService
 from raftkv.server.grpc_errors import ErrorStatus, abort, status_for_error
-from raftkv.server.limits import Inflight, unlimited_inflight
-from raftkv.server.measures import Histogram
+from raftkv.server.load.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
+from raftkv.server.observe.measures import Histogram
+from raftkv.server.observe.tracing import RequestTrace, current_trace
 from raftkv.server.services.admission import Admission, RateLimiter, build_rejection
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.streams import Stream, Streams
-from raftkv.server.tracing import RequestTrace, current_trace
 from raftkv.state.results import Refused
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal

@@ -14,7 +14,7 @@ import asyncio
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
-from raftkv.server.limits import Inflight, stored_results_max
+from raftkv.server.load.limits import Inflight, stored_results_max
 from raftkv.server.node_api import NodeApi
 from raftkv.state.commands import CommandKind
 

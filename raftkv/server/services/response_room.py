@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes
 from raftkv.rpc.methods import Context
 from raftkv.server.errors import TooManyRequests
-from raftkv.server.pools import RETRY_AFTER_S, CallPool
+from raftkv.server.load.pools import RETRY_AFTER_S, CallPool
 
 WAIT_S_MAX = 60.0
 

@@ -20,9 +20,9 @@ from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, RequiredLogin, refusal_error
 from raftkv.server.errors import InvalidField, NoSpace
-from raftkv.server.limits import Inflight, unlimited_inflight
+from raftkv.server.load.limits import Inflight, unlimited_inflight
+from raftkv.server.load.pools import UNKNOWN_OUTCOME_S, ReplicatedPool
 from raftkv.server.node_api import NodeApi
-from raftkv.server.pools import UNKNOWN_OUTCOME_S, ReplicatedPool
 from raftkv.server.services.admission import Admission
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.kv import KVService

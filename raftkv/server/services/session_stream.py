@@ -47,14 +47,14 @@ from raftkv.server.errors import (
     TooManyRequests,
 )
 from raftkv.server.grpc_errors import status_for_error
-from raftkv.server.limits import Inflight, unlimited_inflight
-from raftkv.server.measures import Durations
+from raftkv.server.load.limits import Inflight, unlimited_inflight
 from raftkv.server.node_api import NodeApi
+from raftkv.server.observe.measures import Durations
+from raftkv.server.observe.tracing import RequestTrace
 from raftkv.server.services.admission import Admission, RateLimiter, build_rejection, to_session_error
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.budgets import MESSAGE_COST
 from raftkv.server.services.methods import DEADLINE_MARGIN_S, MethodCounts, Stream
-from raftkv.server.tracing import RequestTrace
 from raftkv.state.responses import field_header
 from raftkv.state.results import Outline, Result
 from raftkv.state.store import StateDamaged

@@ -20,14 +20,14 @@ from functools import partial
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
-from raftkv.server.config import MIB
 from raftkv.server.grpc_errors import REFUSALS  # the gRPC code and message for each kind of `Refused` error
-from raftkv.server.limits import request_limits
+from raftkv.server.load.limits import request_limits
+from raftkv.server.load.pools import CallPool
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.pools import CallPool
 from raftkv.server.services.admission import Admission, RateLimiter
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
+from raftkv.server.settings.config import MIB
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import key_interval

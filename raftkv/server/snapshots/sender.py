@@ -27,8 +27,8 @@ from raftkv.server.tasks import Spawn, in_stoppable_thread, to_thread_uncancella
 from raftkv.state.keys import STATE_KEY
 from raftkv.storage.data_dir import COPY_NAME
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
-from raftkv.storage.state_copy import StateCopy
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.state_copy import StateCopy
 
 
 class OnSent(Protocol):

@@ -38,9 +38,9 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.peers import codec
 from raftkv.server.tasks import to_thread_uncancellable
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.snapshot_assembly import AssembledSnapshot, Want
-from raftkv.storage.snapshot_format import Records
-from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile
+from raftkv.storage.snapshots.assembly import AssembledSnapshot, Want
+from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile
+from raftkv.storage.snapshots.format import Records
 
 CHUNK_BYTES: Final = 256 << 10
 """The maximum amount of snapshot data in one message."""

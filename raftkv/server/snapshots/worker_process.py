@@ -19,9 +19,9 @@ import structlog
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import SnapshotFailed, SyncFailed, WriteFailed
-from raftkv.storage.keys import pack_meta, unpack_meta
-from raftkv.storage.received_file import build_state
-from raftkv.storage.state_copy import StateCopy
+from raftkv.storage.log.keys import pack_meta, unpack_meta
+from raftkv.storage.snapshots.received_file import build_state
+from raftkv.storage.snapshots.state_copy import StateCopy
 
 _MODULE: Final = "raftkv.storage.snapshot_worker"
 _ERROR_TYPES_BY_NAME: Final = {

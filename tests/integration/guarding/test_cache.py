@@ -14,11 +14,11 @@ import pytest
 from raftkv import AsyncClient, Client, Closed, ConfigError, QuotaExceeded, RequestTooLarge, Unavailable
 from raftkv.local import LocalCluster
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
-from raftkv.recipes import base_cache
 from raftkv.recipes.blocking import cache as blocking
-from raftkv.recipes.cache import Cache
-from raftkv.recipes.deadlines import TimeIsUp
-from raftkv.recipes.key_cache import KeyCache
+from raftkv.recipes.caches import base_cache
+from raftkv.recipes.caches.cache import Cache
+from raftkv.recipes.caches.key_cache import KeyCache
+from raftkv.recipes.resilience.deadlines import TimeIsUp
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.test_coordination_etcd import until
 from tests.integration.workflows.faults import is_closed_after_a_fork

@@ -14,12 +14,12 @@ import pytest
 from raftkv import AsyncClient, BreakerConfig, BreakerState, Client, ConfigError, DeadlineExceeded, Overloaded
 from raftkv.local import LocalCluster
 from raftkv.local.faults.proxy import Conditions, Proxy
-from raftkv.recipes import rate_limit
 from raftkv.recipes.blocking import limits as blocking
-from raftkv.recipes.bulkhead import Bulkhead
-from raftkv.recipes.circuit_breaker import CircuitBreaker
-from raftkv.recipes.rate_limit import RateLimit
-from raftkv.recipes.shared_breaker import share_breaker
+from raftkv.recipes.coordination.bulkhead import Bulkhead
+from raftkv.recipes.resilience import rate_limit
+from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
+from raftkv.recipes.resilience.rate_limit import RateLimit
+from raftkv.recipes.resilience.shared_breaker import share_breaker
 from tests.integration.guarding.conftest import StartWorker, eventually, kill, only_raftkv
 from tests.integration.guarding.worker import BURST, RATE
 from tests.integration.test_coordination_etcd import until

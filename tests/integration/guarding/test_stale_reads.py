@@ -13,9 +13,9 @@ from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import RANGE
 from raftkv.local import LocalCluster
-from raftkv.recipes.deadlines import time_left
-from raftkv.recipes.retrying import retry
-from raftkv.recipes.safe_mode import SafeMode
+from raftkv.recipes.resilience.deadlines import time_left
+from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.safe_mode import SafeMode
 from tests.integration.released import Release
 
 pytestmark = pytest.mark.integration

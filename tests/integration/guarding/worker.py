@@ -11,7 +11,7 @@ from pathlib import Path
 from raftkv import BreakerConfig, Client
 from raftkv.recipes.blocking.cache import Cache
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
-from raftkv.recipes.circuit_breaker import CircuitBreaker
+from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 
 RATE, BURST = 200, 100
 

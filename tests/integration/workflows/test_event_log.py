@@ -9,7 +9,8 @@ from datetime import UTC, datetime
 import pytest
 
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, LockLost, RequestTooLarge
-from raftkv.recipes import EventLog, LogEvent, LogState, VersionConflict, blocking, event_log
+from raftkv.recipes import EventLog, LogEvent, LogState, VersionConflict, blocking
+from raftkv.recipes.workflows import event_log
 from tests.integration.workflows.faults import lose_answers
 
 pytestmark = pytest.mark.integration

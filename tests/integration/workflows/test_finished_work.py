@@ -50,7 +50,7 @@ async def test_close_stores_the_answer_of_a_cancelled_call(client: AsyncClient, 
 async def test_a_step_that_finishes_after_the_deadline_runs_once(
     client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftkv.recipes.saga.execution.STORE_RESULT_WAIT_S", 30)
+    monkeypatch.setattr("raftkv.recipes.workflows.saga.execution.STORE_RESULT_WAIT_S", 30)
     attempts = []
 
     def block_the_loop(attempt: StepAttempt) -> None:

@@ -71,7 +71,7 @@ async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> 
         with pytest.MonkeyPatch.context() as patch:
             # The clock stands still in the block, so that the deadline passes after it even on a busy machine.
             now = time.monotonic()
-            for module in ("raftkv.client.deadline_scope", "raftkv.recipes.deadlines"):
+            for module in ("raftkv.client.deadline_scope", "raftkv.recipes.resilience.deadlines"):
                 patch.setattr(f"{module}.time", SimpleNamespace(monotonic=lambda: now))
             with deadline(0.3, interrupt=True):
                 waiting = asyncio.ensure_future(anext(watch))

@@ -14,7 +14,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, InvalidRequest, Key, LockLost, LockTimeout, Put
 from raftkv.client.calls.context import ClientContext
 from raftkv.recipes import blocking, current_attempt, once
-from raftkv.recipes.shared_leases import _worker_leases
+from raftkv.recipes.support.shared_leases import _worker_leases
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, DeadlineExceeded, Key, Put
 from raftkv.recipes import NeedsPerson, Saga, Step, StepAttempt, StepRefused, TimeIsUp, blocking, deadline, time_left
-from raftkv.recipes.saga.execution import TAKEOVERS_MAX
+from raftkv.recipes.workflows.saga.execution import TAKEOVERS_MAX
 from tests.integration.workflows.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration

@@ -20,14 +20,16 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv._pb import common_pb2, lease_pb2
-from raftkv.cli import cli, lease_renewal, watch_exec
-from raftkv.cli.child import Child
-from raftkv.cli.guards import GuardType
-from raftkv.cli.options import Duration, LeaseId, Settings, TimeToLive
+from raftkv.cli import cli
+from raftkv.cli.common.child import Child
+from raftkv.cli.common.options import Duration, LeaseId, Settings, TimeToLive
+from raftkv.cli.coordination import lease_renewal
+from raftkv.cli.keys import watch_exec
+from raftkv.cli.keys.guards import GuardType
+from raftkv.cli.keys.txn import operation
+from raftkv.cli.keys.watch import watch
+from raftkv.cli.keys.watch_runner import show
 from raftkv.cli.signals import Interrupted, Signals
-from raftkv.cli.txn import operation
-from raftkv.cli.watch import watch
-from raftkv.cli.watch_runner import show
 from raftkv.client import Guard
 
 NOWHERE = ["--endpoints", "127.0.0.1:1", "--timeout", "300ms"]

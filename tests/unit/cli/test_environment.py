@@ -6,9 +6,9 @@ import os
 
 import pytest
 
-from raftkv.cli.environment import find_suspects, misspelling_warnings, unquote_values
-from raftkv.cli.etcd_settings import flag_of_variable
-from raftkv.cli.node import _SETTINGS
+from raftkv.cli.common.environment import find_suspects, misspelling_warnings, unquote_values
+from raftkv.cli.node.command import _SETTINGS
+from raftkv.cli.node.etcd_settings import flag_of_variable
 
 MEMBERS = "n1=a:1,n2=b:1"
 

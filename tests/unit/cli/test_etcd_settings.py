@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from raftkv.cli import etcd_flags
-from raftkv.cli.node import command
+from raftkv.cli.node import etcd_flags
+from raftkv.cli.node.command import command
 from raftkv.replica.corruption_check import ROUND_PAUSE_S
 from raftkv.server import node
 

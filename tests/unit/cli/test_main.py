@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import cli
-from raftkv.cli.options import Settings, client_command, client_options, output_option, resolve_output_format
-from raftkv.cli.tls import PARAMETERS, resolve_tls_settings
+from raftkv.cli.common.options import Settings, client_command, client_options, output_option, resolve_output_format
+from raftkv.cli.common.tls import PARAMETERS, resolve_tls_settings
 
 HEAVY = (
     "grpc",
@@ -199,7 +199,7 @@ def test_when_tls_is_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 def test_where_endpoints_come_from(
     arguments: list[str], variables: dict[str, str], endpoint: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from raftkv.cli.options import TLS_PARAMETERS, resolve_endpoints_and_tls
+    from raftkv.cli.common.options import TLS_PARAMETERS, resolve_endpoints_and_tls
 
     for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"):
         monkeypatch.delenv(name, raising=False)

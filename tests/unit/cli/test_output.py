@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import cluster_pb2, kv_pb2
-from raftkv.cli import cluster_upgrade, output
-from raftkv.cli.cluster import _tail, format_log_line, status_table_lines
-from raftkv.cli.fields import quoted
-from raftkv.cli.ranges import parse_key_range
+from raftkv.cli.common.ranges import parse_key_range
+from raftkv.cli.local import cluster_upgrade
+from raftkv.cli.local.cluster import _tail, format_log_line, status_table_lines
+from raftkv.cli.printing import output
+from raftkv.cli.printing.fields import quoted
 from raftkv.local.status import NodeRow
 
 

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli import catch_up_progress, progress
+from raftkv.cli.local import catch_up_progress
+from raftkv.cli.printing import progress
 from raftkv.local.status import NodeRow
 
 CLEAR = "\r\x1b[K"

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.node import command as node
+from raftkv.cli.node.command import command as node
 from raftkv.state.restoring import BUMP_MIN
 from raftkv.storage.set_aside import mark, set_aside
 from tests.unit.cli.test_restore import run

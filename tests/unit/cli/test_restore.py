@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli import restore
+from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
 from raftkv.state.restoring import BUMP_MIN

@@ -8,7 +8,7 @@ import click
 import pytest
 
 from raftkv._pb import kv_pb2
-from raftkv.cli.txn import comparison, operation, read_txn, words
+from raftkv.cli.keys.txn import comparison, operation, read_txn, words
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.cluster import code_origin
+from raftkv.cli.local.cluster import code_origin
 from raftkv.local import LocalClusterError
 from raftkv.local.node_code import CodeOrigin
 

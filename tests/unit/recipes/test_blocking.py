@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConfigError, recipes
 from raftkv.recipes import blocking
-from raftkv.recipes.recipe_lock import RecipeLock
+from raftkv.recipes.coordination.recipe_lock import RecipeLock
 from tests.unit.client.twins import check_twins
 
 LINE = {"claim_of", "item", "obtain"}  # between a queue and its claims

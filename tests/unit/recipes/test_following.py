@@ -11,7 +11,8 @@ import pytest
 
 from raftkv.client import Closed, Delete, Put, RangeResult, Unavailable
 from raftkv.client.txn import Branches
-from raftkv.recipes import FollowedKeys, follow, following
+from raftkv.recipes import FollowedKeys, follow
+from raftkv.recipes.coordination import following
 from tests.unit.recipes.store import FakeClient, Store
 
 Make = Callable[[], FakeClient]

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from raftkv import BreakerConfig, BreakerState, ConfigError, OutcomeUnknown, Overloaded, Retry, Unavailable
-from raftkv.recipes import circuit_breaker, deadlines, retrying, safe_mode
-from raftkv.recipes.circuit_breaker import BreakerOpen, CircuitBreaker
-from raftkv.recipes.deadlines import TimeIsUp, deadline, time_left
-from raftkv.recipes.retrying import retry
-from raftkv.recipes.safe_mode import SafeMode
+from raftkv.recipes.resilience import circuit_breaker, deadlines, retrying, safe_mode
+from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
+from raftkv.recipes.resilience.deadlines import TimeIsUp, deadline, time_left
+from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.safe_mode import SafeMode
 
 QUICK = Retry(backoff_initial_s=0.001, attempts_max=3)
 

@@ -23,7 +23,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore
-from raftkv.recipes.recipe_lock import RecipeLock
+from raftkv.recipes.coordination.recipe_lock import RecipeLock
 from tests.unit.recipes.conftest import quiet
 from tests.unit.recipes.store import FakeClient, FakeLease, Store
 

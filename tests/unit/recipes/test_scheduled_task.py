@@ -12,8 +12,9 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.client import ConditionFailed, ConfigError, LockLost
-from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore, scheduled_task
-from raftkv.recipes.timetables import timetable
+from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
+from raftkv.recipes.coordination import scheduled_task
+from raftkv.recipes.coordination.timetables import timetable
 from tests.unit.recipes.conftest import quiet
 from tests.unit.recipes.store import FakeClient, Store
 

@@ -23,15 +23,16 @@ from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState, StoreRecord
 from raftkv.replica.leases.lessor import LeaseTimeLeft, Lessor
 from raftkv.replica.levels import FEATURE_LEVEL
-from raftkv.server import listeners, services
-from raftkv.server.config import NodeConfig
+from raftkv.server import services
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.service import HealthService
-from raftkv.server.measures import Measures
 from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
+from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
+from raftkv.server.process import listeners
+from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import Command, CommandKind, Group, groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.server.config import NodeConfig, cluster_id, member_id, parse_address, parse_initial_cluster
 from raftkv.server.errors import ConfigError
+from raftkv.server.settings.config import NodeConfig, cluster_id, member_id, parse_address, parse_initial_cluster
 
 THREE = {"n1": "127.0.0.1:2380", "n2": "127.0.0.1:2480", "n3": "127.0.0.1:2580"}
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.raft.config import RaftConfig
-from raftkv.server.idleness import HEARTBEAT_SLACK_TICKS, IDLE_AFTER_TICKS, SLEEP_TICKS_MAX, Idleness
+from raftkv.server.runtime.idleness import HEARTBEAT_SLACK_TICKS, IDLE_AFTER_TICKS, SLEEP_TICKS_MAX, Idleness
 from tests.unit.raft.harness import Cluster
 
 LEADER, FOLLOWER = 1, 2

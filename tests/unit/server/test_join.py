@@ -16,10 +16,10 @@ from raftkv.raft.types import ConfChange, ConfChangeKind
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
-from raftkv.server.config import NodeConfig
 from raftkv.server.members import join as joining
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, is_outdated, join
-from raftkv.server.tls import NodeTls
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import CommandKind, context_with_command
 from tests.unit.server.fake_node import FakeNode, until
 

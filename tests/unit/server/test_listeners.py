@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server import listeners
-from raftkv.server.config import NodeConfig
-from raftkv.server.listeners import BindError
+from raftkv.server.process import listeners
+from raftkv.server.process.listeners import BindError
+from raftkv.server.settings.config import NodeConfig
 from tests.ports import own_port
 
 

@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 
 from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.log_compaction import KEPT_LOG_FACTOR, LogCompaction
+from raftkv.server.settings.config import NodeConfig
 from raftkv.server.snapshots.sender import SnapshotSender
 
 ENTRY_BYTES = 1 << 20

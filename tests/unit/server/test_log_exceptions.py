@@ -25,7 +25,7 @@ from pathlib import Path
 import structlog
 from raftkv._pb import kv_pb2
 from raftkv.server.logs import writer
-from raftkv.server.config import NodeConfig
+from raftkv.server.settings.config import NodeConfig
 writer.setup(NodeConfig(name="n1", data_dir=Path("."), log_format=sys.argv[1], log_level="debug"))
 secret = "hun" + "ter2"
 class Request:

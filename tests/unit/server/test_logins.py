@@ -21,7 +21,7 @@ from raftkv.server.auth.guess_limits import ADDRESS_GUESSES, CONNECTION_GUESSES,
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
 from raftkv.server.errors import ConfigError, InvalidField, TooManyRequests
-from raftkv.server.jwt_settings import load_jwt_settings
+from raftkv.server.settings.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, AuthState
 from raftkv.state.store import MemoryStore
 

@@ -22,7 +22,7 @@ import logging, sys
 from pathlib import Path
 import structlog
 from raftkv.server.logs import writer
-from raftkv.server.config import NodeConfig
+from raftkv.server.settings.config import NodeConfig
 early = structlog.get_logger()  # as modules do when they are imported
 writer.setup(NodeConfig(name="n1", data_dir=Path("."), **eval(sys.argv[1])))
 log = structlog.get_logger().bind(node="n1")

@@ -14,9 +14,9 @@ from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmRequest, LostWrites
 from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.cli.lost_writes import _script
+from raftkv.cli.admin.lost_writes import _script
 from raftkv.replica.levels import ROLLBACK_LEVEL
-from raftkv.server import lost_writes
+from raftkv.server.recovery import lost_writes
 from raftkv.server.recovery.preserved import compare, save_loss
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv.cli.node import command
+from raftkv.cli.node.command import command
 from raftkv.server import node
-from raftkv.server.config import NodeConfig
+from raftkv.server.settings.config import NodeConfig
 
 
 @pytest.fixture

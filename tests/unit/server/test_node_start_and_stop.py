@@ -9,10 +9,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.server import node
-from raftkv.server.config import NodeConfig
 from raftkv.server.errors import Stopping
 from raftkv.server.members.join import JoinRefused, join
-from raftkv.server.tls import NodeTls
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings.config import NodeConfig
 
 
 async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Path) -> None:

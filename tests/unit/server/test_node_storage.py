@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage, interrupted_join
+from raftkv.server.settings.config import NodeConfig
 from raftkv.storage import log_marker
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.log_marker import marked_batches
-from raftkv.storage.log_store import LogStore
 from raftkv.storage.set_aside import mark, set_aside
 from tests.unit.storage.stores import fill, image
 

@@ -7,7 +7,7 @@ import pytest
 from raftkv.replica.effects import Answers
 from raftkv.replica.replica import FORGET_TICKS
 from raftkv.server.errors import OutcomeHidden, RequestTimeout
-from raftkv.server.measures import Measures
+from raftkv.server.observe.measures import Measures
 from raftkv.server.pending_requests import PendingRequests
 from raftkv.state.commands import CommandKind
 from tests.unit.replica.nodes import Node

@@ -7,7 +7,7 @@ import contextlib
 import pytest
 
 from raftkv.server.errors import TooManyRequests
-from raftkv.server.pools import CallPool, ReplicatedPool
+from raftkv.server.load.pools import CallPool, ReplicatedPool
 
 
 @pytest.mark.parametrize(("size", "limit_name"), [(0, "waiters_max"), (10, "waiters_bytes_max")])

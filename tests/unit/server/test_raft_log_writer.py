@@ -12,7 +12,7 @@ from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMe
 from raftkv.replica.effects import Persist
 from raftkv.server.disk import log_writer
 from raftkv.server.disk.log_writer import RaftLogWriter
-from raftkv.server.measures import Histogram
+from raftkv.server.observe.measures import Histogram
 
 
 class RecordingLog:

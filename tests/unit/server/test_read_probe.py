@@ -7,10 +7,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.server.config import NodeConfig
 from raftkv.server.health import read_probe
 from raftkv.server.health.read_probe import BEHIND, NO_QUORUM, PAUSE_S, STALL_S, UNREACHABLE, ReadProbe
 from raftkv.server.pending_requests import Waiter
+from raftkv.server.settings.config import NodeConfig
 
 ROUND_S = 0.1
 REQUEST_TIMEOUT_S = 7.0

@@ -18,19 +18,20 @@ from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.state_pb2 import MemberAttributes, SessionOpen
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord
-from raftkv.server.config import NodeConfig, founding_conf
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery import survivors as server_surviving
 from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
+from raftkv.server.settings.config import NodeConfig, founding_conf
 from raftkv.state.commands import Command, CommandKind, Group, decode_batch, encode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.store import MemoryStore
-from raftkv.storage import keys, restoring
-from raftkv.storage.engine import Engine
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_store import LOG_OPTIONS
+from raftkv.storage import restoring
+from raftkv.storage.leveldb.engine import Engine
+from raftkv.storage.log import keys
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LOG_OPTIONS
 from raftkv.storage.surviving import lock_survivor
 from tests.unit.storage.stores import cut, flip, newest_log_file, place
 

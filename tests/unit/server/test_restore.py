@@ -12,10 +12,10 @@ import pytest
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes, SessionOpen
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta
-from raftkv.server.config import NodeConfig, founding_conf
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.restore import BackupStatus, RestoreConfig, RestoreFailed, inspect, restore
+from raftkv.server.settings.config import NodeConfig, founding_conf
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.keys import ROLLBACK_FORMAT, STATE_FORMAT, STATE_KEY
 from raftkv.state.machine import StateMachine

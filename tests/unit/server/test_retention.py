@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.errors import ConfigError
-from raftkv.server.retention import HOUR_S, AutoCompaction, Mode, Retention, parse_retention
+from raftkv.server.settings.retention import HOUR_S, AutoCompaction, Mode, Retention, parse_retention
 
 
 @pytest.mark.parametrize(

@@ -24,9 +24,9 @@ from raftkv.raft.errors import InvalidTransferee
 from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.replica import Replica
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.runtime import Runtime
+from raftkv.server.runtime.runtime import Runtime
+from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import PutDone
 
@@ -194,7 +194,7 @@ async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_runn
     runtime._ticker.stop()
     first_round, tick, now = raft.heartbeat_token, raft.now, time.monotonic() + 1
     with monkeypatch.context() as patch:
-        patch.setattr("raftkv.server.runtime.time", SimpleNamespace(**{**vars(time), "monotonic": lambda: now}))
+        patch.setattr("raftkv.server.runtime.runtime.time", SimpleNamespace(**{**vars(time), "monotonic": lambda: now}))
         for round_count in (1, 2):
             for _ in range(3):
                 runtime.send_overdue_heartbeat()

@@ -16,9 +16,9 @@ from raftkv.rpc.connection import dial
 from raftkv.rpc.limits import Limits
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests
-from raftkv.server.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
+from raftkv.server.load.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
+from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.services import restrictions
-from raftkv.server.token_buckets import TokenBuckets
 from raftkv.state import prefix_quotas
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone

@@ -16,8 +16,8 @@ from raftkv._pb import session_pb2 as pb
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.client import AsyncClient, Get, Put
 from raftkv.rpc.budget import Budget
-from raftkv.server import listeners
 from raftkv.server.errors import NoLeader, RequestTimeout
+from raftkv.server.process import listeners
 from raftkv.server.services import session_stream
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.state.commands import CommandKind, decode_session_call

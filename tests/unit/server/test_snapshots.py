@@ -25,8 +25,8 @@ from raftkv.server.snapshots.receiver import SnapshotReceiver
 from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.received_file import BuildStateFunction, ReceivedFile
-from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.received_file import BuildStateFunction, ReceivedFile
 from raftkv.storage.state_store import StateStore
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
-from raftkv.server.measures import Histogram
-from raftkv.server.ticker import DELAY_AFTER_STALL_S, TICKS_AT_ONCE_MAX, Ticker
+from raftkv.server.observe.measures import Histogram
+from raftkv.server.runtime.ticker import DELAY_AFTER_STALL_S, TICKS_AT_ONCE_MAX, Ticker
 
 
 class FakeLoop:

@@ -14,13 +14,13 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from structlog.testing import capture_logs
 
 from raftkv.rpc.server import Server
-from raftkv.server import cipher_suites
-from raftkv.server import tls as tls_module
-from raftkv.server.config import NodeConfig
 from raftkv.server.errors import ConfigError
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
-from raftkv.server.tls import NodeTls
+from raftkv.server.process import tls as tls_module
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings import cipher_suites
+from raftkv.server.settings.config import NodeConfig
 from tests.unit.server.test_http_connection import until
 
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3

@@ -6,9 +6,9 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 
 from raftkv.local.certificates import Authority
-from raftkv.server.config import NodeConfig
 from raftkv.server.errors import ConfigError
-from raftkv.server.tls import NodeTls
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings.config import NodeConfig
 
 CLIENTS = {"cert_file": "c", "key_file": "k"}
 PEERS = {"peer_cert_file": "c", "peer_key_file": "k", "peer_trusted_ca_file": "a"}

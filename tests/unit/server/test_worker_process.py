@@ -21,8 +21,8 @@ from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import in_stoppable_thread
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.snapshots import write_file
-from raftkv.storage.state_copy import StateCopy
+from raftkv.storage.snapshots.files import write_file
+from raftkv.storage.snapshots.state_copy import StateCopy
 from raftkv.storage.state_store import StateStore
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))

@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 
 from raftkv.raft.types import SnapshotMeta
-from raftkv.storage.snapshot_format import Records, write_snapshot
+from raftkv.storage.snapshots.format import Records, write_snapshot
 
 
 def write_backup(path: Path, records: Records, meta: SnapshotMeta) -> Path:

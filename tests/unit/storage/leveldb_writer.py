@@ -8,7 +8,7 @@ from pathlib import Path
 
 from google_crc32c import value as crc32c
 
-from raftkv.storage.keys import append_checksum
+from raftkv.storage.log.keys import append_checksum
 
 _BLOCK_BYTES = 32768
 

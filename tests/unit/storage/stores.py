@@ -7,8 +7,8 @@ import shutil
 from pathlib import Path
 
 from raftkv.raft.types import Entry, HardState
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LogStore
 from tests.unit.storage.contracts import CONF, entry
 
 IDENTITY = Identity(cluster_id=0xC1, node_id=0x2, name="n2", created_unix_s=1_700_000_000)

@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.sim.disk import SimLog
 from raftkv.state.store import MemoryStore
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.contracts import CONF, check_key_value_store, check_log_store
 

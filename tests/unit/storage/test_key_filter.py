@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.storage import key_filter, state_store
+from raftkv.storage import state_store
 from raftkv.storage.errors import CorruptRecord
-from raftkv.storage.key_filter import KeyFilter
+from raftkv.storage.leveldb import key_filter
+from raftkv.storage.leveldb.key_filter import KeyFilter
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.stores import flip
 

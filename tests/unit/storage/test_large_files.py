@@ -7,8 +7,8 @@ import threading
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, SnapshotMeta
-from raftkv.storage.large_files import SHRINK_BYTES
-from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.large_files import SHRINK_BYTES
 
 SIZE = 3 * SHRINK_BYTES
 

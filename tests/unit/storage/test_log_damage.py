@@ -13,11 +13,12 @@ from pathlib import Path
 import pytest
 
 from raftkv.raft.types import Entry, HardState, SnapshotMeta
-from raftkv.storage import keys, log_store
 from raftkv.storage.errors import CorruptRecord, StoreDamaged
-from raftkv.storage.leveldb_files import log_files, read_log
-from raftkv.storage.log_opening import log_has_members
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.leveldb.files import log_files, read_log
+from raftkv.storage.log import keys
+from raftkv.storage.log import store as log_store
+from raftkv.storage.log.opening import log_has_members
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.watermark import Watermark
 from tests.unit.storage.contracts import CONF, entries, entry, everything
 from tests.unit.storage.stores import IDENTITY, cut, fill, flip, image, new_log, newest_log_file, open_log, place

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftkv.raft.types import Compacted, ConfState, Entry, EntryKind, HardState, SnapshotMeta
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.store import LogStore
 from tests.unit.storage.contracts import CONF
 from tests.unit.storage.stores import cut, image, new_log, newest_log_file, open_log
 

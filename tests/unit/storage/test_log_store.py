@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.raft.types import Compacted, ConfState, HardState, SnapshotMeta
-from raftkv.storage import keys
-from raftkv.storage._leveldb import leveldb
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreFormatUnknown, StoreLocked, StoreMissing, WriteFailed
-from raftkv.storage.log_index import RECENT_BYTES_MAX
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.log import keys
+from raftkv.storage.log.index import RECENT_BYTES_MAX
+from raftkv.storage.log.store import LogStore
 from tests.unit.storage.contracts import CONF, MISTAKES, entries, entry, everything, prepare_for_mistakes
 from tests.unit.storage.stores import IDENTITY, fill, image, new_log, open_log
 

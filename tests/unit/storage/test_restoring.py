@@ -14,11 +14,11 @@ import pytest
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta
 from raftkv.state.store import MemoryStore
 from raftkv.storage import restoring
-from raftkv.storage.backup import open_backup
 from raftkv.storage.errors import SnapshotFailed, StoreForeign, StoreOccupied
-from raftkv.storage.keys import Identity
-from raftkv.storage.log_store import LogStore
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LogStore
 from raftkv.storage.restoring import restore_data_dir
+from raftkv.storage.snapshots.backup import open_backup
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.backups import sealed, write_backup
 

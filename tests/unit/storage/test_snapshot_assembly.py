@@ -18,12 +18,13 @@ from hypothesis import strategies as st
 
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.store import MemoryStore
-from raftkv.storage import received_file, snapshot_format
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed
-from raftkv.storage.snapshot_assembly import AssembledSnapshot
-from raftkv.storage.snapshot_blocks import Pieces, decode_block_list, make_recipe
-from raftkv.storage.snapshot_format import Records
-from raftkv.storage.snapshots import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots import format as snapshot_format
+from raftkv.storage.snapshots import received_file
+from raftkv.storage.snapshots.assembly import AssembledSnapshot
+from raftkv.storage.snapshots.blocks import Pieces, decode_block_list, make_recipe
+from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.format import Records
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.stores import flip, image
 

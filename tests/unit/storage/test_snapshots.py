@@ -16,11 +16,12 @@ from hypothesis import strategies as st
 
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta
 from raftkv.state.store import MemoryStore
-from raftkv.storage import received_file, snapshots
 from raftkv.storage.data_dir import remove_leftovers
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
-from raftkv.storage.snapshot_format import SnapshotParser
-from raftkv.storage.snapshots import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots import files as snapshots
+from raftkv.storage.snapshots import received_file
+from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.format import SnapshotParser
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 from tests.unit.storage.stores import flip, image, new_log, open_log
 

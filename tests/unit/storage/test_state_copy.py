@@ -12,9 +12,9 @@ from random import Random
 import pytest
 
 from raftkv.storage import state_store
-from raftkv.storage.engine import EngineOptions
 from raftkv.storage.errors import StoreDamaged
-from raftkv.storage.state_copy import StateCopy, opened_copy
+from raftkv.storage.leveldb.engine import EngineOptions
+from raftkv.storage.snapshots.state_copy import StateCopy, opened_copy
 from raftkv.storage.state_store import StateStore
 
 SMALL = EngineOptions(write_buffer_bytes=64 << 10, bloom_filter_bits=10)

@@ -12,11 +12,11 @@ from random import Random
 import pytest
 
 from raftkv.storage import state_store
-from raftkv.storage._leveldb import leveldb
 from raftkv.storage.data_dir import next_state_name, remove_leftovers
-from raftkv.storage.engine import EngineOptions
 from raftkv.storage.errors import CorruptRecord, StoreDamaged, StoreMissing, SyncFailed, WriteFailed
-from raftkv.storage.leveldb_files import log_files, oldest_needed_log, read_log
+from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.engine import EngineOptions
+from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.leveldb_writer import batch, write_log
 from tests.unit.storage.stores import cut, flip, image, newest_log_file

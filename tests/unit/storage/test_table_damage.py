@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.server.config import NodeConfig
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.settings.config import NodeConfig
 from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 

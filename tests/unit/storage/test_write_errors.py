@@ -25,7 +25,7 @@ PRELUDE = """
 import os, resource, sys
 from pathlib import Path
 from raftkv.raft.types import HardState, SnapshotMeta
-from raftkv.storage._leveldb import leveldb
+from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.errors import NodeFatal, SyncFailed, WriteFailed
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.contracts import CONF, entry
@@ -72,7 +72,7 @@ os._exit(70)
 """
     assert run(script, tmp_path) == "failed\nacknowledged\n"
     command = (
-        "import sys; from raftkv.storage._leveldb import leveldb\n"
+        "import sys; from raftkv.storage.leveldb.binding import leveldb\n"
         "try: print(sum(1 for _ in leveldb.DB(sys.argv[1])))\n"
         "except leveldb.Error: print(0)"
     )

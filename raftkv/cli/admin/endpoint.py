@@ -1,0 +1,206 @@
+"""The `status`, `health` and `hash` commands, which query each endpoint directly, like `etcdctl endpoint …`.
+
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`. A command returns
+its exit code. Slow imports are inside the functions, so that `--help` is fast.
+"""
+
+from __future__ import annotations
+
+import copy
+import time
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.printing import fields
+
+if TYPE_CHECKING:
+    from raftkv.client.errors import RaftkvError
+
+_STATUS_COLUMNS = (
+    *("ENDPOINT", "ID", "VERSION", "DB SIZE", "IS LEADER", "IS LEARNER"),
+    *("RAFT TERM", "RAFT INDEX", "RAFT APPLIED INDEX", "ERRORS"),
+)
+_cluster_option = click.option(
+    "--cluster", "all_members", is_flag=True, help="Query every member, not only the given endpoints."
+)
+
+
+@click.command("status", cls=ClientCommand)
+@_cluster_option
+@client_command
+def status(settings: Settings, all_members: bool) -> int:
+    """Show the state of each endpoint."""
+    from raftkv._pb import maintenance_pb2
+    from raftkv.cli.printing import output
+    from raftkv.client.methods import STATUS
+
+    responses, exit_code = _call_each_endpoint(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
+    for address, response in responses:
+        if response.exposure:  # a warning that the node is reachable from the network without protection
+            click.echo(f"Warning: {address}: {response.exposure}", err=True)
+    if settings.output == "json":
+        output.print_json(
+            [{"Endpoint": endpoint, "Status": output.as_json(response)} for endpoint, response in responses]
+        )
+        return exit_code
+    if settings.output == "fields":
+        fields.print_lines(
+            line for endpoint, response in responses for line in fields.format_status(endpoint, response)
+        )
+        return exit_code
+    rows = [
+        (
+            endpoint,
+            f"{response.header.member_id:x}",
+            response.version,
+            output.format_size(response.dbSize),
+            str(response.leader == response.header.member_id != 0).lower(),  # a `leader` of 0 means no leader
+            str(response.isLearner).lower(),
+            str(response.raftTerm),
+            str(response.raftIndex),
+            str(response.raftAppliedIndex),
+            ", ".join(response.errors),
+        )
+        for endpoint, response in responses
+    ]
+    if settings.output == "table":
+        output.print_table(_STATUS_COLUMNS, rows)
+    else:
+        for row in rows:
+            click.echo(", ".join(row))
+    return exit_code
+
+
+@click.command("health", cls=ClientCommand)
+@_cluster_option
+@client_command
+def health(settings: Settings, all_members: bool) -> int:
+    """Check the health of each endpoint with a linearizable read."""
+    from raftkv._pb import cluster_pb2, kv_pb2
+    from raftkv.cli.common.calls import NodeClient, query_endpoints
+    from raftkv.cli.printing import output
+    from raftkv.client.errors import AuthError, RaftkvError
+    from raftkv.client.methods import MEMBER_LIST, RANGE
+
+    async def measure_read_latency_s(node: NodeClient) -> float:
+        started_at = time.perf_counter()
+        try:
+            await node.call(RANGE, kv_pb2.RangeRequest(key=b"health"))
+        except AuthError as error:
+            if error.code == "AUTH_FAILED":  # the user name or password is wrong
+                raise
+            # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
+            # linearizable MemberList call, which needs a quorum but no permissions.
+            started_at = time.perf_counter()
+            await node.call(MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
+        return time.perf_counter() - started_at
+
+    results = query_endpoints(settings, _target_endpoints(settings, all_members), measure_read_latency_s)
+    entries = []
+    for endpoint, latency_or_error in results:
+        entry: dict[str, Any] = {"endpoint": endpoint}
+        if isinstance(latency_or_error, RaftkvError):
+            entry |= {"health": False, "took": "", "error": latency_or_error.message}
+        else:
+            entry |= {"health": True, "took": f"{latency_or_error * 1000:.6f}ms"}
+        entries.append(entry)
+    if settings.output == "json":
+        output.print_json(entries)
+    elif settings.output == "table":
+        rows = [
+            (entry["endpoint"], str(entry["health"]).lower(), entry["took"], entry.get("error", ""))
+            for entry in entries
+        ]
+        output.print_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
+    elif settings.output == "fields":
+        fields.print_lines(line for entry in entries for line in fields.format_health(entry))
+    else:
+        for entry in entries:
+            if entry["health"]:
+                click.echo(f"{entry['endpoint']} is healthy: a linearizable read took {entry['took']}")
+            else:
+                click.echo(f"{entry['endpoint']} is unhealthy: {entry['error']}", err=True)
+    return 0 if all(entry["health"] for entry in entries) else 1
+
+
+@click.command("hash", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
+@click.option(
+    "--rev",
+    type=click.IntRange(min=0),
+    default=0,
+    help="The revision to hash, or 0 for each endpoint's latest revision.",
+)
+@_cluster_option
+@client_command
+def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
+    """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content."""
+    from raftkv._pb import maintenance_pb2
+    from raftkv.cli.printing import output
+    from raftkv.client.methods import HASH_KV
+
+    responses, exit_code = _call_each_endpoint(
+        settings, all_members, HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
+    )
+    if settings.output == "json":
+        output.print_json(
+            [{"Endpoint": endpoint, "HashKV": output.as_json(response)} for endpoint, response in responses]
+        )
+    elif settings.output == "table":
+        output.print_table(("ENDPOINT", "HASH"), [(endpoint, str(response.hash)) for endpoint, response in responses])
+    elif settings.output == "fields":
+        fields.print_lines(
+            line for endpoint, response in responses for line in fields.format_hash_kv(endpoint, response)
+        )
+    else:
+        for endpoint, response in responses:
+            click.echo(f"{endpoint}, {response.hash}")
+    return exit_code
+
+
+@click.group()
+def endpoint() -> None:
+    """Query each endpoint directly, using etcdctl's command names."""
+
+
+endpoint.add_command(status, "status")
+endpoint.add_command(health, "health")
+_as_in_etcdctl = copy.copy(hashkv)
+_as_in_etcdctl.name = "hashkv"  # the command reference goes by this name
+endpoint.add_command(_as_in_etcdctl)
+
+
+def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:
+    """Return one endpoint per cluster member if `all_members` is set, otherwise the configured endpoints."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.cli.common.calls import call_cluster, endpoint_addresses
+    from raftkv.client.connections.addresses import parse_endpoint
+    from raftkv.client.methods import MEMBER_LIST
+
+    if not all_members:
+        return list(endpoint_addresses(settings))
+    members = call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest()).members
+    # Drop http:// or https:// from each member's URL, so that this client's own TLS settings decide whether to use TLS.
+    # The scheme may differ from those settings during a migration to TLS, when a member accepts both schemes.
+    return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
+
+
+def _call_each_endpoint(
+    settings: Settings, all_members: bool, method: Any, request: Any
+) -> tuple[list[tuple[str, Any]], int]:
+    """Call every endpoint and print any errors. Return the (endpoint, response) pairs and the exit code."""
+    from raftkv.cli.common.calls import query_endpoints
+    from raftkv.client.errors import RaftkvError
+
+    addresses = _target_endpoints(settings, all_members)
+    responses: list[tuple[str, Any]] = []
+    errors: list[tuple[str, RaftkvError]] = []
+    for endpoint, response_or_error in query_endpoints(settings, addresses, lambda node: node.call(method, request)):
+        if isinstance(response_or_error, RaftkvError):
+            errors.append((endpoint, response_or_error))
+        else:
+            responses.append((endpoint, response_or_error))
+    for endpoint, error in errors:
+        click.echo(f"Error: {endpoint}: {error.message}", err=True)
+    return responses, 1 if errors else 0

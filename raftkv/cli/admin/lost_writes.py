@@ -1,0 +1,99 @@
+"""The command `lost-writes`, which prints the writes of a preserved data directory as a shell script or as JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.common.options import output_option, resolve_output_format
+
+if TYPE_CHECKING:
+    from raftkv._pb.common_pb2 import Event
+
+_OPERATIONS_MAX = 128  # what a node allows in one transaction by default
+_BYTES_MAX = 1536 * 1024  # the same for its size
+_FRAMING_BYTES = 16  # what an operation adds to its key and value at most
+_ESCAPES = {byte: f"\\x{byte:02x}" for byte in range(256) if not 32 <= byte < 127}
+_ESCAPES |= {ord('"'): '\\"', ord("\\"): "\\\\", ord("\n"): "\\n"}
+_SCRIPT_HEAD = """\
+# Read this before you run it with sh: it overwrites what the cluster has written to these keys since.
+# RAFTKV_ENDPOINTS names the cluster. Changes that belong to a lease are commented out.
+set -e"""
+
+
+@click.command("lost-writes")
+@click.argument("directory", metavar="DIR", type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option(
+    "--from-revision",
+    type=click.IntRange(min=1),
+    metavar="N",
+    help="The first revision to export. Defaults to the first one that the cluster lacks.",
+)
+@output_option
+def command(directory: Path, from_revision: int | None, output: str | None) -> None:
+    """Print the writes that the cluster lacks, from the directory DIR that a LOST_WRITES alarm names.
+
+    The result is a shell script that applies them again, with one transaction for each revision. With `-o json`, it is
+    one line for each change.
+
+    DIR is not modified, and its node may run. A temporary copy of DIR is made in TMPDIR.
+    """
+    with explain_missing_package("reading preserved data"):
+        from raftkv.server.recovery import preserved
+    from raftkv.cli.printing.output import as_json, print_json
+    from raftkv.cli.signals import exit_on_signals
+
+    if from_revision is None:
+        loss = preserved.load_loss(directory)
+        if loss is None:
+            raise click.UsageError(
+                f"{directory} has not been compared with its cluster. Give the preserved-… directory that `raftkv "
+                "alarm list` names, wait until its node has caught up, or give --from-revision"
+            )
+        click.echo(f"The cluster lacks {preserved.describe(loss)}.", err=True)
+        if not loss.first_revision:
+            return
+        from_revision = loss.first_revision
+    is_json = resolve_output_format(output) == "json"
+    with exit_on_signals():  # the copy must also be removed on SIGTERM and SIGHUP
+        revisions = preserved.export(directory, from_revision, lambda text: click.echo(f"Warning: {text}.", err=True))
+        for number, (revision, events) in enumerate(revisions):
+            if is_json:
+                for event in events:
+                    print_json(as_json(event) | ({"expired": True} if event.expired else {}))
+                continue
+            if not number:
+                click.echo(_SCRIPT_HEAD)
+            click.echo("\n".join(_script(revision, events)))
+
+
+def _script(revision: int, events: Sequence[Event]) -> Iterator[str]:
+    """Yield the lines of the script that repeat one revision."""
+    yield f"\n# revision {revision}"
+    batches: list[list[str]] = []
+    room = 0
+    for event in {event.kv.key: event for event in events}.values():  # a transaction may name a key only once
+        key = _quoted(event.kv.key)
+        operation = f"del -- {key}" if event.type == event.DELETE else f"put -- {key} {_quoted(event.kv.value)}"
+        if event.expired:
+            yield f"# its lease expired: {operation}"
+        elif event.kv.lease:  # without its lease, the key of a lock would be held for ever
+            yield f"# with lease {event.kv.lease:x}: {operation}"
+        else:
+            size = len(event.kv.key) + len(event.kv.value) + _FRAMING_BYTES
+            if size > room or len(batches[-1]) == _OPERATIONS_MAX:
+                batches.append([])
+                room = _BYTES_MAX
+            batches[-1].append(operation)
+            room -= size
+    for batch in batches:
+        yield from ("raftkv txn <<'END'", "", *batch, "END")
+
+
+def _quoted(data: bytes) -> str:
+    """Quote any bytes as `raftkv txn` reads them, in printable ASCII."""
+    return f'"{data.decode("latin-1").translate(_ESCAPES)}"'

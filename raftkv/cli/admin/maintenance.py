@@ -1,0 +1,153 @@
+"""The commands `alarm`, `defrag` and `snapshot`.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+A command may return its exit code. Slow imports are inside the functions, to keep `--help` fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.admin import restore
+from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
+from raftkv.cli.printing import fields
+
+if TYPE_CHECKING:
+    from raftkv._pb import maintenance_pb2
+
+
+@click.group(cls=ClientGroup)
+def alarm() -> None:
+    """List or clear alarms."""
+
+
+@alarm.command("list")
+@client_command
+def alarm_list(settings: Settings) -> None:
+    """List the active alarms."""
+    _show_alarms(settings, disarm=False)
+
+
+@alarm.command("disarm")
+@client_command
+def alarm_disarm(settings: Settings) -> None:
+    """Clear all alarms."""
+    _show_alarms(settings, disarm=True)
+
+
+def _show_alarms(settings: Settings, *, disarm: bool) -> None:
+    """Print the active alarms. With `disarm`, clear them and print the cleared alarms."""
+    from raftkv._pb import maintenance_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import ALARM
+
+    request = maintenance_pb2.AlarmRequest(all_types=True)  # the default action lists the alarms
+    if disarm:
+        request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
+    # `ALARM` is the RPC. The `RoutingPurpose` determines which node gets the request.
+    response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
+    if settings.output == "json":
+        document = output.as_json(response)  # it has only etcd's fields
+        for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
+            if entry.lost_writes:
+                shown["lost_writes"] = [output.as_json(loss) for loss in entry.lost_writes]
+        output.print_json(document)
+        return
+    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
+        fields.print_lines(
+            fields.format_alarms(response.header, ((entry.memberID, _alarm_name(entry)) for entry in response.alarms))
+        )
+        return
+    for entry in response.alarms:
+        click.echo(f"memberID:{entry.memberID} alarm:{_alarm_name(entry)} ")
+        for loss in entry.lost_writes:
+            click.echo(f"  {loss.detail}")
+
+
+def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
+    from raftkv._pb import maintenance_pb2
+
+    return maintenance_pb2.AlarmType.Name(alarm.alarm)
+
+
+@click.command(cls=ClientCommand)
+@client_command
+def defrag(settings: Settings) -> int:
+    """Release each endpoint's unused disk space to the file system."""
+    from raftkv._pb import maintenance_pb2
+    from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
+    from raftkv.client.errors import RaftkvError
+    from raftkv.client.methods import DEFRAGMENT
+
+    failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), endpoint_addresses(settings)
+    for endpoint, result in query_endpoints(settings, addresses, lambda node: node.call(DEFRAGMENT, request)):
+        if isinstance(result, RaftkvError):
+            failed = True
+            click.echo(f"Error: {endpoint}: {result.message}", err=True)
+        else:
+            click.echo(f"Finished defragmenting member[{endpoint}]")
+    return 1 if failed else 0
+
+
+@click.group(cls=ClientGroup)
+def snapshot() -> None:
+    """Save, inspect, restore and export backups of the cluster's state."""
+
+
+snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
+snapshot.add_command(restore.restore)
+snapshot.add_command(restore.export)
+
+
+@snapshot.command("save")
+@click.argument(
+    "file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=restore.check_file_name
+)
+@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
+@client_command
+def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
+    """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
+
+    If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
+    FILE`. A streamed backup is complete only if the exit code is 0.
+    """
+    from raftkv.cli.admin.backup_output import backup_writer, is_stream
+    from raftkv.cli.signals import exit_on_signals
+
+    # Turn SIGTERM and SIGHUP into exceptions, so that `backup_writer` can remove the partial file.
+    with exit_on_signals(), backup_writer(file, overwrite=overwrite) as write:
+        _receive_snapshot(settings, write)
+    if not is_stream(file):
+        click.echo(f"Snapshot saved at {file}")
+
+
+def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> None:
+    """Receive the snapshot from the first endpoint, and call `write` with each chunk.
+
+    Raises:
+        RaftkvError: the node did not respond, or closed the stream.
+        click.ClickException: the snapshot is incomplete, damaged or empty.
+    """
+    from raftkv.cli.printing.progress import progress
+    from raftkv.client import Client, SnapshotDamaged
+
+    # Use the blocking `Client`, so that `write` runs in the main thread, where a signal can interrupt it.
+    with (
+        Client(settings.endpoints[:1], **settings.tls_and_login_arguments) as client,
+        progress("saving", shown=settings.output != "json") as show_progress,
+    ):
+        (endpoint,) = client.endpoints
+        received_bytes = 0
+        try:
+            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None):
+                write(chunk.blob)
+                received_bytes += len(chunk.blob)
+                show_progress(received_bytes, received_bytes + chunk.remaining_bytes)
+        except SnapshotDamaged as error:
+            raise click.ClickException(f"{endpoint}: {error.message}; nothing was saved") from None

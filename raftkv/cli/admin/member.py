@@ -1,0 +1,232 @@
+"""The commands `member …` and `move-leader`.
+
+`@client_command` adds the shared options, such as --endpoints and --output, and passes their values as `settings`.
+The `RoutingPurpose` argument of `call_cluster` determines how the request is routed and retried.
+`completers.members` offers the cluster's members for shell completion.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.common import completers
+from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
+from raftkv.cli.common.user_input import not_empty
+from raftkv.cli.printing import fields
+
+if TYPE_CHECKING:
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import Method, RequestT, ResponseT
+
+_COLUMNS = ("ID", "STATUS", "NAME", "PEER ADDRS", "CLIENT ADDRS", "IS LEARNER")
+
+
+@click.group(cls=ClientGroup)
+def member() -> None:
+    """Show, add, change and remove members."""
+
+
+@member.command("list")
+@client_command
+def member_list(settings: Settings) -> None:
+    """Show the members."""
+    from raftkv.cli.printing import output
+
+    response = _fetch_members(settings)
+    if settings.output == "json":
+        output.print_json(output.as_json(response))
+        return
+    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
+        fields.print_lines(fields.format_members(response))
+        return
+    rows = [
+        (
+            f"{member_info.ID:x}",
+            "started" if member_info.name and member_info.clientURLs else "unstarted",
+            member_info.name,
+            ",".join(member_info.peerURLs),
+            ",".join(member_info.clientURLs),
+            str(member_info.isLearner).lower(),
+        )
+        for member_info in response.members
+    ]
+    # A member's "standing" is the reason why it cannot vote yet, such as "joining" for a learner that is still
+    # catching up. etcdctl has no such column, so omit the column if no member has a standing.
+    standings = [member_info.standing or ("joining" if member_info.joining else "") for member_info in response.members]
+    if settings.output != "table":
+        for row, standing in zip(rows, standings, strict=True):
+            click.echo(", ".join((*row, standing) if standing else row))
+    elif any(standings):
+        rows_with_standing = [(*row, standing) for row, standing in zip(rows, standings, strict=True)]
+        output.print_table((*_COLUMNS, "STANDING"), rows_with_standing)
+    else:
+        output.print_table(_COLUMNS, rows)
+
+
+_peer_option = click.option(
+    "--peer",
+    "--peer-urls",
+    "peer",
+    required=True,
+    metavar="HOST:PORT",
+    help="The member's peer address, or several addresses separated by commas.",
+)
+
+
+@member.command("add")
+@click.argument("name", callback=not_empty)
+@_peer_option
+@click.option("--learner", is_flag=True, help="Keep the member a learner until `raftkv member promote`.")
+@client_command
+def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
+    """Add the member NAME. It automatically becomes a voter once its node is running and has caught up."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import MEMBER_ADD
+
+    request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
+    response = _call_and_print_json(settings, MEMBER_ADD, request)
+    if settings.output == "json":
+        return
+    peer_address = response.member.peerURLs[0].removeprefix("http://")
+    # The new node may join through any member that serves clients.
+    join_url = next((url for member_info in response.members for url in member_info.clientURLs), settings.endpoints[0])
+    click.echo(f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}")
+    click.echo(
+        "Start its node, with a free address for clients:\n"
+        f"  raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
+        f"--join {join_url.removeprefix('http://')}"
+    )
+    if "https://" in peer_address + join_url:
+        click.echo("Also pass its certificates, as for the other nodes: --cert-file, --peer-cert-file and so on.")
+    if learner:
+        click.echo(f"When it has caught up: raftkv member promote {name}")
+
+
+@member.command("remove")
+@click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
+@client_command
+def member_remove(settings: Settings, target: str) -> None:
+    """Remove MEMBER: a name, or an id in hexadecimal."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import MEMBER_REMOVE
+
+    request = cluster_pb2.MemberRemoveRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
+    response = _call_and_print_json(settings, MEMBER_REMOVE, request)
+    if settings.output != "json":
+        click.echo(f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}")
+        click.echo("Stop its node; its data directory is no longer needed.")
+
+
+@member.command("update")
+@click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
+@_peer_option
+@client_command
+def member_update(settings: Settings, target: str, peer: str) -> None:
+    """Change the peer address of MEMBER."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import MEMBER_UPDATE
+
+    request = cluster_pb2.MemberUpdateRequest(
+        ID=_resolve_member_id(settings, target, "MEMBER"), peerURLs=_parse_peer_urls(peer)
+    )
+    response = _call_and_print_json(settings, MEMBER_UPDATE, request)
+    if settings.output != "json":
+        click.echo(f"Member {request.ID:x} updated in cluster {response.header.cluster_id:x}")
+        click.echo("Restart its node with that address as --listen-peer or --advertise-peer.")
+
+
+@member.command("promote")
+@click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
+@client_command
+def member_promote(settings: Settings, target: str) -> None:
+    """Promote MEMBER from learner to voter. It must have caught up with the leader."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import MEMBER_PROMOTE
+
+    request = cluster_pb2.MemberPromoteRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
+    response = _call_and_print_json(settings, MEMBER_PROMOTE, request)
+    if settings.output != "json":
+        click.echo(f"Member {request.ID:x} promoted in cluster {response.header.cluster_id:x}")
+
+
+@member.command("replace")
+@click.argument("target", metavar="MEMBER", callback=not_empty, shell_complete=completers.members)
+@client_command
+def member_replace(settings: Settings, target: str) -> None:
+    """Let MEMBER rejoin after its disk was lost or replaced."""
+    from raftkv._pb import cluster_pb2
+    from raftkv.client.methods import MEMBER_REPLACE
+
+    request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
+    response = _call_and_print_json(settings, MEMBER_REPLACE, request)
+    if settings.output != "json":
+        click.echo(f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}")
+        click.echo("It will vote again once its node is running and has caught up; see `raftkv member list`.")
+
+
+@click.command(cls=ClientCommand)
+@click.argument("target", callback=not_empty, shell_complete=completers.members)
+@client_command
+def move_leader(settings: Settings, target: str) -> None:
+    """Transfer leadership to TARGET: a member's name, or its id in hexadecimal."""
+    from raftkv._pb import maintenance_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import MOVE_LEADER
+
+    target_id = _resolve_member_id(settings, target, "TARGET")
+    response = call_cluster(
+        settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), RoutingPurpose.LEADER
+    )
+    if settings.output == "json":
+        output.print_json(output.as_json(response))
+    else:
+        click.echo(f"Leadership transferred to {target_id:x}")
+
+
+def _resolve_member_id(settings: Settings, target: str, argument_name: str) -> int:
+    """Return the member id for `target`, a name or a hexadecimal id. `argument_name` is used in error messages."""
+    members = _fetch_members(settings).members
+    matching_ids = [member_info.ID for member_info in members if member_info.name == target]
+    try:
+        target_id = matching_ids[0] if matching_ids else int(target, 16)
+    except ValueError:
+        member_names = ", ".join(member_info.name or f"{member_info.ID:x}" for member_info in members)
+        raise click.BadParameter(
+            f"{target!r} is not a member; the members are {member_names}", param_hint=argument_name
+        ) from None
+    if not 0 <= target_id < 1 << 64:
+        raise click.BadParameter(f"{target!r} does not fit in 64 bits", param_hint=argument_name)
+    return target_id
+
+
+def _parse_peer_urls(peer: str) -> list[str]:
+    """Split the value of --peer into URLs. The scheme defaults to http://."""
+    urls = [address if "://" in address else f"http://{address}" for address in peer.split(",")]
+    for url in urls:
+        if not url.rpartition(":")[2].isdecimal():
+            raise click.BadParameter(f"{url.partition('://')[2]!r} is not host:port", param_hint="--peer")
+    return urls
+
+
+def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+    """Send a write request and return the response. Also print the response if the output format is `json`."""
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+
+    response = call_cluster(settings, method, request, RoutingPurpose.WRITE)
+    if settings.output == "json":
+        output.print_json(output.as_json(response))  # type: ignore[arg-type]  # always a protobuf message
+    return response
+
+
+def _fetch_members(settings: Settings) -> cluster_pb2.MemberListResponse:
+    from raftkv._pb import cluster_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.client.methods import MEMBER_LIST
+
+    return call_cluster(settings, MEMBER_LIST, cluster_pb2.MemberListRequest())

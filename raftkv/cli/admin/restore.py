@@ -1,0 +1,277 @@
+"""The commands `snapshot status`, `restore` and `export`, and `recover`. They need no running cluster.
+
+Server code is imported lazily, because `raftkv[server]` may not be installed. In that case, `explain_missing_package`
+turns the import error into installation advice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.common.options import output_option, resolve_output_format
+from raftkv.cli.printing import fields  # etcdctl's "fields" output format
+from raftkv.private_files import temporary_umask
+
+if TYPE_CHECKING:
+    from raftkv.server.recovery.restore import Converted
+
+# The default amount by which a restore raises the revision. etcd's documentation uses the same value.
+_BUMP_REVISION_DEFAULT = 1_000_000_000
+
+_data_dir_option = click.option(
+    "--data-dir",
+    required=True,
+    type=click.Path(path_type=Path),
+    envvar="RAFTKV_DATA_DIR",
+    help="The new node's data directory, which must be empty or not exist yet.",
+)
+_token_option = click.option(
+    "--initial-cluster-token",
+    default="raftkv-cluster",
+    show_default=True,
+    envvar="RAFTKV_INITIAL_CLUSTER_TOKEN",
+    help="The cluster token, as for `raftkv node`. A new token keeps the old cluster's nodes out.",
+)
+_input_file = click.Path(path_type=Path, exists=True, dir_okay=False, allow_dash=True)
+_file_argument = click.argument("file", type=_input_file)
+_skip_hash_option = click.option(
+    "--skip-hash-check", is_flag=True, help="Accept the file member/snap/db of a stopped etcd, which has no checksum."
+)
+
+
+def check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> Path:
+    """Reject an empty name for an output file."""
+    if not value.name:  # click has turned an empty argument into Path("."), the current directory
+        raise click.BadParameter("must name a file, or - for stdout", ctx, param)
+    return value
+
+
+@click.command("status")
+@_file_argument
+@_skip_hash_option
+@output_option
+def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
+    """Verify FILE, a backup or a snapshot of etcd, and show a summary. Use "-" for stdin.
+
+    The hash is a prefix of the backup's SHA-256. The key count excludes deleted keys.
+    """
+    with explain_missing_package("reading a snapshot"):
+        from raftkv.server.recovery.restore import inspect
+    from raftkv.cli.admin.backup_input import seekable_backup
+    from raftkv.cli.printing.output import format_size, print_json, print_table
+    from raftkv.cli.printing.progress import progress
+
+    # `seekable_backup` copies the backup to a temporary file if it comes from a pipe.
+    with (
+        seekable_backup(file) as backup,
+        progress("reading", shown=resolve_output_format(output) != "json") as show_progress,
+    ):
+        info = inspect(backup, show_progress, skip_hash_check=skip_hash_check)
+    row = (f"{info.hash:x}", str(info.revision), str(info.keys), format_size(info.size))
+    match resolve_output_format(output):
+        case "json":
+            print_json({"hash": info.hash, "revision": info.revision, "totalKey": info.keys, "totalSize": info.size})
+        case "table":
+            print_table(("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"), [row])
+        case "fields":
+            fields.print_lines(fields.format_backup(info.hash, info.revision, info.keys, info.size))
+        case _:
+            click.echo(", ".join(row))
+
+
+@click.command("restore")
+@_file_argument
+@click.option("--name", required=True, envvar="RAFTKV_NAME", help="The node's name in --initial-cluster.")
+@_data_dir_option
+@click.option(
+    "--initial-cluster",
+    required=True,
+    envvar="RAFTKV_INITIAL_CLUSTER",
+    metavar="NAME=HOST:PORT,…",
+    help="All nodes of the new cluster with their peer addresses.",
+)
+@_token_option
+@click.option(
+    "--bump-revision",
+    type=int,
+    metavar="N",
+    help="Add this to the revision, and compact all history. It must be more than the number of revisions since the "
+    f"backup.  [default: {_BUMP_REVISION_DEFAULT}; none for a snapshot of etcd]",
+)
+@_skip_hash_option
+def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **options: Any) -> None:
+    """Create a node's data directory for a new cluster from FILE, a backup or a snapshot of etcd. Use "-" for stdin.
+
+    Stop the old cluster first. Run this command once for each node; only --name and --data-dir differ. Then start the
+    nodes with `raftkv node` and the same --name, --data-dir, --initial-cluster and --initial-cluster-token.
+
+    Locks and leases are restored too. New fencing tokens are greater than all tokens of the old cluster. To keep that
+    guarantee when you later restore the same backup or an older backup, use a larger --bump-revision.
+
+    A snapshot of etcd keeps its revision and history. If etcd has accepted writes since, give --bump-revision.
+    """
+    with explain_missing_package("restoring a snapshot"):
+        from raftkv.server.recovery.restore import RestoreConfig
+        from raftkv.server.recovery.restore import restore as restore_node
+    from raftkv.cli.admin.backup_input import seekable_backup
+    from raftkv.cli.printing.progress import progress
+    from raftkv.cli.signals import exit_on_signals
+    from raftkv.server.settings.config import parse_initial_cluster
+
+    with _config_errors_as_usage():
+        members = parse_initial_cluster(initial_cluster)
+        config = RestoreConfig(name=name, data_dir=data_dir, initial_cluster=members, **options)
+    with (
+        exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
+        temporary_umask(),  # its default mask lets only the owner access the new files
+        seekable_backup(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
+        progress("restoring") as show_progress,
+    ):
+        restored = restore_node(backup, config, show_progress)
+    click.echo(
+        f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
+        f"revision {restored.revision} (of the backup: {restored.backup_revision})"
+    )
+    if imported := restored.from_etcd:
+        click.echo(f"Imported from etcd: {_contents(imported)}")
+        if not config.bump_revision:
+            imported.notes.append(
+                f"If clients of etcd have seen a revision above {imported.revision}, restore with --bump-revision "
+                f"{_BUMP_REVISION_DEFAULT} instead, or revisions and fencing tokens will repeat."
+            )
+        _print_notes(imported)
+
+
+@click.command("export")
+@click.argument("backup", type=_input_file)
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=check_file_name)
+@click.option("--format", type=click.Choice(["etcd"]), default="etcd", expose_value=False, help="The only format.")
+@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
+def export(backup: Path, file: Path, overwrite: bool) -> None:
+    """Convert BACKUP, from `raftkv snapshot save`, into FILE, a snapshot that etcd 3.4 or later restores.
+
+    Keys, history, revisions, leases, users and roles carry over. Whatever etcd cannot hold is reported on stderr. Use
+    "-" for stdin or stdout.
+    """
+    with explain_missing_package("exporting a snapshot"):
+        from raftkv.server.recovery.restore import export as export_backup
+    from raftkv.cli.admin.backup_input import seekable_backup
+    from raftkv.cli.admin.backup_output import backup_writer, is_stream
+    from raftkv.cli.printing.progress import progress
+    from raftkv.cli.signals import exit_on_signals
+
+    scratch_dir = None if is_stream(file) else file.absolute().parent
+    if scratch_dir and file.exists() and backup.exists() and file.samefile(backup):
+        raise click.UsageError(f"{file} is the backup itself; name another file")
+    with (
+        exit_on_signals(),
+        backup_writer(file, overwrite=overwrite) as write,
+        seekable_backup(backup, scratch_dir) as source,
+        progress("exporting") as show_progress,
+    ):
+        exported = export_backup(source, write, scratch_dir, show_progress)
+    click.echo(f"Exported revision {exported.revision} to {file}: {_contents(exported)}", err=scratch_dir is None)
+    _print_notes(exported)
+
+
+def _contents(converted: Converted) -> str:
+    from raftkv.cli.printing.output import format_size
+
+    counts = {"key": converted.keys, "lease": converted.leases, "user": converted.users, "role": converted.roles}
+    parts = [f"{count} {noun}{'s' * (count != 1)}" for noun, count in counts.items()]
+    return f"{', '.join(parts)}; {format_size(converted.size_bytes)} of the storage quota"
+
+
+def _print_notes(converted: Converted) -> None:
+    for note in converted.notes:
+        click.echo(f"Note: {note}", err=True)
+
+
+@click.command("recover")
+@click.argument(
+    "directories",
+    metavar="OLD_DIR…",
+    nargs=-1,
+    required=True,
+    type=click.Path(path_type=Path, exists=True, file_okay=False),
+)
+@_data_dir_option
+@click.option(
+    "--name", default="", envvar="RAFTKV_NAME", help="The node's name. Defaults to the name stored in OLD_DIR."
+)
+@click.option(
+    "--initial-cluster",
+    default="",
+    envvar="RAFTKV_INITIAL_CLUSTER",
+    metavar="NAME=HOST:PORT,…",
+    help="All nodes of the new cluster with their peer addresses. Defaults to only this node, at its old address.",
+)
+@_token_option
+@click.option(
+    "--bump-revision",
+    type=int,
+    default=_BUMP_REVISION_DEFAULT,
+    show_default=True,
+    metavar="N",
+    help="Add this to the revision. It must be more than the number of revisions that OLD_DIR may lack.",
+)
+@click.option("--salvage", is_flag=True, help="If OLD_DIR is damaged, recover the readable part.")
+def recover(
+    directories: tuple[Path, ...],
+    data_dir: Path,
+    name: str,
+    initial_cluster: str,
+    initial_cluster_token: str,
+    bump_revision: int,
+    salvage: bool,
+) -> None:
+    """Form a new cluster from OLD_DIR when a majority of the nodes is permanently lost.
+
+    OLD_DIR is the data directory of a surviving node, which must be stopped. OLD_DIR is not modified; the recovered
+    data is written to --data-dir. If you pass several directories, the directory with the most up-to-date log is used.
+
+    Writes that never reached the surviving node are lost. If a majority of the nodes can still be started, start them
+    instead, which loses nothing.
+
+    For a cluster of several nodes, give --initial-cluster and run this command once for each node; only --name and
+    --data-dir differ. If you recover the same OLD_DIR again after the new cluster has run, give a greater
+    --bump-revision.
+    """
+    with explain_missing_package("recovering a cluster"):
+        from raftkv.server.recovery.restore import RecoverConfig
+        from raftkv.server.recovery.restore import recover as recover_node
+    from raftkv.cli.admin.recovery_report import report
+    from raftkv.cli.signals import exit_on_signals
+    from raftkv.server.settings.config import parse_initial_cluster
+
+    with _config_errors_as_usage(), exit_on_signals(), temporary_umask():
+        config = RecoverConfig(
+            name=name,
+            data_dir=data_dir,
+            initial_cluster=parse_initial_cluster(initial_cluster),
+            initial_cluster_token=initial_cluster_token,
+            bump_revision=bump_revision,
+            salvage=salvage,
+        )
+        if sys.stderr.isatty():  # reading a large data directory can take a minute
+            click.echo(f"Reading {', '.join(map(str, directories))} (read-only) …", err=True)
+        recovered = recover_node(directories, config)
+    click.echo(report(recovered))
+
+
+@contextlib.contextmanager
+def _config_errors_as_usage() -> Iterator[None]:
+    """Convert a ConfigError into a click.UsageError that identifies the invalid flag."""
+    from raftkv.server.errors import ConfigError
+
+    try:
+        yield
+    except ConfigError as error:
+        raise click.UsageError(f"--{error.field.replace('_', '-')}: {error.problem}") from error

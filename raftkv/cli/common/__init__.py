@@ -1,0 +1,1 @@
+"""Options, input and calls that several commands share."""

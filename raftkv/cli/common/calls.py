@@ -1,0 +1,128 @@
+"""Makes calls for CLI commands through the SDK, either to the cluster or to each endpoint.
+
+Commands work with raw protobuf messages rather than the SDK's result objects, because `-o json` must print every field
+that etcdctl prints.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import contextlib
+import functools
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+
+from raftkv.cli.common.options import Settings
+from raftkv.client import AsyncClient
+from raftkv.client.calls import one_node
+from raftkv.client.connections.addresses import resolve_endpoints
+from raftkv.client.connections.endpoint import READY, TRANSIENT_FAILURE
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.errors import AuthError, ConfigError, RaftkvError, Unavailable
+from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
+
+T = TypeVar("T")
+
+
+def create_client(settings: Settings) -> AsyncClient:
+    """Create an SDK client for the cluster configured in `settings`."""
+    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
+
+
+def call_cluster(
+    settings: Settings,
+    method: Method[RequestT, ResponseT],
+    request: RequestT,
+    purpose: RoutingPurpose = RoutingPurpose.READ,
+) -> ResponseT:
+    """Make one call to the cluster and return the response. SDK errors propagate to the caller.
+
+    `purpose` is the kind of request, such as a read or a write. It determines which nodes may serve the request, and
+    whether the SDK may retry it.
+    """
+
+    async def make_call() -> ResponseT:
+        async with create_client(settings) as client:
+            return await client.call(method, request, purpose)
+
+    return run_coroutine(make_call())
+
+
+def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Run the asynchronous part of a command. Ctrl-C cancels it and raises KeyboardInterrupt."""
+    return _runner().run(coroutine)
+
+
+@functools.cache
+def _runner() -> asyncio.Runner:
+    runner = asyncio.Runner()
+    atexit.register(runner.close)
+    return runner
+
+
+def endpoint_addresses(settings: Settings) -> tuple[str, ...]:
+    """Return the configured endpoints as `host:port` strings."""
+    return resolve_endpoints(settings.endpoints, tls=settings.tls is not None)
+
+
+class NodeClient:
+    """A client of one node, for requests that concern that node. It does not wait for a node that is down."""
+
+    def __init__(self, settings: Settings, address: str) -> None:
+        self._timeout_s = settings.timeout_s
+        self._client = AsyncClient(
+            [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
+        )
+        self.pool = self._client._context.pool
+
+    async def __aenter__(self) -> NodeClient:
+        self.pool.ensure_open()
+        (self.endpoint,) = self.pool.endpoints
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._timeout_s):
+                    while (state := self.endpoint.connectivity()) not in (READY, TRANSIENT_FAILURE):
+                        await self.endpoint.channel.wait_for_state_change(state)
+            if not self.endpoint.is_ready():
+                await self.endpoint.fetch_connect_error()
+                reason = self.endpoint.connect_error or f"no answer within {self._timeout_s:g} s"
+                raise Unavailable(f"cannot connect: {reason}", endpoint=self.endpoint.address, attempts=1)
+        except BaseException:
+            await self._client.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._client.close()
+
+    async def call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Make one call."""
+        call = functools.partial(
+            one_node.call_endpoint, self._client._context, self.endpoint, method, request, self._timeout_s
+        )
+        if method.path == STATUS.path and self.pool.login.is_required:
+            with contextlib.suppress(AuthError):  # the SDK asks for the status without a login
+                return await call()
+            await self._client.connect()
+        return await call()
+
+
+def query_endpoints(
+    settings: Settings, addresses: Sequence[str], query: Callable[[NodeClient], Awaitable[T]]
+) -> list[tuple[str, T | RaftkvError]]:
+    """Run `query` concurrently for all addresses. Return (address, result or error) pairs."""
+
+    async def result_or_error(address: str) -> tuple[str, T | RaftkvError]:
+        try:
+            async with NodeClient(settings, address) as node:
+                return address, await query(node)
+        except ConfigError:
+            raise
+        except RaftkvError as error:
+            return address, error
+
+    async def query_all() -> list[tuple[str, T | RaftkvError]]:
+        return await asyncio.gather(*map(result_or_error, addresses))
+
+    return run_coroutine(query_all())

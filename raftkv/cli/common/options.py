@@ -1,0 +1,332 @@
+"""Options shared by all client commands, plus custom click classes for commands, groups and parameter types.
+
+A *client command* is one that calls the cluster, such as `put`. As in etcdctl, a shared option may appear before or
+after the command name. If it appears in both places, the value after the command name wins.
+
+The *SDK* is raftkv's client library, `raftkv.client`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import difflib
+import functools
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+from click.core import ParameterSource
+
+from raftkv.cli.common import environment, passwords
+from raftkv.cli.common.tls import OPTIONS as TLS_OPTIONS
+from raftkv.cli.common.tls import PARAMETERS as TLS_PARAMETERS  # "tls_cacert", "tls_cert" and "tls_key"
+from raftkv.cli.common.tls import TLSSettings, resolve_tls_settings
+from raftkv.durations import parse_seconds
+from raftkv.user_text import read_env_variable, split_list
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.credentials import Credentials
+    from raftkv.client.connections.tls import TLS
+
+R = TypeVar("R")
+
+DEFAULT_ENDPOINT = "127.0.0.1:2379"
+FORMATS = ("simple", "json", "table")  # output formats of `raftkv cluster`
+CLIENT_FORMATS = (*FORMATS, "fields")  # output formats of the client commands, as in etcdctl
+TTL_MAX_S = 9_000_000_000  # etcd's limit
+INT64_MAX = (1 << 63) - 1
+
+
+class ClientCommand(click.Command):
+    """A command that calls the cluster. Its --help lists the shared options last."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the command's own options, then the shared ones."""
+        write_options(self, ctx, formatter)
+
+
+def write_options(command: click.Command, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+    """Write the options help in two sections: command-specific options, then shared options."""
+    command_records: list[tuple[str, str]] = []
+    shared_records: list[tuple[str, str]] = []
+    for param in command.get_params(ctx):
+        record = param.get_help_record(ctx) if isinstance(param, click.Option) else None
+        if record is not None:
+            (shared_records if param.name in _SHARED_PARAMETERS else command_records).append(record)
+    for title, records in (("Options", command_records), ("Connection and output", shared_records)):
+        if records:
+            with formatter.section(title):
+                formatter.write_dl(records)
+
+
+class ClientGroup(click.Group):
+    """A group of client commands."""
+
+    command_class = ClientCommand
+
+
+class SuggestingGroup(ClientGroup):
+    """A group that supports command aliases and suggests the closest match for an unknown command."""
+
+    aliases: Mapping[str, str] = {}  # alias -> command name
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Return the command with this name or alias."""
+        return super().get_command(ctx, self.aliases.get(cmd_name, cmd_name))
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Look up the command. If the name is unknown, fail with a "Did you mean" suggestion."""
+        name = args[0] if args else ""
+        command_names = [*self.list_commands(ctx), *self.aliases]
+        if name and not name.startswith("-") and name not in command_names:
+            close_matches = difflib.get_close_matches(name, command_names, n=1)
+            ctx.fail(f"no such command {name!r}." + (f" Did you mean {close_matches[0]!r}?" if close_matches else ""))
+        return super().resolve_command(ctx, args)
+
+
+class Duration(click.ParamType[float]):
+    """Seconds as a plain number, or with units: 500ms, 5s, 2m, 1h, 1m30s."""
+
+    name = "duration"
+
+    def __init__(self, *, allow_zero: bool = False) -> None:
+        """
+        Args:
+            allow_zero: whether 0 is allowed.
+        """
+        self._allows_zero = allow_zero
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Convert the option's text to seconds."""
+        if isinstance(value, (int, float)):
+            return float(value)
+        seconds = parse_seconds(str(value))
+        if seconds is None or (seconds == 0 and not self._allows_zero):
+            lower_bound_text = "" if self._allows_zero else " above 0"
+            self.fail(f"{value!r} is not a duration{lower_bound_text}, such as 5s or 500ms", param, ctx)
+        return seconds
+
+
+class TimeToLive(Duration):
+    """The time to live of a lease, with the same upper limit as etcd's."""
+
+    name = "ttl"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Convert the option's text to seconds."""
+        seconds = super().convert(value, param, ctx)
+        if seconds > TTL_MAX_S:
+            self.fail(f"{value!r} is more than {TTL_MAX_S} seconds, the maximum TTL of a lease", param, ctx)
+        return seconds
+
+
+class LeaseId(click.ParamType[int]):
+    """A lease id in hexadecimal, the form in which etcdctl shows it."""
+
+    name = "lease id"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Convert the option's text to a number. Negative ids have a minus sign, as in etcdctl."""
+        if isinstance(value, int):
+            return value
+        if re.fullmatch(r"-?(0[xX])?[0-9a-fA-F]+", str(value)) is None:
+            self.fail(f"{value!r} is not a lease id (hexadecimal, as 'lease grant' shows it)", param, ctx)
+        number = int(str(value), 16)
+        if number > INT64_MAX:
+            self.fail(f"{value!r} is not a lease id: the maximum is {INT64_MAX:x}", param, ctx)
+        if number < -INT64_MAX - 1:
+            self.fail(f"{value!r} is not a lease id: the minimum is {-INT64_MAX - 1:x}", param, ctx)
+        return number
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Settings:
+    """The shared options of one command."""
+
+    endpoints: tuple[str, ...]  # as the user wrote them, perhaps with http:// or https://
+    output: str  # one of CLIENT_FORMATS
+    timeout_s: float  # for a whole call, with its retries
+    hex: bool  # whether to show keys and values in hexadecimal
+    tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
+    credentials: Credentials | None = None
+
+    @property
+    def tls_and_login_arguments(self) -> dict[str, Any]:
+        """The `tls`, `user` and `password` keyword arguments for an SDK client."""
+        return {"tls": self.tls, **({} if self.credentials is None else dataclasses.asdict(self.credentials))}
+
+    @property
+    def tls(self) -> TLS | None:
+        """The TLS settings for the SDK. None means no TLS."""
+        return None if self.tls_settings is None else self.tls_settings.tls
+
+    def child_environment(self, endpoints: Iterable[str]) -> dict[str, str]:
+        """Return the environment variables that let a child process connect to the same cluster.
+
+        Args:
+            endpoints: the cluster's addresses, as HOST:PORT without a scheme.
+        """
+        scheme = "http" if self.tls_settings is None else "https"
+        variables = {"RAFTKV_ENDPOINTS": ",".join(f"{scheme}://{endpoint}" for endpoint in endpoints)}
+        if self.credentials is not None:
+            variables |= {"RAFTKV_USER": self.credentials.user, "RAFTKV_PASSWORD": self.credentials.password}
+        return variables if self.tls_settings is None else {**variables, **self.tls_settings.environment}
+
+
+def resolve_endpoints_and_tls(options: Mapping[str, Any]) -> tuple[tuple[str, ...], TLSSettings | None]:
+    """Return the endpoints and TLS settings, given the values of the shared options.
+
+    The order of precedence for endpoints is: --endpoints, RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS, a running local cluster
+    started by `raftkv cluster up`, and finally `DEFAULT_ENDPOINT`.
+    """
+    if endpoints := _explicit_endpoints(options["endpoints"]):
+        return endpoints, resolve_tls_settings(endpoints, options)
+    endpoints, tls_files = _default_connection()
+    tls_options = {name: options[name] or tls_files.get(name.removeprefix("tls_")) for name in TLS_PARAMETERS}
+    return endpoints, resolve_tls_settings(endpoints, tls_options)
+
+
+def _explicit_endpoints(flag_value: str | None) -> tuple[str, ...]:
+    """Return the endpoints set by --endpoints or an environment variable, or () if there are none."""
+    for source, text in (
+        ("--endpoints", flag_value),
+        ("RAFTKV_ENDPOINTS", read_env_variable("RAFTKV_ENDPOINTS")),
+        ("ETCDCTL_ENDPOINTS", read_env_variable("ETCDCTL_ENDPOINTS")),
+    ):
+        if text is not None:
+            endpoints = tuple(split_list(text))
+            if endpoints:
+                _check_endpoints(endpoints, source)
+                return endpoints
+            if text is flag_value:  # an empty variable is ignored, but an empty flag is an error
+                raise click.BadParameter("must list at least one endpoint", param_hint="--endpoints")
+    return ()
+
+
+def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
+    """Return the endpoints and TLS files of the running local cluster, or `DEFAULT_ENDPOINT` if none is running.
+
+    The TLS files are keyed by option name: "cacert", "cert" and "key".
+    """
+    from raftkv.local.control import running_endpoints, running_layout
+
+    layout = running_layout()  # describes the running local cluster's nodes, ports and files
+    tls_files = {} if layout is None else layout.client_files()
+    # An explicit http:// keeps TLS off even if environment variables specify certificates for some other cluster.
+    scheme = "https" if tls_files else "http"
+    return tuple(f"{scheme}://{endpoint}" for endpoint in running_endpoints()) or (DEFAULT_ENDPOINT,), tls_files
+
+
+def _check_endpoints(endpoints: tuple[str, ...], source: str) -> None:
+    """Raise ConfigError if an endpoint is invalid. `source` is the flag or variable to mention in the message."""
+    from raftkv.client.connections.addresses import parse_endpoint, refuse_credentials
+
+    refuse_credentials(",".join(endpoints), source)  # rejects user:password@host
+    for endpoint in endpoints:
+        parse_endpoint(endpoint, source, tls=endpoint.lower().startswith("https://"))
+
+
+output_option = click.option(
+    "-o",
+    "-w",
+    "--output",
+    "--write-out",
+    "output",
+    type=click.Choice(CLIENT_FORMATS),
+    envvar=["RAFTKV_OUTPUT", "ETCDCTL_WRITE_OUT"],
+    help="Output format.  [default: simple]",
+)
+
+
+def resolve_output_format(command_value: str | None) -> str:
+    """Return the output format. `command_value` is the --output value that click parsed for the subcommand."""
+    return _shared_option("output", command_value) or "simple"
+
+
+def _shared_option(name: str, command_value: Any) -> Any:
+    """Return the effective value of a shared option.
+
+    The order of precedence is: a flag after the command name, a flag before the command name, the environment.
+
+    Args:
+        name: the option's parameter name.
+        command_value: the value that click parsed for the subcommand.
+    """
+    context = click.get_current_context()
+    # The options that precede the command name. The decorator `client_options` has stored them in `context.obj`.
+    group_options = context.find_object(dict) or {}
+    # Use `command_value` only if it came from a flag. In `raftkv -o json get`, click may fill `command_value` from
+    # RAFTKV_OUTPUT, but `-o json` must win. If no flag is given at all, `group_options` has the environment's value.
+    is_flag_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    return (command_value if is_flag_given else None) or group_options.get(name)
+
+
+_SHARED_OPTIONS: tuple[Callable[[Callable[..., Any]], Callable[..., Any]], ...] = (
+    click.option(
+        "--endpoints",
+        metavar="HOST:PORT,…",
+        help="Cluster addresses. [env: RAFTKV_ENDPOINTS, ETCDCTL_ENDPOINTS; default: the running local cluster, "
+        f"else {DEFAULT_ENDPOINT}]",
+    ),
+    output_option,
+    click.option(
+        "--timeout",
+        "--command-timeout",
+        "timeout_s",
+        type=Duration(),
+        envvar=["RAFTKV_TIMEOUT", "ETCDCTL_COMMAND_TIMEOUT"],
+        help="Timeout for the whole call, retries included.  [default: 5s]",
+    ),
+    click.option("--hex", "hex_", is_flag=True, help="Show keys and values in hexadecimal."),
+    *passwords.OPTIONS,
+    *TLS_OPTIONS,
+)
+_SHARED_PARAMETERS = ("endpoints", "output", "timeout_s", "hex_", *passwords.PARAMETERS, *TLS_PARAMETERS)
+
+
+def client_options(function: Callable[..., R]) -> Callable[..., R]:
+    """Add the shared options to the group `raftkv`. Their values are stored in `ctx.obj`, for its commands."""
+
+    @functools.wraps(function)
+    def with_options(*args: Any, **kwargs: Any) -> R:
+        context = click.get_current_context()
+        context.obj = {name: kwargs.pop(name) for name in _SHARED_PARAMETERS}
+        return function(*args, **kwargs)
+
+    return _add_shared_options(with_options)
+
+
+def client_command(function: Callable[..., R]) -> Callable[..., R]:
+    """Add the shared options to a command. The command receives their values in its first parameter, `settings`."""
+
+    @functools.wraps(function)
+    def with_settings(*args: Any, **kwargs: Any) -> R:
+        options: dict[str, Any] = {name: _shared_option(name, kwargs.pop(name)) for name in _SHARED_PARAMETERS}
+        # Warn about environment variables that look like a misspelled option, except for options that have a value.
+        # A variable's name lacks the parameter's `tls_` prefix or `_s` suffix. For example, the variable for
+        # `tls_cacert` is RAFTKV_CACERT.
+        options_with_values = [name.removeprefix("tls_").removesuffix("_s") for name, value in options.items() if value]
+        for warning in environment.misspelling_warnings(options_with_values, os.environ):
+            click.echo(f"Warning: {warning}", err=True)
+        endpoints, tls_settings = resolve_endpoints_and_tls(options)
+        settings = Settings(
+            endpoints=endpoints,
+            output=options["output"] or "simple",
+            timeout_s=options["timeout_s"] or 5.0,
+            hex=bool(options["hex_"]),
+            tls_settings=tls_settings,
+            credentials=passwords.credentials_from(options),
+        )
+        return function(settings, *args, **kwargs)
+
+    return _add_shared_options(with_settings)
+
+
+def _add_shared_options(function: Callable[..., R]) -> Callable[..., R]:
+    for option in reversed(_SHARED_OPTIONS):
+        function = option(function)
+    return function

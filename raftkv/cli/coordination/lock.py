@@ -1,0 +1,124 @@
+"""The `lock` and `elect` commands. They support etcdctl's options and output, plus a few extra options.
+
+`@client_command` passes the shared options, such as --endpoints, to a command as `settings`.
+"""
+
+from __future__ import annotations
+
+import shutil
+from typing import Any
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
+from raftkv.cli.common.ranges import argument_bytes
+
+
+class LockCommand(ClientCommand):
+    """Detects two common mistakes: a missing NAME, and a missing `--` before COMMAND."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, adding a hint if `--` or NAME seems to be missing."""
+        try:
+            unparsed = super().parse_args(ctx, list(args))
+            # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
+            # name, and nothing is run. Suspect this mistake if the only word after `--` names an installed program.
+            # Warn instead of failing, because `lock -- NAME` is valid usage.
+            if args[-2:-1] == ["--"] and not ctx.params["command"] and shutil.which(args[-1]):
+                text = f"Warning: {args[-1]!r} is used as NAME and will not be run, because no NAME precedes --"
+                click.echo(text, err=True)
+            return unparsed
+        except click.NoSuchOption as error:
+            if "--" in args:
+                raise
+            text = f"{error.format_message()} A command with options of its own goes after --: lock NAME -- COMMAND …"
+            raise click.UsageError(text, ctx) from None
+
+
+_ttl_option = click.option(
+    "--ttl",
+    type=TimeToLive(),
+    default="10s",
+    show_default=True,
+    help="The lock or leadership expires if it is not renewed for this long. The cluster enforces a minimum.",
+)
+
+
+def _check_name(ctx: click.Context, param: click.Parameter, value: str) -> bytes:
+    """Return NAME as bytes. Reject a name that is empty or consists only of slashes."""
+    name = argument_bytes(value)
+    if not name.strip(b"/"):
+        raise click.BadParameter("must not be empty or consist only of slashes", ctx, param)
+    return name
+
+
+@click.command(cls=LockCommand)
+@click.argument("name", callback=_check_name)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@_ttl_option
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(allow_zero=True),
+    help="Give up if the lock is not free within this time; 0 does not wait.  [default: wait without limit]",
+)
+@click.option(
+    "--grace",
+    "grace_s",
+    type=Duration(),
+    default="5s",
+    show_default=True,
+    help="If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after this time.",
+)
+@client_command
+def lock(
+    settings: Settings, name: bytes, command: tuple[str, ...], ttl: float, wait_s: float | None, grace_s: float
+) -> int:
+    """Hold the lock NAME until Ctrl-C, or while COMMAND runs.
+
+    Without COMMAND, the lock's key is printed. SIGINT or SIGTERM releases the lock.
+
+    COMMAND runs with these environment variables: RAFTKV_LOCK_KEY, RAFTKV_FENCE (a fencing token that increases with
+    each holder), RAFTKV_GUARD (the value for --guard in put, del and txn), RAFTKV_ENDPOINTS, and etcdctl's
+    ETCD_LOCK_KEY and ETCD_LOCK_REV. If the lock is lost, COMMAND gets SIGTERM, and SIGKILL after --grace.
+
+    Exits with COMMAND's exit code, or 128+N if signal N killed COMMAND. The exit code is 124 if --wait expired, 125 if
+    the lock was lost or could not be acquired for another reason, and 126 or 127 if COMMAND cannot be run.
+    """
+    if not command:
+        from raftkv.cli.coordination.lock_runner import hold_until_signal
+
+        return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
+    from raftkv.cli.common.child import check_command
+
+    exit_code = check_command(command[0])  # prints an error and returns nonzero if the program cannot be run
+    if exit_code:
+        return exit_code
+
+    from raftkv.cli.coordination.lock_runner import run_while_held
+
+    return run_while_held(settings, name, command, ttl_s=ttl, wait_s=wait_s, grace_s=grace_s)
+
+
+@click.command(cls=ClientCommand)
+@click.argument("name", callback=_check_name)
+@click.argument("value", required=False)
+@click.option("-l", "--listen", is_flag=True, help="Show the leader and each leader change, without campaigning.")
+@_ttl_option
+@client_command
+def elect(settings: Settings, name: bytes, value: str | None, listen: bool, **options: Any) -> int:
+    """Campaign in the election NAME, and lead until Ctrl-C. VALUE is published to observers while leading.
+
+    Prints the key and the value once elected. Exits with code 1 if leadership is lost.
+    """
+    if listen and value is not None:
+        raise click.UsageError(f"--listen only observes the election; omit VALUE ({value!r})")
+    if not listen and value is None:
+        raise click.UsageError("VALUE is missing: give the value to publish as leader, or use --listen to observe")
+
+    from raftkv.cli.coordination import lock_runner
+
+    if value is None:
+        lock_runner.listen(settings, name)
+        return 0
+    return lock_runner.lead_until_signal(settings, name, argument_bytes(value), ttl_s=options["ttl"])

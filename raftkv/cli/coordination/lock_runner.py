@@ -1,0 +1,237 @@
+"""Implements the `lock` and `elect` commands: acquire a lock, hold it, and release it on exit.
+
+Without a child command, raftkv holds the lock until a signal arrives, and then exits with 0. It exits with 1 if the
+lock is lost or is not acquired in time.
+
+With a child command, the lock is held until the child exits, and signals are forwarded to the child. raftkv exits with
+the child's exit code, or with 124 if the lock is not acquired in time. If the lock is lost, the child gets SIGTERM and
+then SIGKILL, and the exit code is 125. Other failures of raftkv itself also exit with 125.
+
+In both modes, if signal N arrives before the lock is acquired, raftkv stops waiting and exits with 128 + N.
+
+`ttl_s` is the time to live of the lock's lease. `wait_s` is the timeout for acquiring the lock, or None for no timeout.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import click
+
+from raftkv._pb import kv_pb2
+from raftkv.cli.common.calls import create_client, run_coroutine
+from raftkv.cli.common.child import Child
+from raftkv.cli.common.errors import print_error
+from raftkv.cli.common.options import Settings  # the options that all client commands share
+from raftkv.cli.printing import fields, output
+from raftkv.cli.signals import Interrupted, Signals
+from raftkv.client import (
+    AsyncClient,
+    Compacted,
+    Lock,
+    LockTimeout,
+    OutcomeUnknown,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv.client.connections.routing import RoutingPurpose  # determines which node gets a request
+from raftkv.client.coordination.contender import oldest_key_request
+from raftkv.client.methods import RANGE
+
+# Exit codes of `lock` with a child command, following timeout(1).
+EXIT_TIMED_OUT = 124
+EXIT_FAILED = 125
+RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until its lease expires
+
+
+# ---- lock ----
+
+
+def hold_until_signal(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
+    """Run `lock NAME`: acquire the lock, print its key, and hold it until a signal arrives."""
+    return run_coroutine(_hold(settings, lambda client: client.lock(name, ttl_s, owner=b"", timeout=wait_s)))
+
+
+def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
+    """Run `elect NAME VALUE`: become the leader, print the key, and lead until a signal arrives."""
+    return run_coroutine(_hold(settings, lambda client: client.election(name, ttl_s).campaign(value)))
+
+
+async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
+    """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
+    signals = Signals()  # the future `signals.first_signal` resolves on SIGINT, SIGTERM or SIGHUP
+    with signals.handlers_installed():
+        async with create_client(settings) as client:
+            lock = make_lock(client)
+            try:
+                await _acquire(lock, signals)
+            except Interrupted as interrupted:
+                return interrupted.exit_code
+            lock_lost = asyncio.ensure_future(lock.lost.wait())
+            try:
+                response = await client.call(RANGE, kv_pb2.RangeRequest(key=lock.key), RoutingPurpose.READ)
+                if response.kvs:  # the key is missing if the lock was just lost
+                    _print_holder(response, settings)
+                await _wait_for_first(lock_lost, signals.first_signal)
+            finally:
+                lock_lost.cancel()
+                await _release(lock)  # raises LockLost if the lock was lost
+    return 0
+
+
+async def _acquire(lock: Lock, signals: Signals) -> None:
+    """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
+    acquire_task = asyncio.ensure_future(lock.acquire())
+    await _wait_for_first(acquire_task, signals.first_signal)
+    if not signals.first_signal.done():
+        await acquire_task
+        return
+    acquire_task.cancel()
+    with contextlib.suppress(asyncio.CancelledError, RaftkvError):
+        await acquire_task
+        await lock.release()  # reached only if the lock was acquired before the cancellation took effect
+    raise Interrupted(signals.first_signal.result())
+
+
+async def _wait_for_first(*futures: asyncio.Future[Any]) -> None:
+    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+
+
+async def _release(lock: Lock) -> None:
+    """Release the lock, or print a warning if the cluster is unreachable. Raise LockLost if it was already lost."""
+    lease_remaining_s = lock.remaining()
+    try:
+        async with asyncio.timeout(RELEASE_TIMEOUT_S):
+            await lock.release()
+    except (Unavailable, OutcomeUnknown, TimeoutError) as error:
+        reason = f": {error}" if isinstance(error, RaftkvError) else ""
+        click.echo(f"Warning: release failed; the lease expires within {lease_remaining_s:.0f} s{reason}", err=True)
+
+
+def _print_holder(response: kv_pb2.RangeResponse, settings: Settings) -> None:
+    match settings.output:
+        case "json":
+            output.print_json(output.as_json(response))
+        case "table":
+            output.print_kv_table(response.kvs, hex_=settings.hex)
+        case "fields":  # etcdctl's format with one field per line
+            fields.print_lines(fields.format_get(response))
+        case _:
+            output.print_range(response, hex_=settings.hex)
+
+
+# ---- lock with a command ----
+
+
+def run_while_held(
+    settings: Settings, name: bytes, command: Sequence[str], *, ttl_s: float, wait_s: float | None, grace_s: float
+) -> int:
+    """Run `lock NAME -- COMMAND`: run COMMAND while holding the lock, and return the exit code.
+
+    Args:
+        grace_s: if the lock is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
+    """
+
+    async def acquire_and_run() -> int:
+        signals = Signals()
+        with signals.handlers_installed():
+            async with create_client(settings) as client:
+                try:
+                    lock = client.lock(name, ttl_s, owner=b"", timeout=wait_s)
+                    # These variables let the child connect to the same cluster.
+                    environment = settings.child_environment(client.endpoints)
+                    return await _run_while_held(lock, command, grace_s, signals, environment)
+                except Interrupted as interrupted:
+                    return interrupted.exit_code
+                except LockTimeout as error:
+                    print_error(error.message)
+                    return EXIT_TIMED_OUT
+                except (RaftkvError, OSError) as error:
+                    print_error(str(error))
+                    return EXIT_FAILED
+
+    return run_coroutine(acquire_and_run())
+
+
+async def _run_while_held(
+    lock: Lock, command: Sequence[str], grace_s: float, signals: Signals, environment: Mapping[str, str]
+) -> int:
+    """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
+    await _acquire(lock, signals)
+    try:
+        child = await Child.start(command, {**environment, **_lock_variables(lock)})
+        exit_code = await _wait_for_child(child, lock, grace_s, signals)
+    finally:
+        # `_release` raises LockLost even if the loss is detected only after the child has exited.
+        await _release(lock)
+    return exit_code
+
+
+async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Signals) -> int:
+    """Wait for the child and return its exit code. If the lock is lost first, terminate the child."""
+    lock_lost = asyncio.ensure_future(lock.lost.wait())
+    child_exited = asyncio.ensure_future(child.wait())
+    try:
+        signals.on_signal = child.forward_signal  # from now on, forward signals to the child
+        if signals.first_signal.done():  # a signal arrived while the child was being started
+            child.forward_signal(signals.first_signal.result())
+        await _wait_for_first(child_exited, lock_lost)
+        if not child_exited.done():
+            click.echo("Error: the lock was lost; sending SIGTERM to the command", err=True)
+            await child.terminate(grace_s)
+        return await child_exited
+    finally:
+        lock_lost.cancel()
+        child.kill()  # does nothing if the child has exited
+
+
+def _lock_variables(lock: Lock) -> dict[str, str]:
+    """Return the environment variables that give the child command the lock's key and fencing token."""
+    key, fencing_token = os.fsdecode(lock.key), str(lock.fence)
+    return {
+        "RAFTKV_LOCK_KEY": key,
+        "RAFTKV_FENCE": fencing_token,
+        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # for `--guard`, which makes a write depend on the lock
+        "ETCD_LOCK_KEY": key,
+        "ETCD_LOCK_REV": fencing_token,
+    }
+
+
+# ---- elect --listen ----
+
+
+def listen(settings: Settings, name: bytes) -> None:
+    """Run `elect NAME --listen`: print the current leader and every leader change until interrupted."""
+    run_coroutine(_listen(settings, name + b"/"))
+
+
+async def _listen(settings: Settings, prefix: bytes) -> None:
+    last_leader: tuple[bytes, int] | None = None  # (key, mod revision) of the most recently printed leader
+    async with create_client(settings) as client:
+
+        async def show_leader(timeout_s: float | None) -> int:
+            """Print the leader if it has changed. Return the revision of the read."""
+            nonlocal last_leader
+            # Each candidate has a key under `prefix`, and the oldest key belongs to the leader.
+            response = await client.call(RANGE, oldest_key_request(prefix), RoutingPurpose.READ, timeout=timeout_s)
+            if response.kvs and (response.kvs[0].key, response.kvs[0].mod_revision) != last_leader:
+                last_leader = (response.kvs[0].key, response.kvs[0].mod_revision)
+                response.ClearField("count")  # the number of candidates, which etcdctl does not show
+                response.ClearField("more")
+                _print_holder(response, settings)
+            return response.header.revision
+
+        # If the cluster cannot be reached, this first call fails after the timeout. Later calls have no timeout.
+        revision = await show_leader(settings.timeout_s)
+        while True:
+            try:
+                async with client.watch(prefix, prefix=True, start_revision=revision + 1, timeout=None) as watch:
+                    async for batch in watch.batches():
+                        if batch.events:
+                            await show_leader(timeout_s=None)
+            except Compacted:
+                revision = await show_leader(timeout_s=None)

@@ -1,0 +1,318 @@
+"""The commands `put`, `get`, `del` and `compact`, with etcdctl's options and output.
+
+`@client_command` adds the shared options, such as --output and --hex, and passes their values as `settings`.
+
+`call_cluster` sends one request and returns the response. Its `RoutingPurpose` argument says whether the request reads
+or writes, which determines how it is routed and retried.
+
+A `Guard` (--guard) names a lock. A guarded write succeeds only while the lock is held.
+
+The SDK and protobuf are imported inside the functions, to keep --help fast.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.common.completers import complete_keys
+from raftkv.cli.common.options import ClientCommand, LeaseId, Settings, TimeToLive, client_command
+from raftkv.cli.common.ranges import argument_bytes, parse_key_range
+from raftkv.cli.common.user_input import confirm_delete_all, stdin_bytes
+from raftkv.cli.keys.guards import guard_option
+from raftkv.cli.printing import fields  # etcdctl's `fields` output format
+
+if TYPE_CHECKING:
+    from raftkv._pb import kv_pb2
+    from raftkv.client import Guard
+
+# Maps etcdctl's --sort-by values to RangeRequest.SortTarget names.
+SORT_TARGETS = {"KEY": "KEY", "VERSION": "VERSION", "CREATE": "CREATE", "MODIFY": "MOD", "VALUE": "VALUE"}
+SORT_ORDERS = ("ASCEND", "DESCEND")
+
+
+# ---- put ----
+
+
+def put_request(key: str, value: bytes, options: dict[str, Any]) -> kv_pb2.PutRequest:
+    """Build a PutRequest from the arguments and options of `put`."""
+    from raftkv._pb import kv_pb2
+
+    return kv_pb2.PutRequest(
+        key=argument_bytes(key),
+        value=value,
+        lease=options["lease"],
+        prev_kv=options["prev_kv"],
+        ignore_value=options["ignore_value"],
+        ignore_lease=options["ignore_lease"],
+    )
+
+
+@click.command(cls=ClientCommand)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("value", required=False)
+@click.option("--lease", type=LeaseId(), default=0, metavar="ID", help="Attach the key to this lease (hexadecimal).")
+@click.option("--ttl", type=TimeToLive(), help="Delete the key after this time, such as 30 or 5m.")
+@click.option("--prev-kv", is_flag=True, help="Show the previous key and value.")
+@click.option("--ignore-value", is_flag=True, help="Keep the key's value.")
+@click.option("--ignore-lease", is_flag=True, help="Keep the key's lease.")
+@guard_option
+@client_command
+def put(settings: Settings, key: str, value: str | None, **options: Any) -> None:
+    """Write a key.
+
+    If VALUE is omitted or "-", the value is read from stdin. Omitting VALUE while stdin is empty is an error. To write
+    an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
+    """
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import PUT
+
+    if options["ttl"] and (options["lease"] or options["ignore_lease"]):
+        raise click.UsageError("--ttl cannot be combined with --lease or --ignore-lease")
+    request = put_request(key, _value_bytes(value, options), options)
+    if options["ttl"]:
+        request.lease = _grant_lease(settings, options["ttl"])
+    if options["guards"]:
+        response = _guarded_put(settings, request, options["guards"])
+    else:
+        response = call_cluster(settings, PUT, request, RoutingPurpose.WRITE)
+    match settings.output:
+        case "json":
+            output.print_json(output.as_json(response))
+        case "table":
+            output.print_table(("KEY", "REVISION"), [(key, str(response.header.revision))])
+        case "fields":
+            fields.print_lines(fields.format_put(response))
+        case _:
+            output.print_put(response, hex_=settings.hex)
+
+
+def _grant_lease(settings: Settings, ttl_s: float) -> int:
+    from raftkv.cli.common.calls import create_client, run_coroutine
+    from raftkv.client import OutcomeUnknown, Unavailable
+
+    async def grant() -> int:
+        async with create_client(settings) as client:
+            return (await client.grant_lease(ttl_s)).id
+
+    try:
+        return run_coroutine(grant())
+    except OutcomeUnknown as error:  # only the lease is in doubt
+        raise Unavailable(f"no lease was granted in time: {error.message}") from error
+
+
+def _value_bytes(value: str | None, options: dict[str, Any]) -> bytes:
+    """Return the value to write: from the argument, or from stdin."""
+    if options["ignore_value"]:
+        if value is not None:
+            raise click.UsageError("--ignore-value keeps the key's value; leave VALUE out")
+        return b""
+    if value is not None and value != "-":
+        return argument_bytes(value)
+    source = stdin_bytes()
+    if source is None:
+        raise click.UsageError("VALUE is missing, and stdin is closed")
+    if value is None and source.isatty():
+        raise click.UsageError("VALUE is missing (a value can also come from stdin: raftkv put KEY < FILE)")
+    content = source.read()
+    if value is None and not content:
+        # Probably a script ran `put KEY $VALUE` with the variable unset, and with /dev/null as stdin.
+        raise click.UsageError(
+            "VALUE is missing, and stdin is empty: nothing was written. To write an empty value: raftkv put KEY ''"
+        )
+    return content
+
+
+def _guarded_put(settings: Settings, request: kv_pb2.PutRequest, guards: Sequence[Guard]) -> kv_pb2.PutResponse:
+    """Run the put in a transaction that succeeds only if the locks given with --guard are still held."""
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.keys.guards import commit_guarded
+
+    txn_response = commit_guarded(settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_put=request)]), guards)
+    put_response = txn_response.responses[0].response_put
+    put_response.header.CopyFrom(txn_response.header)
+    return put_response
+
+
+# ---- get ----
+
+
+def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.RangeRequest:
+    """Build a RangeRequest from the arguments and options of `get`."""
+    from raftkv._pb import kv_pb2
+
+    start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    if options["print_value_only"] and options["keys_only"]:
+        raise click.UsageError("--keys-only and --print-value-only are mutually exclusive; choose one")
+    order, target = options["order"], options["sort_by"]
+    return kv_pb2.RangeRequest(
+        key=start,
+        range_end=end,
+        limit=options["limit"],
+        revision=options["rev"],
+        serializable=options["consistency"] == "s",
+        keys_only=options["keys_only"],
+        count_only=options["count_only"],
+        sort_order=kv_pb2.RangeRequest.SortOrder.Value(order or "NONE"),
+        sort_target=kv_pb2.RangeRequest.SortTarget.Value(SORT_TARGETS[target or "KEY"]),
+    )
+
+
+@click.command(cls=ClientCommand)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("range_end", required=False, shell_complete=complete_keys)
+@click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+@click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
+@click.option("--limit", type=click.IntRange(min=0), default=0, help="Read at most this many keys; 0 means no limit.")
+@click.option("--rev", type=int, default=0, help="Read the keys as of this revision; 0 means the latest.")
+@click.option("--order", type=click.Choice(SORT_ORDERS, case_sensitive=False), help="Sort direction.")
+@click.option("--sort-by", type=click.Choice(list(SORT_TARGETS), case_sensitive=False), help="Field to sort by.")
+@click.option("--keys-only", is_flag=True, help="Show keys without values.")
+@click.option("--count-only", is_flag=True, help="Show only the number of matching keys.")
+@click.option("--print-value-only", is_flag=True, help="Show values without keys.")
+@click.option("--raw", is_flag=True, help="Print the bytes of KEY's value and nothing else, not even a newline.")
+@click.option(
+    "--consistency",
+    type=click.Choice(["l", "s"]),
+    default="l",
+    show_default=True,
+    help="Linearizable (l) or serializable (s). A serializable read needs no quorum, but may be stale.",
+)
+@client_command
+def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
+    """Read a key, or the range from KEY up to RANGE_END.
+
+    With --raw, the exit code is 1 if the key does not exist.
+    """
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import RANGE
+
+    if options["raw"]:
+        _check_raw(settings, range_end, options)
+    if options["print_value_only"] and settings.output != "simple":
+        raise click.UsageError("--print-value-only requires the output format 'simple'")
+    request = range_request(key, range_end, options)
+    response = call_cluster(
+        settings, RANGE, request, RoutingPurpose.STALE_READ if request.serializable else RoutingPurpose.READ
+    )
+    if options["raw"]:
+        if not response.kvs:
+            raise click.ClickException(f"there is no key {key!r}")
+        click.echo(response.kvs[0].value, nl=False)
+        return
+    match settings.output:
+        case "json":
+            output.print_json(output.as_json(response))
+        case "table" if request.count_only:
+            output.print_table(("COUNT",), [(str(response.count),)])
+        case "table":
+            output.print_kv_table(response.kvs, hex_=settings.hex)
+        case "fields":
+            fields.print_lines(fields.format_get(response))
+        case _ if request.count_only:
+            click.echo(str(response.count))
+        case _:
+            output.print_range(response, hex_=settings.hex, value_only=options["print_value_only"])
+
+
+def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any]) -> None:
+    """Reject options that conflict with --raw, which prints exactly one unformatted value."""
+    names = ("prefix", "from_key", "count_only", "keys_only", "print_value_only")
+    conflicting_flags = [f"--{name.replace('_', '-')}" for name in names if options[name]]
+    if settings.hex:
+        conflicting_flags.append("--hex")
+    if range_end is not None or conflicting_flags:
+        conflict = conflicting_flags[0] if conflicting_flags else f"the range end {range_end!r}"
+        raise click.UsageError(f"--raw prints the value of one key; leave out {conflict}")
+    if settings.output != "simple":
+        raise click.UsageError("--raw requires the output format 'simple'")
+
+
+# ---- del ----
+
+
+def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> kv_pb2.DeleteRangeRequest:
+    """Build a DeleteRangeRequest from the arguments and options of `del`."""
+    from raftkv._pb import kv_pb2
+
+    start, end = parse_key_range(key, range_end, prefix=options["prefix"], from_key=options["from_key"])
+    return kv_pb2.DeleteRangeRequest(key=start, range_end=end, prev_kv=options["prev_kv"])
+
+
+@click.command("del", cls=ClientCommand)
+@click.argument("key", shell_complete=complete_keys)
+@click.argument("range_end", required=False, shell_complete=complete_keys)
+@click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
+@click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
+@click.option("--prev-kv", is_flag=True, help="Show what was deleted.")
+@guard_option
+@client_command
+def delete(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
+    """Delete a key, or the range from KEY up to RANGE_END. Prints how many keys were deleted."""
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import DELETE_RANGE
+
+    request = delete_request(key, range_end, options)
+    if (request.key, request.range_end) == (b"\0", b"\0"):  # this range covers all keys
+        confirm_delete_all(settings)
+    if options["guards"]:
+        response = _guarded_delete(settings, request, options["guards"])
+    else:
+        response = call_cluster(settings, DELETE_RANGE, request, RoutingPurpose.WRITE)
+    match settings.output:
+        case "json":
+            output.print_json(output.as_json(response))
+        case "table" if options["prev_kv"]:
+            output.print_kv_table(response.prev_kvs, hex_=settings.hex)
+        case "table":
+            output.print_table(("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))])
+        case "fields":
+            fields.print_lines(fields.format_delete(response))
+        case _:
+            output.print_deleted(response, hex_=settings.hex)
+
+
+def _guarded_delete(
+    settings: Settings, request: kv_pb2.DeleteRangeRequest, guards: Sequence[Guard]
+) -> kv_pb2.DeleteRangeResponse:
+    """Run the delete in a transaction that succeeds only if the locks given with --guard are still held."""
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.keys.guards import commit_guarded
+
+    txn_response = commit_guarded(
+        settings, kv_pb2.TxnRequest(success=[kv_pb2.RequestOp(request_delete_range=request)]), guards
+    )
+    delete_response = txn_response.responses[0].response_delete_range
+    delete_response.header.CopyFrom(txn_response.header)
+    return delete_response
+
+
+# ---- compact ----
+
+
+@click.command(cls=ClientCommand)
+@click.argument("revision", type=click.IntRange(min=1))
+@click.option("--physical", is_flag=True, help="Wait until the space is actually freed.")
+@client_command
+def compact(settings: Settings, revision: int, physical: bool) -> None:
+    """Discard the history before REVISION. The latest value of every key is kept."""
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.cli.printing import output
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import COMPACT
+
+    request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
+    response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
+    if settings.output == "json":
+        output.print_json(output.as_json(response))
+    else:
+        click.echo(f"compacted revision {revision}")

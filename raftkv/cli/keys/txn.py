@@ -1,0 +1,261 @@
+"""The command `txn`: reads a transaction from stdin, in etcdctl's text format, and commits it.
+
+The input has three sections, separated by empty lines: the comparisons, the operations to run if all comparisons
+succeed, and the operations to run otherwise. Trailing sections may be omitted. For example:
+
+    value("greeting") = "hello"
+    mod("greeting") > "0"
+
+    put greeting "good bye"
+    get greeting
+
+    del other --prefix
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import shlex
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, BinaryIO, cast
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.common.user_input import stdin_bytes
+from raftkv.cli.keys import kv
+from raftkv.cli.keys.guards import commit_guarded, guard_option
+from raftkv.cli.printing import fields
+from raftkv.user_text import as_utf8
+
+if TYPE_CHECKING:
+    from raftkv._pb import kv_pb2
+    from raftkv.client import Guard
+
+_QUOTED = r'"(?:[^"\\]|\\.)*"|`[^`]*`'  # text in double quotes or back quotes
+# Groups: target, quoted key, operator, quoted value.
+_COMPARISON = re.compile(rf"\s*(\w+)\(\s*({_QUOTED})\s*\)\s*(\S+)\s*({_QUOTED})\s*", re.DOTALL)
+_QUOTED_WORD = re.compile(rf"{_QUOTED}|'[^']*'", re.DOTALL)  # words of operations may also use single quotes
+_WORD = re.compile(rf"{_QUOTED_WORD.pattern}|\S+", re.DOTALL)
+# Go's backslash escapes, which apply only inside double quotes.
+_ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[0-7]{3}|.)", re.DOTALL)
+_SIMPLE_ESCAPES = {b"n": b"\n", b"t": b"\t", b"r": b"\r", b"a": b"\a", b"b": b"\b", b"f": b"\f", b"v": b"\v"}
+# etcdctl's short names for the targets of comparisons.
+_SHORT_TARGETS = {"ver": "version", "c": "create", "m": "mod", "val": "value"}
+_OPERATORS = {"=": "EQUAL", ">": "GREATER", "<": "LESS", "!=": "NOT_EQUAL"}
+_COMMANDS = {"put": kv.put, "get": kv.get, "del": kv.delete}
+
+
+@click.command(cls=ClientCommand)
+@click.option("-i", "--interactive", is_flag=True, help="Prompt for each section of the transaction.")
+@guard_option
+@client_command
+def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> None:
+    """Run one transaction, read from stdin.
+
+    \b
+    Enter the comparisons, success operations and failure operations, separated by empty lines:
+        value("greeting") = "hello"
+    \b
+        put greeting "good bye"
+    \b
+        get greeting
+    Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
+    """
+    from raftkv.cli.printing import output
+
+    source = stdin_bytes()  # None if stdin is closed
+    if source is None or not (source.isatty() or source.peek(1)):
+        raise click.UsageError("stdin is empty, so there is no transaction to run; nothing was done")
+    request = read_txn(source, interactive=interactive or source.isatty())
+    # Each --guard option names a lock. The transaction runs only if all those locks are still held.
+    response = commit_guarded(settings, request, guards) if guards else _commit(settings, request)
+    if settings.output == "json":
+        output.print_json(output.as_json(response))
+    elif settings.output == "fields":  # etcdctl's format with one field per line
+        fields.print_lines(fields.format_txn(response))
+    else:
+        output.print_txn(response, hex_=settings.hex)
+
+
+def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
+    from raftkv._pb import kv_pb2
+    from raftkv.cli.common.calls import call_cluster
+    from raftkv.client import RequestTooLarge
+    from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.methods import PUT, TXN
+
+    operations = (*request.success, *request.failure)
+    read_only = all(op.HasField("request_range") for op in operations)
+    try:
+        return call_cluster(settings, TXN, request, RoutingPurpose.READ if read_only else RoutingPurpose.WRITE)
+    except RequestTooLarge:
+        if len(operations) != 1:
+            raise
+        put = operations[0].request_put
+        plain = kv_pb2.RequestOp(request_put=kv_pb2.PutRequest(key=put.key, value=put.value))
+        if request != kv_pb2.TxnRequest(success=[plain]):
+            raise
+    # A transaction adds a few bytes, so the largest values fit only into a put of their own.
+    done = call_cluster(settings, PUT, put, RoutingPurpose.WRITE)
+    return kv_pb2.TxnResponse(header=done.header, succeeded=True, responses=[kv_pb2.ResponseOp(response_put=done)])
+
+
+def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnRequest:
+    """Read and parse a transaction. If `interactive` is set, print a prompt before each of the three sections.
+
+    Raises:
+        click.UsageError: a line is malformed. The message quotes the line.
+    """
+    source = cast("BinaryIO", _Utf8Lines(source))
+    from raftkv._pb import kv_pb2
+
+    def read_section(prompt: str) -> Iterator[str]:
+        if interactive:
+            click.echo(prompt)
+        for line in iter(source.readline, b""):
+            text = os.fsdecode(line.rstrip(b"\r\n"))
+            if not text.strip():
+                return
+            yield text
+
+    return kv_pb2.TxnRequest(
+        compare=[comparison(line) for line in read_section("compares:")],
+        success=[operation(line) for line in read_section("success requests (get, put, del):")],
+        failure=[operation(line) for line in read_section("failure requests (get, put, del):")],
+    )
+
+
+class _Utf8Lines:
+    """Reads lines as UTF-8, and strips any byte-order mark.
+
+    Windows programs may write UTF-16, or UTF-8 with a byte-order mark. UTF-16 input is read and converted all at once.
+    Other input is read line by line, so that interactive use works.
+    """
+
+    def __init__(self, source: BinaryIO) -> None:
+        self._source = source
+        self._is_first_line = True
+
+    def readline(self) -> bytes:
+        line = self._source.readline()
+        if self._is_first_line and line.startswith((b"\xff\xfe", b"\xfe\xff")):
+            self._source = io.BytesIO(as_utf8(line + self._source.read()))
+            line = self._source.readline()
+        elif self._is_first_line:
+            line = as_utf8(line)  # strips a UTF-8 byte-order mark
+        self._is_first_line = False
+        return line
+
+
+def comparison(line: str) -> kv_pb2.Compare:
+    """Parse a comparison, such as `mod("key") > "0"`."""
+    from raftkv._pb import kv_pb2
+
+    match = _COMPARISON.fullmatch(line)
+    if match is None:
+        raise click.UsageError(f'malformed comparison: {line}; expected TARGET("KEY") OPERATOR "VALUE"')
+    target_name, quoted_key, operator, quoted_value = match.groups()
+    target = _SHORT_TARGETS.get(target_name, target_name)
+    if operator not in _OPERATORS:
+        raise click.UsageError(f"malformed comparison: {line}; unknown operator {operator!r} (choose from = != > <)")
+    compare = kv_pb2.Compare(key=unquoted(quoted_key), result=kv_pb2.Compare.CompareResult.Value(_OPERATORS[operator]))
+    value = unquoted(quoted_value)
+    match target:
+        case "value":
+            compare.target = kv_pb2.Compare.VALUE
+            compare.value = value
+        case "version":
+            compare.target = kv_pb2.Compare.VERSION
+            compare.version = _parse_int64(value, line, base=10)
+        case "create":
+            compare.target = kv_pb2.Compare.CREATE
+            compare.create_revision = _parse_int64(value, line, base=10)
+        case "mod":
+            compare.target = kv_pb2.Compare.MOD
+            compare.mod_revision = _parse_int64(value, line, base=10)
+        case "lease":
+            compare.target = kv_pb2.Compare.LEASE
+            compare.lease = _parse_int64(value, line, base=16)
+        case _:
+            raise click.UsageError(
+                f"malformed comparison: {line}; unknown target {target!r} "
+                "(choose from value, version, create, mod, lease)"
+            )
+    return compare
+
+
+def operation(line: str) -> kv_pb2.RequestOp:
+    """Parse an operation such as `put key "a value" --prev-kv`, using the parser of the matching CLI command."""
+    from raftkv._pb import kv_pb2
+
+    name, *arguments = words(line)
+    command = _COMMANDS.get(name)
+    if command is None:
+        raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
+    try:
+        params = command.make_context(name, arguments).params  # parses the arguments without running the command
+    except click.UsageError as error:
+        raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
+    if params.get("guards"):
+        raise click.UsageError(f"malformed request: {line}; --guard is for the whole transaction: raftkv txn --guard …")
+    if params.get("ttl"):
+        raise click.UsageError(f"malformed request: {line}; a transaction takes --lease, not --ttl")
+    key = params["key"]
+    match name:
+        case "put":
+            if params["value"] is None and not params["ignore_value"]:
+                raise click.UsageError(f"malformed request: {line}; the value is missing")
+            return kv_pb2.RequestOp(request_put=kv.put_request(key, argument_bytes(params["value"] or ""), params))
+        case "get":
+            return kv_pb2.RequestOp(request_range=kv.range_request(key, params["range_end"], params))
+        case _:
+            return kv_pb2.RequestOp(request_delete_range=kv.delete_request(key, params["range_end"], params))
+
+
+def words(line: str) -> list[str]:
+    """Split a line into words as etcdctl does. Backslash escapes are decoded only inside double quotes."""
+    raw_words = _WORD.findall(line)
+    for word in raw_words:
+        if word[0] in "\"'`" and not _QUOTED_WORD.fullmatch(word):
+            raise click.UsageError(f"malformed request: {line}; the quote before {word[1:]!r} is not closed")
+    return [os.fsdecode(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
+
+
+def unquoted(text: str) -> bytes:
+    """Strip the quotes from a word and return its bytes. In double quotes, decode Go escapes such as \\xNN."""
+    body = os.fsencode(text[1:-1])
+    return body if text[0] in "'`" else _ESCAPE.sub(_unescape, body)
+
+
+def _unescape(match: re.Match[bytes]) -> bytes:
+    """Decode one escape sequence matched by `_ESCAPE`."""
+    escape = match[1]  # the text after the backslash
+    if escape == b"x":
+        raise click.UsageError("malformed escape: \\x needs two hexadecimal digits")
+    if escape[:1] == b"x":
+        return bytes([int(escape[1:], 16)])
+    if escape[:1] in (b"u", b"U") and len(escape) > 1:
+        try:
+            return chr(int(escape[1:], 16)).encode()
+        except (ValueError, OverflowError):
+            raise click.UsageError(f"malformed escape: \\{escape.decode()} is not a Unicode character") from None
+    if len(escape) == 3:  # three octal digits
+        return bytes([int(escape, 8) & 255])
+    return _SIMPLE_ESCAPES.get(escape, escape)
+
+
+def _parse_int64(value: bytes, line: str, base: int) -> int:
+    """Parse `value` as a signed 64-bit integer. `line` is used in error messages."""
+    try:
+        number = int(value, base)
+    except ValueError:
+        raise click.UsageError(
+            f"malformed comparison: {line}; {shlex.quote(os.fsdecode(value))} is not a number"
+        ) from None
+    if not -(1 << 63) <= number < 1 << 63:
+        raise click.UsageError(f"malformed comparison: {line}; {number} does not fit in 64 bits")
+    return number

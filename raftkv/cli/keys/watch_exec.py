@@ -1,0 +1,111 @@
+"""Implements `watch KEY -- COMMAND`, which runs a child command once per event, sequentially.
+
+If the child fails, `watch` exits with code 1. On signal N, `watch` forwards the signal to any running child, waits for
+the child to exit, and then exits with code 128 + N.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from raftkv._pb import common_pb2, watch_pb2
+from raftkv.cli.common.calls import endpoint_addresses, run_coroutine
+from raftkv.cli.common.child import Child
+from raftkv.cli.common.options import Settings
+from raftkv.cli.keys.watch_runner import EVENT_TYPES, show_events
+from raftkv.cli.printing.fields import quoted
+from raftkv.cli.signals import Interrupted, Signals
+
+
+def run_for_each_event(
+    settings: Settings, request: watch_pb2.WatchCreateRequest, command: Sequence[str], *, show_progress: bool
+) -> int:
+    """Show each event and run `command` for it. If signal N ends the watch, return the exit code 128 + N.
+
+    Args:
+        settings: the values of the shared options, such as --endpoints.
+        show_progress: whether to also print the watch's progress notifications.
+    Raises:
+        click.ClickException: the command failed.
+        RaftkvError: the watch failed.
+    """
+    return run_coroutine(_run_for_each_event(settings, request, command, show_progress))
+
+
+async def _run_for_each_event(
+    settings: Settings, request: watch_pb2.WatchCreateRequest, command: Sequence[str], show_progress: bool
+) -> int:
+    # While a child runs, signals go to the child. Otherwise a signal resolves the future `signals.first_signal`.
+    signals = Signals()
+    environment = settings.child_environment(endpoint_addresses(settings))  # the child uses the same cluster
+
+    async def run_command(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> None:
+        await _run_for_event(event, command, {**environment, **_event_variables(event, header)}, signals)
+
+    with signals.handlers_installed():
+        # `show_events` calls `run_command` after printing each event.
+        watch_task = asyncio.ensure_future(show_events(settings, request, show_progress, run_command))
+        futures: list[asyncio.Future[Any]] = [watch_task, signals.first_signal]
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        if not watch_task.done():
+            watch_task.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await watch_task
+            return Interrupted(signals.first_signal.result()).exit_code  # 128 + the signal number
+        try:
+            await watch_task
+        except Interrupted as interrupted:
+            return interrupted.exit_code
+    raise AssertionError("unreachable: a watch ends with an error or a signal")
+
+
+def _event_variables(event: common_pb2.Event, header: common_pb2.ResponseHeader) -> dict[str, str]:
+    """Return the etcdctl-compatible environment variables that describe the event to the child."""
+    # `quoted` adds double quotes and escapes unprintable characters, like Go's %q.
+    return {
+        "ETCD_WATCH_REVISION": str(header.revision),
+        "ETCD_WATCH_EVENT_TYPE": quoted(EVENT_TYPES[event.type]),
+        "ETCD_WATCH_KEY": quoted(event.kv.key),
+        "ETCD_WATCH_VALUE": quoted(event.kv.value),
+    }
+
+
+async def _run_for_event(
+    event: common_pb2.Event, command: Sequence[str], environment: dict[str, str], signals: Signals
+) -> None:
+    """Run the command for one event. Raise ClickException if it fails, Interrupted if a signal arrived."""
+    received_signals: list[int] = []
+    child: Child | None = None
+
+    def forward_signal(signum: int) -> None:
+        received_signals.append(signum)
+        if child is not None:
+            child.forward_signal(signum)
+
+    event_text = f"{EVENT_TYPES[event.type]} of {quoted(event.kv.key)} in revision {event.kv.mod_revision}"
+    signals.on_signal = forward_signal  # while this is set, signals do not resolve `signals.first_signal`
+    try:
+        # Signals that arrive while the command is being started are forwarded afterwards.
+        child = await Child.start(command, environment, inherit_stdin=False)
+        for signum in received_signals:
+            child.forward_signal(signum)
+        exit_code = await child.wait()
+    except OSError as error:  # for example, the event's value exceeds the OS limit on environment size
+        size = sum(len(os.fsencode(value)) for value in environment.values())
+        raise click.ClickException(
+            f"{command[0]} cannot be run for {event_text}, with {size} bytes in its environment: {error.strerror}"
+        ) from None
+    finally:
+        signals.on_signal = None
+        if child is not None:
+            child.kill()  # does nothing if the child has exited
+    if received_signals:
+        raise Interrupted(received_signals[0])
+    if exit_code:
+        raise click.ClickException(f"{command[0]} failed with exit code {exit_code} for {event_text}")

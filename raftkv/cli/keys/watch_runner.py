@@ -1,0 +1,148 @@
+"""Implements the `watch` command on top of the client SDK's watch, and prints the events.
+
+The SDK normally converts protobuf events into its own event objects. The etcdctl-compatible output needs every protobuf
+field, so this module subclasses the SDK's stream and batch classes to keep the original messages.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import click
+
+from raftkv._pb import common_pb2, watch_pb2
+from raftkv.cli.common.calls import create_client, run_coroutine
+from raftkv.cli.common.options import Settings  # the values of the shared options, such as --output and --hex
+from raftkv.cli.printing import fields, output
+from raftkv.client import Compacted, RaftkvError, WatchBatch
+from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
+
+EVENT_TYPES = {common_pb2.Event.PUT: "PUT", common_pb2.Event.DELETE: "DELETE"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _MessageBatch(WatchBatch):
+    """A batch of events that also carries the original protobuf messages."""
+
+    messages: tuple[common_pb2.Event, ...] = ()
+    header: common_pb2.ResponseHeader = dataclasses.field(default_factory=common_pb2.ResponseHeader)
+
+
+class _MessageStream(WatchStream):
+    """A watch stream that produces `_MessageBatch` objects."""
+
+    header = common_pb2.ResponseHeader()  # header of the most recent response, with or without events
+
+    async def _handle(self, response: watch_pb2.WatchResponse, address: str) -> bool:
+        """Handle a response from the node at `address`. Return False if the node has cancelled the watch."""
+        self.header = response.header
+        return await super()._handle(response, address)
+
+    def make_batch(
+        self, events: Sequence[common_pb2.Event], revision: int, header: common_pb2.ResponseHeader
+    ) -> WatchBatch:
+        batch = super().make_batch(events, revision, header)
+        return _MessageBatch(batch.events, batch.revision, tuple(events), header)
+
+
+OnEvent = Callable[[common_pb2.Event, common_pb2.ResponseHeader], Awaitable[None]]
+"""Called after each event is printed."""
+
+
+def run_watch(settings: Settings, request: watch_pb2.WatchCreateRequest, *, show_progress: bool) -> None:
+    """Print events until interrupted. SDK errors propagate to the caller."""
+    run_coroutine(show_events(settings, request, show_progress))
+
+
+async def show_events(
+    settings: Settings, request: watch_pb2.WatchCreateRequest, show_progress: bool, on_event: OnEvent | None = None
+) -> None:
+    """Print events until interrupted, calling `on_event` after each event. SDK errors propagate to the caller."""
+    # Always request progress notifications, even if they are not printed. They advance the revision from which the
+    # watch resumes after a reconnect. Without them, an idle watch might try to resume from a compacted revision.
+    request.progress_notify = True
+    request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
+    async with create_client(settings) as client:
+        context = client._context  # the SDK's internals: its connection pool and its key prefix (`namespace`)
+        stream = _MessageStream(context.pool, context.namespace, request)
+        try:
+            async with Watch(context.pool, stream, settings.timeout_s, show_progress) as watch:
+                async for batch in watch.batches():
+                    assert isinstance(batch, _MessageBatch), "_MessageStream must produce only _MessageBatch objects"
+                    show(batch.messages, batch.header, settings, revision=batch.revision)
+                    if on_event is not None:
+                        for event in batch.messages:
+                            await on_event(event, batch.header)
+        except Compacted as error:
+            if settings.output == "json":
+                output.print_json(_response_json([], stream.header, compact_revision=error.compact_revision))
+            elif settings.output == "fields":
+                fields.print_lines(fields.format_watch(stream.header, events=[]))
+            raise _with_hint(error) from error
+
+
+def _with_hint(error: Compacted) -> click.ClickException | RaftkvError:
+    """Return an error that suggests a valid --rev, or `error` itself if the compaction revision is unknown."""
+    if not error.compact_revision:
+        return error
+    return click.ClickException(
+        f"{error.message}: watch from --rev {error.compact_revision} on, or read the current data with 'raftkv get'"
+    )
+
+
+def show(
+    events: Sequence[common_pb2.Event], header: common_pb2.ResponseHeader, settings: Settings, *, revision: int
+) -> None:
+    """Show one response of the watch as etcdctl does. A response without events is a progress notification.
+
+    `revision` is the revision up to which the watch has received all events.
+    """
+    if settings.output == "json":
+        output.print_json(_response_json([output.as_json(event) for event in events], header))
+    elif settings.output == "fields":
+        if not events:
+            click.echo(f"progress notify: {revision}")
+        fields.print_lines(fields.format_watch(header, events))
+    elif not events:
+        click.echo(f"progress notify: {revision}")
+    elif settings.output == "table":
+        output.print_table(
+            ("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), [_table_row(event, settings.hex) for event in events]
+        )
+    else:
+        click.echo(b"".join(_format_event(event, settings.hex) for event in events), nl=False)
+
+
+def _response_json(
+    events: list[dict[str, Any]], header: common_pb2.ResponseHeader, compact_revision: int = 0
+) -> dict[str, Any]:
+    # For `watch`, etcdctl serializes its Go client's WatchResponse struct rather than the protobuf message. That struct
+    # has different field names and includes empty fields.
+    return {
+        "Header": output.as_json(header),
+        "Events": events,
+        "CompactRevision": compact_revision,
+        "Canceled": bool(compact_revision),
+        "Created": False,
+    }
+
+
+def _format_event(event: common_pb2.Event, hex_: bool) -> bytes:
+    """Format an event with one item per line: its type, any previous key and value, and the new key and value."""
+    kvs = [event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv]
+    keys_and_values = [output.maybe_hex_escaped(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
+    return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values, b""])
+
+
+def _table_row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:
+    """Return the event as a row of the table."""
+    return (
+        # `expired` marks a deletion caused by the expiry of the key's lease.
+        "EXPIRE" if event.expired else EVENT_TYPES[event.type],
+        output.printable_text(event.kv.key, hex_=hex_),
+        output.printable_text(event.kv.value, hex_=hex_),
+        str(event.kv.mod_revision),
+        output.printable_text(event.prev_kv.value, hex_=hex_) if event.HasField("prev_kv") else "",
+    )

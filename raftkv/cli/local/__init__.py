@@ -1,0 +1,1 @@
+"""The commands that run clusters and demos on this machine."""

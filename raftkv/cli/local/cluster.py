@@ -1,0 +1,670 @@
+"""`raftkv cluster`: run a cluster of node processes on this machine, and control it from any terminal.
+
+`cluster up` runs the supervisor, the parent process of all nodes. Most other commands send a request to the
+supervisor's control socket with `raftkv.local.control.ask_cluster`.
+
+The *state file* in --dir stores the `Layout` (the nodes' names and addresses) and the supervisor's pid and socket.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shlex
+import shutil
+import signal
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.common import completers
+from raftkv.cli.common.options import FORMATS, Duration
+from raftkv.cli.printing import output
+from raftkv.cli.signals import run_until_signal
+from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.local.faults.kinds import INJECTED_FAULTS
+
+if TYPE_CHECKING:
+    from raftkv.local.layout import Layout, Topology
+    from raftkv.local.node_code import CodeOrigin
+    from raftkv.local.status import NodeRow
+    from raftkv.local.supervisor import AsyncLocalCluster
+
+REFRESH_S = 0.5  # refresh interval of the live status table
+COLUMN_NAMES = ("NODE", "ROLE", "PID", "CLIENTS", "TERM", "COMMIT", "APPLIED", "LAG", "MEMORY")
+NUMERIC_COLUMN_INDEXES = (2, 4, 5, 6, 7, 8)  # these columns are right-aligned
+
+_directory_option = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Where logs and data live.  [env: RAFTKV_CLUSTER_DIR; default: raftkv/cluster under $XDG_STATE_HOME, "
+    "which is ~/.local/state]",
+)
+
+
+_python_option = click.option(
+    "--python",
+    metavar="PATH",
+    help="Run the nodes with the raftkv installed for this interpreter, such as /srv/new/bin/python.",
+)
+_command_option = click.option(
+    "--command", metavar="WORDS", help="Run the nodes with this command instead of `python -m raftkv node`."
+)
+
+
+@click.group()
+def cluster() -> None:
+    """Run a cluster on this machine.
+
+    `up` starts the cluster, and the other commands control it from any terminal. A TARGET is a node (n2), a list of
+    nodes (n1,n3), `leader`, `followers` or `all`.
+    """
+
+
+@cluster.command()
+@click.option(
+    "-n",
+    "--nodes",
+    type=click.IntRange(1, MEMBERS_MAX),
+    help="Number of nodes.  [default: the value saved in --dir, or 5]",
+)
+@_directory_option
+@click.option(
+    "--base-port",
+    type=click.IntRange(0, 65535),
+    help="First port, or 0 to pick free ports. Each node uses a client port and a peer port.  "
+    "[default: the value saved in --dir, or 2379]",
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    help="Read nodes, base_port, host and the nodes' settings from a TOML file (see cluster/local.toml).",
+)
+@_python_option
+@_command_option
+@click.option(
+    "--tls/--no-tls",
+    default=None,
+    help="Use mutual TLS on all ports, with a throwaway CA.  [default: the value saved in --dir, or off]",
+)
+@click.option("--open", "open_page", is_flag=True, help="Open a live web dashboard that can also inject faults.")
+@click.option("--detach", is_flag=True, help="Run in the background until `raftkv cluster down`.")
+@click.option(
+    "--supervise", "ready_fd", type=int, hidden=True, help="Internal: the pipe for reporting the startup result."
+)
+def up(
+    nodes: int | None,
+    directory: Path | None,
+    base_port: int | None,
+    config: Path | None,
+    python: str | None,
+    command: str | None,
+    tls: bool | None,
+    open_page: bool,
+    detach: bool,
+    ready_fd: int | None,
+) -> None:
+    """Start the cluster, reusing any existing data in --dir.
+
+    Shows a live table until Ctrl-C, which stops all nodes.
+    """
+    from raftkv.local import layout as layouts
+
+    directory = _resolve_directory(directory)
+    # A topology holds the requested cluster settings, such as the node count and the base port.
+    topology = layouts.read_topology(config) if config is not None else layouts.Topology()
+    topology = topology.with_options(nodes, base_port, tls)
+    # Only a new cluster gets the default ports. An existing cluster keeps its saved ports.
+    if topology.base_port is None:
+        saved_layout, _ = layouts.read_state_file(directory)
+        if saved_layout is None:
+            topology = topology.with_options(nodes=None, base_port=layouts.DEFAULT_BASE_PORT)
+    layouts.create_directory(directory)
+    # --detach runs this command again as a background process. Only that process has a `ready_fd`.
+    if detach and ready_fd is None:
+        extra_options = _python_or_command_arguments(python, command) + (["--open"] if open_page else [])
+        _detach(directory, topology, config, extra_options)
+        return
+    run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd, open_page))
+
+
+async def _supervise(
+    directory: Path, topology: Topology, origin: CodeOrigin | None, ready_fd: int | None, open_page: bool
+) -> None:
+    """Start the nodes and supervise them until the cluster is shut down.
+
+    Args:
+        origin: the interpreter or command that runs the nodes. None if neither --python nor --command was given.
+        ready_fd: a pipe for reporting the startup result to `cluster up --detach`. None in the foreground.
+        open_page: whether to serve the web dashboard and open it in a browser.
+    """
+    from raftkv.cli.local.dashboard import open_dashboard
+    from raftkv.local.control import ControlServer
+    from raftkv.local.errors import LocalClusterError
+    from raftkv.local.layout import command_text
+    from raftkv.local.node_code import stored_origin
+    from raftkv.local.supervisor import AsyncLocalCluster, remove_cluster
+
+    report_start = _StartupReporter(ready_fd)  # does nothing in the foreground
+    try:
+        # Default to the interpreter or command saved by the last `cluster up` or `cluster upgrade`.
+        origin = stored_origin(directory) if origin is None else origin
+        # Unless --command is used, `prepare` copies the raftkv package into `directory`, and the nodes run that copy.
+        node_code = origin.prepare(directory)
+        local_cluster = AsyncLocalCluster(
+            topology.nodes,
+            directory=directory,
+            base_port=topology.base_port,
+            host=topology.host,
+            arguments=topology.arguments,  # extra command-line arguments for every node
+            command=node_code.command,
+            tls=topology.tls,
+        )
+        started_at = time.monotonic()
+        if ready_fd is None:
+            click.echo(f"starting the nodes in {directory} …", err=True)
+        await local_cluster.start()
+    except (LocalClusterError, OSError) as error:
+        report_start(str(error))
+        raise
+    layout = local_cluster.layout
+    control = ControlServer(local_cluster)
+    remove_data = False
+    try:
+        async with control, open_dashboard(local_cluster, enabled=open_page) as dashboard_message:
+            # Save `origin` for the next start, and delete all other copies of the raftkv package in `directory`.
+            node_code.make_current(directory, origin)
+            report_start(error=None, dashboard_message=dashboard_message)
+            if ready_fd is None:
+                click.echo(dashboard_message, nl=open_page)
+                await _show_live_table(local_cluster, control.down_requested, time.monotonic() - started_at)
+            remove_data = await control.down_requested  # True for `cluster down --remove`
+    finally:
+        # If an upgrade has moved the nodes to a new supervisor, `control.successor` is that supervisor's pid, and the
+        # nodes keep running.
+        if ready_fd is None and control.successor is None:
+            with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
+                click.echo("stopping the nodes …", err=True)
+        await local_cluster.close()
+        if remove_data:
+            remove_cluster(layout)
+        await control.confirm_down()  # responds to any `cluster down` command that is waiting
+        with contextlib.suppress(OSError):
+            if ready_fd is None and control.successor is not None:
+                down_command = command_text("down", directory)
+                click.echo(f"upgraded: the nodes now run under pid {control.successor}; `{down_command}` stops them")
+            elif ready_fd is None:
+                restart_hint = f"stopped; `{command_text('up', directory)}` restarts with the data in {directory}"
+                click.echo("stopped" if remove_data else restart_hint, err=True)
+
+
+class _StartupReporter:
+    """Sends the startup result from the background supervisor to the waiting `cluster up --detach` command."""
+
+    def __init__(self, descriptor: int | None) -> None:
+        self._descriptor = descriptor
+
+    def __call__(self, error: str | None, dashboard_message: str = "") -> None:
+        """Send the result. Calls after the first are ignored.
+
+        `error` is None on success. `dashboard_message` tells the user where the web page is, and is sent as "page".
+        """
+        if self._descriptor is not None:
+            # The pipe is broken if `cluster up --detach` was killed. The cluster should keep running in that case.
+            with contextlib.suppress(OSError):
+                os.write(self._descriptor, json.dumps({"error": error, "page": dashboard_message}).encode())
+            os.close(self._descriptor)
+            self._descriptor = None
+
+
+def _detach(directory: Path, topology: Topology, config: Path | None, extra_options: Sequence[str]) -> None:
+    """Start the cluster in a detached process, wait until it has started, and show its nodes."""
+    from raftkv.cli.local.detached import start_supervisor
+    from raftkv.local import layout as layouts
+    from raftkv.local.control import fetch_status
+
+    options = [] if topology.nodes is None else ["--nodes", str(topology.nodes)]
+    options += [] if topology.base_port is None else ["--base-port", str(topology.base_port)]
+    options += [] if topology.tls is None else ["--tls" if topology.tls else "--no-tls"]
+    options += [] if config is None else ["--config", str(config)]
+    supervisor, pipe = start_supervisor(directory, "up", [*options, *extra_options])
+    try:
+        with pipe:
+            report = pipe.read()
+    except KeyboardInterrupt:
+        supervisor.terminate()
+        supervisor.wait()
+        raise
+    log_path = directory / layouts.SUPERVISOR_LOG_FILE
+    error = json.loads(report)["error"] if report else f"the supervisor exited during startup; see {log_path}"
+    if error is not None:
+        supervisor.wait()
+        raise click.ClickException(error)
+    layout, _ = layouts.read_state_file(directory)
+    assert layout is not None
+    for line in status_table_lines(fetch_status(directory)):
+        click.echo(line)
+    click.echo()
+    down_command = layouts.command_text("down", directory)
+    if dashboard_message := json.loads(report)["page"]:
+        click.echo(dashboard_message)
+    click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down_command}` stops it")
+    click.echo("\n".join(_export_lines(layout)))
+    supervisor.returncode = 0  # suppress Popen's "still running" warning; the supervisor is meant to outlive us
+
+
+def _export_lines(layout: Layout) -> list[str]:
+    """Return the shell `export` statements that point clients at this cluster."""
+    return [f"export {name}={shlex.quote(value)}" for name, value in layout.client_environment().items()]
+
+
+# ---- status and logs ----
+
+
+@cluster.command("status")
+@_directory_option
+@click.option(
+    "-o", "-w", "--output", "output_format", type=click.Choice(FORMATS), default="simple", help="Output format."
+)
+@click.option(
+    "--watch", is_flag=True, help="Keep refreshing the table until Ctrl-C. Only with the default output format."
+)
+def status(directory: Path | None, output_format: str, watch: bool) -> None:
+    """Show the nodes: role, term, commit and applied index, lag, memory."""
+    from raftkv.local.control import fetch_status
+
+    directory = _resolve_directory(directory)
+    if watch and output_format == "simple":
+        live_text = LiveText()
+        while True:
+            live_text.show(status_table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
+            time.sleep(REFRESH_S)
+    rows = fetch_status(directory)
+    match output_format:
+        case "json":
+            output.print_json([row.as_dict() for row in rows])
+        case "table":
+            output.print_table(COLUMN_NAMES, [[click.unstyle(cell) for cell in _cells(row)] for row in rows])
+        case _:
+            for line in status_table_lines(rows) + _fault_lines(_fetch_faults(directory)):
+                click.echo(line)
+
+
+@cluster.command("logs")
+@click.argument("node", shell_complete=completers.nodes)
+@_directory_option
+@click.option(
+    "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="Number of recent lines to show."
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@click.option("--raw", is_flag=True, help="Print the JSON lines unformatted.")
+def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool) -> None:
+    """Show what a node has logged. Works on a stopped cluster too."""
+    from raftkv.local import layout as layouts
+    from raftkv.local.errors import ClusterNotRunning, UnknownNode
+
+    directory = _resolve_directory(directory)
+    layout, _ = layouts.read_state_file(directory)
+    if layout is None:
+        raise ClusterNotRunning(directory)
+    if node not in layout.names:
+        raise UnknownNode(node, layout.names)
+    for line in _tail(layout.log(node), lines, follow):
+        click.echo(line if raw else format_log_line(line))
+
+
+def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
+    """Yield the last `count` lines of a file. With `follow`, keep yielding new lines, like `tail -f`."""
+    try:
+        with path.open(encoding="utf-8", errors="replace") as log:
+            old_lines = log.readlines()
+            # Hold back an incomplete last line until the node has finished writing it.
+            pending_line = old_lines.pop() if follow and old_lines and not old_lines[-1].endswith("\n") else ""
+            yield from (line.rstrip("\n") for line in (old_lines[-count:] if count else []))
+            while follow:
+                pending_line += log.readline()
+                if pending_line.endswith("\n"):
+                    yield pending_line.rstrip("\n")
+                    pending_line = ""
+                else:
+                    time.sleep(0.1)
+    except FileNotFoundError:
+        return
+
+
+def format_log_line(line: str) -> str:
+    """Format a JSON log line as "time level event fields". Return any other line unchanged."""
+    try:
+        fields = json.loads(line)
+        timestamp = str(fields.pop("ts", fields.pop("timestamp", "")))
+        level = str(fields.pop("level", "info"))
+        event = str(fields.pop("event"))
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return line
+    extra_fields = " ".join(f"{name}={value}" for name, value in fields.items())
+    colour = {"warning": "yellow", "error": "red", "critical": "red"}.get(level)
+    return (
+        f"{timestamp} {output.style(f'{level:<7}', fg=colour)} {output.style(event, bold=True)} {extra_fields}".rstrip()
+    )
+
+
+# ---- kill, stop, pause, resume, restart, upgrade, down ----
+
+
+def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable[..., Any]:
+    """Register the subcommand `name`, such as "kill". The supervisor executes the operation."""
+
+    @cluster.command(name, help=help_text)
+    @click.argument("target", shell_complete=completers.targets)
+    @_directory_option
+    def command(target: str, directory: Path | None) -> int:
+        from raftkv.local.control import ask_cluster
+
+        directory = _resolve_directory(directory)
+        names: list[str] = ask_cluster(directory, name, target=target)
+        if not names:
+            click.echo(f"Error: {target}: not running", err=True)
+            return 1
+        click.echo(f"{past_tense} {', '.join(names)}")
+        # Follow the nodes while they catch up. Skip this if a fault is active, because they might never catch up.
+        if name in ("restart", "resume") and not _fetch_faults(directory):
+            from raftkv.cli.local.catch_up_progress import show_catch_up_progress
+
+            show_catch_up_progress(directory, names)
+        return 0
+
+    return command
+
+
+_add_process_command("kill", "killed", "Kill nodes immediately with SIGKILL.")
+_add_process_command("stop", "stopped", "Stop nodes with SIGTERM. A leader transfers its leadership first.")
+_add_process_command("pause", "paused", "Freeze nodes with SIGSTOP. Their connections stay open.")
+_add_process_command("resume", "resumed", "Resume paused nodes with SIGCONT.")
+_add_process_command("restart", "restarted", "Restart nodes with their existing data. Running nodes are stopped first.")
+_add_process_command("power-cut", "cut the power to", "Kill nodes and discard the last second's unsynced writes.")
+
+
+@cluster.command()
+@_directory_option
+@_python_option
+@_command_option
+@click.option(
+    "--gate-timeout",
+    type=Duration(),
+    default="30s",
+    show_default=True,
+    help="Timeout for each restarted node to serve requests and catch up.",
+)
+@click.option(
+    "-o",
+    "-w",
+    "--output",
+    "output_format",
+    type=click.Choice(["simple", "json"]),
+    default="simple",
+    help="Output format.",
+)
+@click.option(
+    "--supervise", "report_fd", type=int, hidden=True, help="Internal: the pipe for reporting upgrade progress."
+)
+def upgrade(
+    directory: Path | None,
+    python: str | None,
+    command: str | None,
+    gate_timeout: float,
+    output_format: str,
+    report_fd: int | None,
+) -> int:
+    """Upgrade the nodes, one by one, to the installed raftkv version.
+
+    The leader is restarted last, after transferring its leadership. If a restarted node does not rejoin and serve
+    requests in time, all nodes are rolled back to the previous version. SDK clients keep working throughout. After the
+    upgrade, the cluster runs in the background.
+    """
+    from raftkv.cli.local import cluster_upgrade
+
+    directory = _resolve_directory(directory)
+    # `cluster_upgrade.run` starts this command again as a background process. Only that process has a `report_fd`.
+    if report_fd is not None:
+        origin = code_origin(python, command)
+        return run_until_signal(cluster_upgrade.supervise(directory, origin, gate_timeout, report_fd))
+    options = [*_python_or_command_arguments(python, command), "--gate-timeout", str(gate_timeout)]
+    return cluster_upgrade.run(directory, options, output_format)
+
+
+def code_origin(python: str | None, command: str | None) -> CodeOrigin | None:
+    """Validate --python and --command and convert them to a `CodeOrigin`. Return None if neither was given."""
+    from raftkv.local.node_code import CodeOrigin
+
+    if python is not None and command is not None:
+        raise click.UsageError("--python and --command are mutually exclusive")
+    if python is not None:
+        return CodeOrigin(python=_absolute_program(python))
+    if command is None:
+        return None
+    try:
+        words = shlex.split(command)
+    except ValueError as error:
+        raise click.UsageError(f"--command: {error}") from error
+    if not words:
+        raise click.UsageError("--command: must not be empty")
+    return CodeOrigin(command=(_absolute_program(words[0]), *words[1:]))
+
+
+def _absolute_program(program: str) -> str:
+    """Return the absolute path of `program`, or `program` unchanged if it cannot be found.
+
+    The path is saved for later `cluster up` runs, which may have a different working directory or PATH.
+    """
+    program_path = shutil.which(program)
+    return program if program_path is None else str(Path(program_path).absolute())
+
+
+def _python_or_command_arguments(python: str | None, command: str | None) -> list[str]:
+    """Return --python or --command as arguments for the detached process. Raise UsageError if they are invalid."""
+    code_origin(python, command)  # called only for validation
+    if python is not None:
+        return ["--python", python]
+    return [] if command is None else ["--command", command]
+
+
+@cluster.command()
+@_directory_option
+@click.option("--remove", is_flag=True, help="Delete logs and data too.")
+def down(directory: Path | None, remove: bool) -> None:
+    """Stop all nodes. Their data is kept unless --remove is given."""
+    from raftkv.local import layout as layouts
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import ClusterNotRunning
+    from raftkv.local.supervisor import remove_cluster
+
+    directory = _resolve_directory(directory)
+    try:
+        ask_cluster(directory, "down", remove=remove)
+    except ClusterNotRunning:
+        layout, _ = layouts.read_state_file(directory)
+        if not remove or layout is None:
+            raise
+        remove_cluster(layout)
+    click.echo(f"removed {directory}" if remove else f"stopped; the data stays in {directory}")
+
+
+def _resolve_directory(directory: Path | None) -> Path:
+    """Return the absolute path of --dir, or of the default directory if --dir is not given."""
+    from raftkv.local.layout import default_directory
+
+    return (directory or default_directory()).expanduser().absolute()
+
+
+# ---- faults ----
+
+
+def _add_fault_command(name: str) -> None:
+    """Register the subcommand that injects the kind of fault called `name`, such as "delay"."""
+    kind = INJECTED_FAULTS[name]
+
+    def command(target: str, directory: Path | None, amount: str | None = None) -> None:
+        from raftkv.local.control import ask_cluster
+        from raftkv.local.layout import command_text
+
+        directory = _resolve_directory(directory)
+        fault = ask_cluster(directory, "inject", kind=name, target=target, amount=amount)
+        click.echo(f"{_fault_lines([fault])[0]}; `{command_text('heal', directory)}` removes it")
+
+    help_text = f"{kind.help}\n\n"
+    if name == "cut":
+        help_text += "TARGET is FROM:TO, such as n1:n2, leader:all or all:n3."
+    elif kind.is_network:
+        help_text += "TARGET is n1,n2/n3,n4,n5 (between groups), n1 (between n1 and all others) or n1:n2 (one way)."
+    if kind.unit is not None:  # this kind of fault takes an amount, and `unit.expected` describes the valid amounts
+        help_text += f" AMOUNT is {kind.unit.expected}.  [default: {kind.default}]"
+        click.argument("amount", required=False)(command)
+    click.argument("target", shell_complete=completers.targets)(command)
+    # In `cluster clock n1 -1h`, click must parse "-1h" as the amount rather than as options.
+    settings = {"ignore_unknown_options": True, "help_option_names": ["--help"]} if name == "clock" else {}
+    cluster.command(name, help=help_text, short_help=kind.help, context_settings=settings)(_directory_option(command))
+
+
+for _name in INJECTED_FAULTS:
+    _add_fault_command(_name)
+
+
+@cluster.command()
+@click.argument("number", type=int, required=False)
+@_directory_option
+def heal(number: int | None, directory: Path | None) -> None:
+    """Remove all injected faults, or only fault NUMBER.
+
+    Killed and paused nodes are not affected. Use `restart` and `resume` for them.
+    """
+    from raftkv.local.control import ask_cluster
+
+    healed_faults = ask_cluster(_resolve_directory(directory), "heal", id=number)
+    click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in healed_faults) or "no faults")
+
+
+@cluster.command("faults")
+@_directory_option
+@click.option(
+    "-o",
+    "-w",
+    "--output",
+    "output_format",
+    type=click.Choice(["simple", "json"]),
+    default="simple",
+    help="Output format.",
+)
+def list_faults(directory: Path | None, output_format: str) -> None:
+    """Show the faults that are active."""
+    from raftkv.local.control import ask_cluster
+
+    faults = ask_cluster(_resolve_directory(directory), "faults")
+    if output_format == "json":
+        output.print_json(faults)
+    else:
+        click.echo("\n".join(_fault_lines(faults)) or "no faults")
+
+
+def _fetch_faults(directory: Path) -> list[dict[str, Any]]:
+    """Return the active faults, or [] on failure, for example if the supervisor predates fault injection."""
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import LocalClusterError
+
+    with contextlib.suppress(LocalClusterError):
+        return list(ask_cluster(directory, "faults"))
+    return []
+
+
+def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
+    return [output.style(f"fault {fault['id']}", fg="yellow") + f": {fault['text']}" for fault in faults]
+
+
+# ---- the table ----
+
+
+def status_table_lines(rows: Sequence[NodeRow]) -> list[str]:
+    """Format the node status table as lines of text."""
+    names = [output.style(name, bold=True) for name in COLUMN_NAMES]
+    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
+
+
+def _cells(row: NodeRow) -> list[str]:
+    def format_number(value: int | None) -> str:
+        return "-" if value is None else str(value)
+
+    role = row.role
+    # `row.process` is the state of the node's process: "running", "paused" or "exited".
+    if row.process == "exited":
+        code = row.exit_code or 0
+        role = f"exited ({signal.Signals(-code).name})" if code < 0 else f"exited ({code})"
+    elif row.process == "paused":
+        role = "paused"
+    colour = output.COLOURS.get(row.role if row.process == "running" else row.process)
+    return [
+        row.name,
+        output.style(role, fg=colour, bold=role == "leader"),
+        format_number(row.pid),
+        row.client,  # the address for clients
+        format_number(row.term),
+        format_number(row.commit),
+        format_number(row.applied),
+        format_number(row.lag),
+        output.format_size(row.rss_bytes),
+    ]
+
+
+class LiveText:
+    """A block of text that is updated repeatedly.
+
+    On a terminal, the block is redrawn in place. In a file or pipe, the block is printed again whenever it changes.
+    """
+
+    def __init__(self) -> None:
+        self._can_redraw = sys.stdout.isatty() and os.environ.get("TERM") != "dumb"
+        self._height = 0  # number of lines that the next redraw must overwrite
+        self._last_change_key: list[str] = []
+
+    def show(self, lines: Sequence[str], *, change_key: Sequence[str] | None = None) -> None:
+        """Display `lines`.
+
+        If stdout is not a terminal, `lines` are printed only if `change_key` differs from the previous call's.
+        `change_key` defaults to `lines`. To ignore changes in some columns, pass a key that omits those columns.
+        """
+        if self._can_redraw:
+            move_up = f"\x1b[{self._height}F" if self._height else ""
+            click.echo(move_up + "".join(f"{line}\x1b[K\n" for line in lines) + "\x1b[J", nl=False)
+            self._height = len(lines)
+        elif list(change_key or lines) != self._last_change_key:
+            self._last_change_key = list(change_key or lines)
+            click.echo("\n".join(lines))
+
+
+async def _show_live_table(
+    local_cluster: AsyncLocalCluster, down_requested: asyncio.Future[bool], startup_s: float
+) -> None:
+    """Show a live status table until shutdown is requested, for example by `cluster down`."""
+    from raftkv.local.layout import command_text
+
+    click.echo(
+        f"{len(local_cluster.names)} nodes up in {startup_s:.1f} s. Ctrl-C stops them all. From another terminal:\n"
+    )
+    click.echo("\n".join(f"  {line}" for line in _export_lines(local_cluster.layout)))
+    click.echo("  raftkv put greeting hello; raftkv get greeting")
+    kill_command, restart_command = (
+        command_text(subcommand, local_cluster.directory) for subcommand in ("kill leader", "restart n1")
+    )
+    click.echo(f"  {kill_command}; {restart_command}\n")
+    live_text = LiveText()
+    while not down_requested.done():
+        rows = await local_cluster.status()
+        faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
+        node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
+        live_text.show(status_table_lines(rows) + faults, change_key=node_states + faults)
+        await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -1,0 +1,1 @@
+"""The command `raftkv node`, and the sources of its settings."""

@@ -1,0 +1,245 @@
+"""The command `raftkv node`, which runs one node.
+
+The flags are generated from the fields of `NodeConfig`, and etcd's equivalent flag names are accepted as aliases. The
+order of precedence for a setting is: its flag, its RAFTKV_* variable, the --config file, etcd's --config-file, its
+ETCD_* variable, its default.
+"""
+
+from __future__ import annotations
+
+import os
+from dataclasses import MISSING, Field, fields
+from pathlib import Path
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from raftkv.cli.common import environment
+from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.common.options import Duration
+from raftkv.cli.node import etcd_settings
+from raftkv.server.errors import ConfigError
+from raftkv.server.settings.config import NodeConfig, check_https, did_you_mean_hint, parse_initial_cluster
+from raftkv.user_text import read_toml
+
+_ENVIRONMENT_PREFIX = environment.PREFIX
+# The names of all settings that a user can set. A "hidden" field has only a flag, which --help omits.
+_SETTINGS = ("config", *(field.name for field in fields(NodeConfig) if not field.metadata.get("hidden")))
+_ETCD_SETTINGS = "raftkv.etcd_settings"  # the key in `Context.meta`
+_ETCD_ELECTION_MS = 1000  # etcd's default
+
+
+class _AliasedOption(click.Option):
+    """An option that accepts etcd's flag names as aliases. --help omits them, and the --no- form of a boolean."""
+
+    def __init__(self, declarations: list[str], *, aliases: tuple[str, ...] = (), **kwargs: Any) -> None:
+        super().__init__([*declarations, *aliases], **kwargs)
+        self._aliases = aliases
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        names, negations = self.opts, self.secondary_opts
+        self.opts, self.secondary_opts = [name for name in names if name not in self._aliases], []
+        try:
+            return super().get_help_record(ctx)
+        finally:
+            self.opts, self.secondary_opts = names, negations
+
+
+def _option_for_field(field: Field[Any]) -> click.Option:
+    """Build the click option for a `NodeConfig` field from the field's metadata."""
+    metadata = field.metadata
+    required = field.default is MISSING and field.default_factory is MISSING
+    default = None if field.default is MISSING else field.default
+    value_type: Any = str
+    if isinstance(default, bool):
+        value_type = bool
+    elif "duration" in metadata:
+        # metadata["duration"] is the default value as text, such as "10m".
+        value_type, default = Duration(), metadata["duration"]
+    elif "choices" in metadata:
+        value_type = click.Choice(metadata["choices"])
+    elif "least" in metadata:  # numeric fields declare their minimum value as "least"
+        value_type = float if isinstance(metadata["least"], float) else int
+    elif field.name == "data_dir":
+        value_type = click.Path(path_type=Path)
+    help_text = metadata["help"]
+    if metadata.get("unit"):
+        help_text += f" In {metadata['unit']}."
+    flag = field.name.replace("_", "-")
+    return _AliasedOption(
+        [f"--{flag}/--no-{flag}" if value_type is bool else f"--{flag}", field.name],
+        aliases=(f"--{metadata['etcd']}",) if "etcd" in metadata else (),  # etcd's name for the flag
+        type=value_type,
+        is_flag=value_type is bool,
+        **({"required": True} if required else {"default": default}),
+        hidden=metadata.get("hidden", False),
+        help=help_text,
+        show_default=default not in (None, "", False),
+        envvar=None if metadata.get("hidden") else _ENVIRONMENT_PREFIX + field.name.upper(),
+        metavar=None if metadata.keys() & {"choices", "duration"} else {int: "N", float: "N"}.get(value_type, "TEXT"),
+    )
+
+
+def _read_config_file(ctx: click.Context, param: click.Parameter, path: Path | None) -> Path | None:
+    """Make the file's values the defaults. Flags and environment variables override them."""
+    if path is None:
+        return None
+    try:
+        content = read_toml(path)
+    except (OSError, ValueError) as error:
+        raise click.BadParameter(f"{path} cannot be read: {error}", ctx, param) from error
+    fields_by_name = {field.name: field for field in fields(NodeConfig) if not field.metadata.get("hidden")}
+    values: dict[str, Any] = {}
+    for key, value in content.items():
+        name = key.replace("-", "_")
+        if name not in fields_by_name:
+            suggestion = did_you_mean_hint(name, fields_by_name)  # a "did you mean" hint, or ""
+            raise click.UsageError(f"{path}: unknown key {key!r}{suggestion}", ctx)
+        if name == "initial_cluster" and isinstance(value, dict):
+            value = ",".join(f"{member}={address}" for member, address in value.items())
+        metadata = fields_by_name[name].metadata
+        if isinstance(fields_by_name[name].default, bool):
+            is_valid, expected = isinstance(value, bool), "true or false"
+        # A duration may also be a string such as "5s".
+        elif "least" in metadata and not ("duration" in metadata and isinstance(value, str)):
+            is_valid, expected = isinstance(value, int | float) and not isinstance(value, bool), "a number"
+        else:
+            is_valid, expected = isinstance(value, str), "a string"
+        if not is_valid:
+            raise click.UsageError(f"{path}: {key} must be {expected}, not {value!r}", ctx)
+        values[name] = value
+    ctx.default_map = {**(ctx.default_map or {}), **values}
+    return path
+
+
+def _node_config(values: dict[str, Any]) -> NodeConfig:
+    """Build and validate the node configuration from the parsed option values."""
+    members = values.pop("initial_cluster") or ""
+    config = NodeConfig(initial_cluster=parse_initial_cluster(members), **values)
+    # Reject https:// member addresses unless --peer-cert-file is set.
+    check_https(config, field_name="initial_cluster", text=members, certificate="peer_cert_file")
+    return config
+
+
+def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]:
+    """Return warnings about *suspects*: environment variables that look like settings but have no effect.
+
+    Raises:
+        click.UsageError: the node has no data yet, and a suspect was probably meant to supply a setting that the user
+            has not set in any other way (`blocks_first_start`).
+    """
+    explicit_settings = [
+        name for name in _SETTINGS if ctx.get_parameter_source(name) not in (None, ParameterSource.DEFAULT)
+    ]
+    suspects = environment.find_suspects(
+        _SETTINGS, explicit_settings, node_config.name, os.environ, etcd_settings.flag_of_variable
+    )
+    if not (node_config.data_dir / "log").exists():  # the node has no data yet
+        for suspect in suspects:
+            if suspect.blocks_first_start:
+                raise click.UsageError(f"{suspect.text} (unset it if it is not meant for raftkv)", ctx)
+    return [suspect.text for suspect in suspects]
+
+
+def _origin_hint(ctx: click.Context, setting: str) -> str:
+    """Return a remark that names the ETCD_* variable or the key of etcd's file from which a setting comes, or ""."""
+    given = ctx.meta[_ETCD_SETTINGS].defaults.get(setting)
+    is_used = given is not None and (ctx.default_map or {}).get(setting) == given.value
+    return (
+        f" (set by {given.origin})"
+        if is_used and ctx.get_parameter_source(setting) is ParameterSource.DEFAULT_MAP
+        else ""
+    )
+
+
+class _NodeCommand(click.Command):
+    """The `node` command. If a required setting is missing, the error also points out misnamed variables."""
+
+    def _read_etcd_settings(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Make etcd's variables and file the defaults. Return the arguments in the form that click understands."""
+        options = {name.lstrip("-"): param for param in self.params for name in param.opts}
+        is_boolean = {flag: getattr(option, "is_flag", False) for flag, option in options.items()}
+        try:
+            etcd = ctx.meta[_ETCD_SETTINGS] = etcd_settings.read(args, os.environ, is_boolean)
+        except click.UsageError as error:
+            raise click.UsageError(error.message, ctx) from None
+        etcd.defaults = {str(options[flag].name): given for flag, given in etcd.defaults.items()}
+        defaults: dict[str, Any] = {setting: given.value for setting, given in etcd.defaults.items()}
+        if "config-file" in etcd.flags:  # etcd's sample file has no data directory
+            defaults.setdefault("data_dir", lambda: f"{ctx.params['name']}.etcd")
+        ctx.default_map = {**(ctx.default_map or {}), **defaults}
+        return etcd.arguments
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if ctx.resilient_parsing or not set(ctx.help_option_names).isdisjoint(args):
+            return super().parse_args(ctx, args)
+        try:
+            return super().parse_args(ctx, self._read_etcd_settings(ctx, args))
+        except click.MissingParameter as error:
+            # Report only variables with unknown names. `find_suspects` also looks for variables that were meant to
+            # supply an unset setting, but `given=_SETTINGS` disables that. It then needs no node name.
+            suspects = environment.find_suspects(
+                _SETTINGS,
+                given=_SETTINGS,
+                node="",
+                environment=os.environ,
+                flag_of_variable=etcd_settings.flag_of_variable,
+            )
+            hints = [suspect.text for suspect in suspects]
+            text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
+            raise click.UsageError(text, ctx) from error
+        except click.BadParameter as error:
+            hint = _origin_hint(ctx, (error.param and error.param.name) or "")
+            raise click.BadParameter(error.message + hint, ctx, error.param) from error
+
+
+@click.pass_context
+def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
+    # `config` is the path from --config. `_read_config_file` has already merged that file into `values`.
+    if not __debug__:
+        # Safety depends on assertions: they stop a node with corrupt state before that state reaches other nodes.
+        raise click.ClickException("a node does not run under python -O or PYTHONOPTIMIZE, which disable assertions")
+    etcd = ctx.meta[_ETCD_SETTINGS]
+    if (
+        "heartbeat-interval" in etcd.flags
+        and ctx.get_parameter_source("election_ms") is ParameterSource.DEFAULT
+        and values["election_ms"] < 5 * values["heartbeat_ms"]
+    ):
+        values["election_ms"] = _ETCD_ELECTION_MS  # the configuration relies on etcd's longer default
+    try:
+        node_config = _node_config(values)
+        warnings = _check_environment(ctx, node_config)
+        with explain_missing_package("running a node"):
+            from raftkv.server import node
+        ctx.exit(node.run(node_config, warnings, etcd.notes))
+    except ConfigError as error:
+        flag = "--" + error.field.replace("_", "-")
+        raise click.UsageError(f"{flag}: {error.problem}{_origin_hint(ctx, error.field)}", ctx) from error
+
+
+command = _NodeCommand(
+    "node",
+    callback=_run,
+    params=[
+        click.Option(
+            ["--config"],
+            type=click.Path(exists=True, dir_okay=False, path_type=Path),
+            envvar=_ENVIRONMENT_PREFIX + "CONFIG",
+            is_eager=True,
+            callback=_read_config_file,
+            help="A TOML file with any of these settings; flags and environment variables override it.",
+        ),
+        click.Option(  # `etcd_settings` reads it
+            ["--config-file"],
+            type=click.Path(),
+            expose_value=False,
+            help="etcd's YAML configuration file. --config overrides it, and it overrides ETCD_* variables.",
+        ),
+        *(_option_for_field(field) for field in fields(NodeConfig)),
+    ],
+    help="Run one node.\n\nEach setting can also be set by an environment variable, such as RAFTKV_DATA_DIR. "
+    "The flags and ETCD_* variables of etcd 3.4 to 3.7 are understood too.",
+    short_help="Run one node.",
+    context_settings={"max_content_width": 120},
+)

@@ -1,0 +1,244 @@
+"""Reads etcd's flags, variables and YAML file, and turns them into settings of a node as `etcd_flags` says.
+
+The command line overrides the file, which overrides the variables.
+"""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import click
+
+from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.node import etcd_flags
+from raftkv.cli.node.etcd_flags import Treatment
+from raftkv.durations import parse_seconds
+from raftkv.user_text import read_text, split_list, unquoted
+
+_DEFAULT_NAME: Final = "default"
+_DEFAULT_CLUSTER: Final = "default=http://localhost:2380"
+_SHARED_TLS_KEYS: Final = (
+    "cert-file",
+    "key-file",
+    "trusted-ca-file",
+    "client-cert-auth",
+    "auto-tls",
+    "client-cert-file",
+    "client-key-file",
+)
+# The flag for each key in the sections of the YAML file.
+_SECTIONS: Final = {
+    "client-transport-security": {
+        **{key: key for key in _SHARED_TLS_KEYS},
+        "allowed-cn": "client-cert-allowed-cn",  # etcd has no such flag, but raftkv does
+        "allowed-hostname": "client-cert-allowed-hostname",
+        "crl-file": "client-crl-file",
+        "skip-client-san-verification": "peer-skip-client-san-verification",
+    },
+    "peer-transport-security": {
+        **{key: f"peer-{key}" for key in (*_SHARED_TLS_KEYS, "crl-file", "skip-client-san-verification")},
+        "allowed-cn": "peer-cert-allowed-cn",
+        "allowed-hostname": "peer-cert-allowed-hostname",
+    },
+    "socket-options": {"reuse-address": "socket-reuse-address", "reuse-port": "socket-reuse-port"},
+}
+
+
+class Given(NamedTuple):
+    """A value, and where the user has written it."""
+
+    value: str
+    origin: str
+
+
+@dataclass(slots=True)
+class EtcdSettings:
+    """The result of `read`.
+
+    Attributes:
+        arguments: the command line, with only such flags as the command has, in click's syntax.
+        defaults: the settings from the variables and the file, by the command's flag.
+        notes: a line for the log about each flag that changes nothing.
+        flags: the flags of etcd that were given in any way.
+    """
+
+    arguments: list[str] = field(default_factory=list)
+    defaults: dict[str, Given] = field(default_factory=dict)
+    notes: list[str] = field(default_factory=list)
+    flags: frozenset[str] = frozenset()
+
+
+def read(arguments: Sequence[str], environment: Mapping[str, str], own_flags: Mapping[str, bool]) -> EtcdSettings:
+    """Apply the table to everything that the user has written in etcd's terms.
+
+    Args:
+        own_flags: the command's flags and their aliases, without dashes, and whether each is boolean. A boolean flag
+            must have a `--no-` form.
+    Raises:
+        click.UsageError: a flag is refused, or a value or the file is invalid.
+    """
+    result = EtcdSettings()
+    unknown_arguments: list[str] = []
+    from_flags: dict[str, Given] = {}
+    for flag, each in _read_arguments(arguments, own_flags, unknown_arguments):
+        from_flags.pop(flag, None)  # keep the order of the last uses, which decides between a flag and its alias
+        from_flags[flag] = each
+    from_flags = _with_gates(from_flags)
+    from_variables = _with_gates(dict(_read_variables(environment)))
+    from_file: dict[str, Given] = {}
+    if (file := from_flags.get("config-file", from_variables.get("config-file"))) and file.value:
+        from_file = _with_gates(dict(_read_file(Path(file.value))))
+        result.defaults["name"] = Given(_DEFAULT_NAME, "etcd's default")
+    given = {flag: each for flag, each in (from_variables | from_file).items() if flag not in from_flags} | from_flags
+    result.flags = frozenset(given)
+    # As in etcd, this value stands for "this node alone", whatever its name. A flag that lists this node is literal.
+    is_literal = "initial-cluster" in from_flags and ("name" not in given or given["name"].value == _DEFAULT_NAME)
+    if "initial-cluster" in given and given["initial-cluster"].value == _DEFAULT_CLUSTER and not is_literal:
+        del given["initial-cluster"]
+    if (debug := given.pop("debug", None)) and _boolean(debug) == "true" and "log-level" not in from_flags:
+        given["log-level"] = Given("debug", debug.origin)
+    for flag, each in given.items():
+        is_boolean = own_flags.get(flag, flag in etcd_flags.BOOLEANS)
+        text = _boolean(each) if is_boolean else each.value
+        rule = etcd_flags.RULE_BY_NAME.get(flag)
+        if rule is not None and rule.treatment is not Treatment.SETTING:
+            result.notes += _judge(flag, Given(text, each.origin), rule)
+        elif flag == "config-file" or (value := etcd_flags.CONVERSIONS.get(flag, str)(text)) is None:
+            continue
+        elif flag not in from_flags:
+            result.defaults[flag] = Given(value, each.origin)
+        elif is_boolean:
+            result.arguments.append(f"--{flag}" if value == "true" else f"--no-{flag}")
+        else:
+            result.arguments.append(f"--{flag}={value}")
+    result.arguments += unknown_arguments
+    return result
+
+
+def flag_of_variable(variable: str) -> str | None:
+    """Return the flag that an ETCD_* variable sets, or None. ETCD_VERSION belongs to images and scripts."""
+    name = variable.strip("\ufeff \t")  # a .env file may leave a byte-order mark or whitespace
+    if not name.startswith("ETCD_") or not name.isupper() or name == "ETCD_VERSION":
+        return None
+    return etcd_flags.flag_named(name.removeprefix("ETCD_").lower().replace("_", "-"))
+
+
+def _judge(flag: str, given: Given, rule: etcd_flags.Rule) -> list[str]:
+    """Return the note, if any, for a flag that is not a setting. Raise UsageError if it is refused."""
+    if not given.value or given.value in rule.harmless:
+        return []
+    is_refused = rule.treatment is Treatment.REFUSED
+    if flag in etcd_flags.CHECK_INTERVALS:
+        if (seconds := parse_seconds(given.value)) is None:
+            raise click.UsageError(f"{given.origin}: {given.value!r} is not a duration, such as 5m")
+        is_refused = 0 < seconds < etcd_flags.CORRUPTION_CHECK_S
+    if is_refused:
+        raise click.UsageError(f"{given.origin} is not supported: {rule.text}")
+    return [
+        f"{given.origin} {'is always on' if rule.treatment is Treatment.ALWAYS_ON else 'has no effect'}: {rule.text}"
+    ]
+
+
+def _boolean(given: Given) -> str:
+    if given.value.lower() in ("1", "t", "true", "yes", "on"):
+        return "true"
+    if given.value.lower() in ("0", "f", "false", "no", "off"):
+        return "false"
+    raise click.UsageError(f"{given.origin}: {given.value!r} must be true or false")
+
+
+def _read_arguments(
+    arguments: Sequence[str], own_flags: Mapping[str, bool], unknown: list[str]
+) -> Iterator[tuple[str, Given]]:
+    """Yield the flags in Go's syntax: `-flag`, `--flag value`, `--flag=false`. Append what is left to `unknown`."""
+    remaining = iter(arguments)
+    for argument in remaining:
+        name, has_value, value = re.sub(r"^--?", "", argument).partition("=")
+        if argument.startswith("--no-") and own_flags.get(negated := argument.removeprefix("--no-")):
+            yield negated, Given("false", argument)
+            continue
+        flag = name if name in own_flags else etcd_flags.flag_named(name)
+        if flag is None or not argument.startswith("-"):
+            unknown.append(argument)
+            continue
+        if has_value:
+            yield flag, Given(value, f"--{name}")
+        elif own_flags.get(flag, flag in etcd_flags.BOOLEANS):
+            yield flag, Given("true", f"--{name}")
+        elif (next_argument := next(remaining, None)) is not None:
+            yield flag, Given(next_argument, f"--{name}")
+        else:
+            raise click.UsageError(f"Option '--{name}' requires an argument.")
+
+
+def _read_variables(environment: Mapping[str, str]) -> Iterator[tuple[str, Given]]:
+    for variable, value in sorted(environment.items()):
+        if (flag := flag_of_variable(variable)) and unquoted(value):
+            yield flag, Given(unquoted(value), variable)
+
+
+def _with_gates(given: dict[str, Given]) -> dict[str, Given]:
+    """Replace the flag `feature-gates` with an entry for each of its gates."""
+    text, origin = given.pop("feature-gates", ("", ""))
+    for part in split_list(re.sub(r"\s*=\s*", "=", text)):
+        gate, _, value = part.partition("=")
+        if gate not in etcd_flags.FEATURE_GATES:
+            known = ", ".join(sorted(etcd_flags.FEATURE_GATES))
+            raise click.UsageError(f"{origin}: unknown feature gate {gate!r}; the gates are {known}")
+        given[gate] = Given(value, f"{gate} in {origin}")
+    return given
+
+
+def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
+    for keys, value in _leaves(_load_yaml(path), ()):
+        origin = f"{'.'.join(keys)} in {path}"
+        section = _SECTIONS.get(keys[0], {})
+        flag = etcd_flags.flag_named(keys[0]) if len(keys) == 1 else section.get(".".join(keys[1:]))
+        if keys[0] == "discovery-config":
+            flag = "discovery-endpoints"
+        if flag is None:  # etcd ignores it, but it may be a misspelling of something that protects
+            matches = difflib.get_close_matches(
+                keys[-1 if section else 0], section or [*etcd_flags.FLAGS, *_SECTIONS], 1
+            )
+            raise click.UsageError(
+                f"{origin} is not a setting of etcd" + "".join(f"; did you mean {m!r}?" for m in matches)
+            )
+        if re.search("[\0\ud800-\udfff]", value):  # no path can contain these
+            raise click.UsageError(f"{origin}: {value!r} has an invalid escape; put backslashes in single quotes")
+        if re.fullmatch(r"\d(\.\d+)?e\+\d\d?", value):  # templates write large numbers this way
+            value = str(int(float(value)))
+        if flag in etcd_flags.DURATIONS and re.fullmatch(r"[0-9]{1,19}", value):
+            value = f"{int(value) / 1e9:f}s"
+        yield flag, Given(value, origin)
+
+
+def _load_yaml(path: Path) -> object:
+    with explain_missing_package("reading --config-file"):
+        import yaml
+    try:
+        content = yaml.load(read_text(path), yaml.BaseLoader)  # this loader leaves all values as text
+    except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
+        raise click.UsageError(f"--config-file: {path} cannot be read: {error}") from None
+    if not isinstance(content, dict):
+        raise click.UsageError(
+            f"--config-file: {path} must be etcd's YAML, with lines such as `name: n1`; for TOML, use --config"
+        )
+    return content
+
+
+def _leaves(content: object, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
+    """Yield each value that is not empty, with the keys that lead to it. A list becomes comma-separated text."""
+    if isinstance(content, dict) and len(keys) < 2:
+        for key, value in content.items():
+            yield from _leaves(value, (*keys, key))
+        return
+    items = content if isinstance(content, list) else [content]
+    if not all(isinstance(item, str) for item in items):
+        raise click.UsageError(f"--config-file: {'.'.join(keys)} must be a value or a list of values")
+    if text := ",".join(str(item) for item in items if item not in ("", "~", "null", "Null", "NULL")):
+        yield keys, text

@@ -1,0 +1,390 @@
+"""`BaseCache`: the read-through loading, expiry and watch-based invalidation shared by `Cache` and `KeyCache`.
+
+A cache holds data from a *source*. The source of a `KeyCache` is the cluster. That of a `Cache` can be any system.
+Both learn of changes through a watch on the cluster. Concurrent misses for a key share one load, called a *flight*.
+
+An entry is *fresh* until its TTL expires. It is then *stale* for `stale_ttl`, and is served only if the source fails.
+
+Three rules prevent an outdated value from staying in the cache:
+
+1. If a key changes during a flight, the flight's result is not cached. Callers that are already waiting still get
+   that result. Later callers start a new load.
+2. A write invalidates the entry instead of updating it, because concurrent writers cannot tell which write the source
+   applied last.
+3. The whole cache is cleared whenever the watch starts, or restarts after a compaction, a restore or a wipe.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import logging
+import math
+import random
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any, Final, Generic, Self, TypedDict
+
+from raftkv.client import AsyncClient, Closed, Compacted, ConfigError, Event, InvalidRequest, RaftkvError
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.client.options import Duration, check_seconds
+from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
+from raftkv.recipes.caches.write_behind import WriteBehind
+from raftkv.recipes.resilience.deadlines import deadline
+from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.forks import register_for_fork
+from raftkv.recipes.support.names import check_count
+from raftkv.recipes.support.sync_async_checks import check_client
+
+LOG: Final = logging.getLogger("raftkv")
+WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
+RELOAD_INTERVAL_S: Final = 1.0  # interval between attempts to reload a stale entry
+
+
+class CacheOptions(TypedDict, total=False):
+    """The keyword arguments of all caches; `BaseCache` explains them."""
+
+    ttl: Duration
+    miss_ttl: Duration
+    stale_ttl: Duration
+    jitter: float
+    max_items: int
+    max_bytes: int
+    size_of: Callable[[Any], int]
+    load_timeout: Duration
+    write_behind: Duration | None
+
+
+@dataclass(frozen=True, slots=True)
+class CacheStats:
+    """A cache's cumulative counters and current size."""
+
+    hits: int
+    loads: int
+    stale_answers: int  # reads that returned an expired value because the source failed
+    evictions: int
+    items: int
+    bytes: int
+    pending_writes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Flight(Generic[V]):
+    task: asyncio.Task[V | None]
+    revision: int  # the load began after all changes up to this revision
+
+
+def key_text(key: Text) -> str:
+    """Return `key` as text. Bytes that are not valid UTF-8 become surrogate escapes."""
+    return to_bytes(key, "key").decode(errors="surrogateescape")
+
+
+def key_bytes(key: str) -> bytes:
+    """Convert the result of `key_text` back to bytes."""
+    return key.encode(errors="surrogateescape")
+
+
+class BaseCache(abc.ABC, Generic[V]):
+    """An in-process cache. Its watch starts on the first read, and stops on `close` or when `async with` exits.
+
+    `V` is the type of the cached values.
+
+    Args:
+        prefix: the keys to watch.
+        ttl: seconds to serve a value, counted from the start of its load. While the watch is disconnected, the cache
+            learns of no changes, and only this TTL limits how outdated a value can be.
+        miss_ttl: seconds to remember that a key does not exist, capped at `ttl`. 0 disables negative caching.
+        stale_ttl: seconds to keep serving an expired entry if the source fails.
+        jitter: shortens each TTL randomly. For example, 0.1 shortens it by 0 to 10%.
+        max_items, max_bytes: the capacity of the cache. The same limits apply separately to the write-behind buffer.
+        size_of: returns the size of a value in bytes.
+        load_timeout: seconds allowed for each load.
+        write_behind: if set, writes are buffered and reach the source after this many seconds. Closing the cache or
+            its client flushes them. If None, each write waits for the source.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        prefix: bytes,
+        *,
+        ttl: Duration = 60.0,
+        miss_ttl: Duration = 5.0,
+        stale_ttl: Duration = 0.0,
+        jitter: float = 0.1,
+        max_items: int = 100_000,
+        max_bytes: int = 64 * 2**20,
+        size_of: Callable[[Any], int] = estimate_size,
+        load_timeout: Duration = 30.0,
+        write_behind: Duration | None = None,
+    ) -> None:
+        ttl = check_seconds("ttl", ttl)
+        load_timeout = check_seconds("load_timeout", load_timeout)
+        miss_ttl = check_seconds("miss_ttl", miss_ttl, allow_zero=True)
+        stale_ttl = check_seconds("stale_ttl", stale_ttl, allow_zero=True)
+        if type(jitter) not in (int, float) or not 0 <= jitter < 1:
+            raise ConfigError("jitter", f"{jitter!r} must be a number that is at least 0 and less than 1")
+        limits = check_count("max_items", max_items, sys.maxsize), check_count("max_bytes", max_bytes, sys.maxsize)
+        check_client(client, AsyncClient)
+        self._client = client
+        self._prefix = prefix
+        self._ttl_s, self._miss_ttl_s, self._stale_ttl_s = ttl, min(miss_ttl, ttl), stale_ttl
+        self._jitter = jitter
+        self._size_of = size_of
+        self._load_timeout_s = load_timeout
+        self._entries: EntryTable[V] = EntryTable(*limits)
+        # The write-behind buffer. While a key is buffered here, it has no entry in `_entries` and no flight.
+        self._pending_writes: EntryTable[V] = EntryTable(*limits)
+        # Returns a key's entry, or None. It is an attribute so that `_after_fork` can replace it.
+        self._lookup: Callable[[Any], CacheEntry[V] | None] = self._entries.by_key.get
+        self._flights: dict[str, _Flight[V]] = {}
+        self._tasks = BackgroundTasks(f"raftkv cache {prefix!r}")
+        self._write_behind: WriteBehind[V] | None = None
+        if write_behind is not None:
+            write_behind = check_seconds("write_behind", write_behind)
+            self._write_behind = WriteBehind(self._write, write_behind, self._pending_writes, self._tasks, client)
+        self._watcher: asyncio.Task[RaftkvError] | None = None  # its result is the error that ended the watch
+        self._watch_started_or_failed = asyncio.Event()
+        self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
+        self._closed = False
+        self._hits = self._loads = self._stale_answers = 0
+        register_for_fork(self)  # a forked child process calls `_after_fork`
+
+    @abc.abstractmethod
+    async def _read(self, key: str) -> tuple[V | None, int]:
+        """Read a key from the source. Return its value and a cluster revision.
+
+        If the watch reports a change at or below that revision, the value already includes the change.
+        """
+
+    @abc.abstractmethod
+    async def _write(self, key: str, value: V | None) -> None:
+        """Write `value` to the source and invalidate the key. A value of None deletes the key."""
+
+    @abc.abstractmethod
+    def _on_event(self, event: Event) -> None:
+        """Handle a watch event."""
+
+    # --- reading ----------------------------------------------------------------------------------------------------
+
+    async def get(self, key: Text) -> V | None:
+        """Return the key's value, or None if it does not exist. Callers share the object and must not mutate it.
+
+        Raises:
+            Exception: the source's error, unless `stale_ttl` allows serving an expired entry. Errors are not cached.
+            TimeIsUp: the load took longer than `load_timeout`.
+        """
+        entry = self._fresh_entry(key)
+        return await self._get_after_miss(key) if entry is None else entry.value
+
+    def _fresh_entry(self, key: Text) -> CacheEntry[V] | None:
+        """Return the entry of a key, if it is fresh. Thread-safe."""
+        entry = self._lookup(key if type(key) is str else key_text(key))
+        if entry is None or monotonic() >= entry.fresh_until:
+            return None
+        entry.recently_used = True  # eviction prefers entries without this flag
+        self._hits += 1
+        return entry
+
+    @cancel_on_caller_deadline  # honours a `with deadline(...)` block around the call
+    async def _get_after_miss(self, raw_key: Text) -> V | None:
+        self._validate_key(raw_key)
+        await self._ensure_watch()
+        key = self._validate_key(raw_key)  # the cache may have been closed meanwhile
+        cached_entry = self._pending_writes.by_key.get(key) or self._fresh_entry(raw_key)
+        if cached_entry is not None:
+            return cached_entry.value
+        stale_entry = self._stale_entry(key)
+        if stale_entry is not None and stale_entry.failed_at is not None:
+            # The last reload failed, so serve the stale entry and retry in the background.
+            if monotonic() - stale_entry.failed_at >= RELOAD_INTERVAL_S:
+                self._ensure_flight(key)
+            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the load
+        else:
+            task = self._ensure_flight(key)
+            await asyncio.wait((task,))  # with `await task`, a cancelled caller would cancel the shared load
+            if task.cancelled():
+                raise Closed("the load was cancelled, or the cache was closed")
+            stale_entry = self._stale_entry(key)
+            if task.exception() is None or stale_entry is None:
+                return task.result()
+        stale_entry.recently_used = True
+        self._stale_answers += 1
+        return stale_entry.value
+
+    def _stale_entry(self, key: str) -> CacheEntry[V] | None:
+        entry = self._lookup(key)
+        return entry if entry is not None and monotonic() < entry.stale_until else None
+
+    def _ensure_flight(self, key: str) -> asyncio.Task[V | None]:
+        if key not in self._flights:
+            task = self._tasks.start(self._load(key))
+            # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
+            task.add_done_callback(lambda _: task.cancelled() or task.exception())
+            # `client.revision` is the highest revision that the client has seen.
+            self._flights[key] = _Flight(task, self._client.revision)
+        return self._flights[key].task
+
+    async def _load(self, key: str) -> V | None:
+        # Yield, so that `_ensure_flight` can register this task even under `asyncio.eager_task_factory`.
+        await asyncio.sleep(0)
+        self._loads += 1
+        started_at = monotonic()
+        try:
+            async with deadline(self._load_timeout_s):
+                value, revision = await self._read(key)
+        except InvalidRequest:  # our permission may have been revoked, in which case no stale entry may be served
+            self._entries.remove(key)
+            raise
+        except Exception as error:
+            if (stale_entry := self._stale_entry(key)) is not None:
+                if stale_entry.failed_at is None:
+                    LOG.warning("raftkv cache: serving a stale value for %r because reloading failed: %r", key, error)
+                stale_entry.failed_at = monotonic()
+            raise
+        finally:
+            # An invalidation during the load removes the flight from `_flights`. Only a current flight's result is
+            # cached.
+            is_current = key in self._flights and self._flights[key].task is asyncio.current_task()
+            if is_current:
+                del self._flights[key]
+        if is_current:
+            ttl_s = self._miss_ttl_s if value is None else self._ttl_s
+            self._cache_value(key, value, revision, started_at + ttl_s * (1 - self._jitter * random.random()))
+        return value
+
+    def _cache_value(self, key: str, value: V | None, revision: int, fresh_until: float) -> None:
+        if value is None and not self._miss_ttl_s:
+            self._entries.remove(key)
+        else:
+            self._entries.add(key, self._make_entry(key, value, revision, fresh_until))
+
+    def _make_entry(self, key: str, value: V | None, revision: int, fresh_until: float) -> CacheEntry[V]:
+        size = ENTRY_OVERHEAD_BYTES + sys.getsizeof(key) + (0 if value is None else self._size_of(value))
+        return CacheEntry(value, size, revision, fresh_until, fresh_until + self._stale_ttl_s)
+
+    def _validate_key(self, key: Text) -> str:
+        if self._closed:
+            raise Closed("this cache was closed")
+        return key_text(key)
+
+    # --- writing ----------------------------------------------------------------------------------------------------
+
+    async def put(self, key: Text, value: V) -> None:
+        """Write a value to the source.
+
+        This cache sees the new value immediately. Other caches see it when their watch reports the change.
+        """
+        await self._set(key, value)
+
+    async def delete(self, key: Text) -> None:
+        """Delete a key from the source. The change becomes visible as described for `put`."""
+        await self._set(key, None)
+
+    async def _set(self, raw_key: Text, value: V | None) -> None:
+        key = self._validate_key(raw_key)
+        if self._write_behind is None:
+            await self._write(key, value)
+        else:
+            await self._write_behind.add(key, self._make_entry(key, value, revision=0, fresh_until=math.inf))
+            self._invalidate_locally(key)
+            # Raise Closed if the cache was closed while `add` waited, because the write may then never be flushed.
+            self._validate_key(raw_key)
+
+    @cancel_on_caller_deadline
+    async def flush(self) -> None:
+        """Wait until all buffered `write_behind` writes have reached the source. If a write fails, raise its error."""
+        if self._write_behind is not None:
+            await self._write_behind.flush()
+
+    # --- the watch --------------------------------------------------------------------------------------------------
+
+    async def _ensure_watch(self) -> None:
+        if self._watcher is None or self._watcher.done():
+            self._watch_started_or_failed.clear()
+            self._watch_wait_deadline = monotonic() + WATCH_WAIT_S
+            self._watcher = self._tasks.start(self._watch())
+        watcher = self._watcher
+        if not self._watch_started_or_failed.is_set():
+            await wait_until_set(self._watch_started_or_failed, timeout_s=self._watch_wait_deadline - monotonic())
+        if watcher.done() and not watcher.cancelled():
+            raise watcher.result()
+
+    async def _watch(self) -> RaftkvError:
+        """Process watch events until the watch fails or the client closes, and return the corresponding error."""
+        try:
+            while True:
+                try:
+                    async with self._client.watch(self._prefix, prefix=True, timeout=None) as watch:
+                        self._invalidate_all_locally()
+                        self._watch_started_or_failed.set()
+                        async for event in watch:
+                            self._on_event(event)
+                    return Closed("the client of this cache was closed")
+                except Compacted:
+                    self._invalidate_all_locally()
+        except RaftkvError as error:
+            return error
+        finally:
+            self._invalidate_all_locally()
+            self._watch_started_or_failed.set()
+
+    def _invalidate_locally(self, key: str, older_than_revision: float = math.inf) -> CacheEntry[V] | None:
+        """Discard the key's entry and flight if they predate the revision. Return the discarded entry, if any."""
+        if key in self._flights and self._flights[key].revision < older_than_revision:
+            del self._flights[key]
+        entry = self._lookup(key)
+        if entry is None or entry.revision >= older_than_revision:
+            return None
+        self._entries.remove(key)
+        return entry
+
+    def _after_fork(self) -> None:
+        if self._watcher is not None:
+            # The watch does not run in a forked child, so the entries would become outdated. Make every lookup a miss.
+            # Clearing the entries would also work, but would slow down every fork.
+            self._lookup = lambda _: None
+
+    def _invalidate_all_locally(self) -> None:
+        self._flights.clear()
+        self._entries.clear()
+
+    # --- statistics and shutdown ------------------------------------------------------------------------------------
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._prefix!r} with {len(self._entries.by_key)} items>"
+
+    def stats(self) -> CacheStats:
+        """Return the current statistics."""
+        return CacheStats(
+            hits=self._hits,
+            loads=self._loads,
+            stale_answers=self._stale_answers,
+            evictions=self._entries.evictions,
+            items=len(self._entries.by_key),
+            bytes=self._entries.bytes,
+            pending_writes=len(self._pending_writes.by_key),
+        )
+
+    async def close(self) -> None:
+        """Flush buffered writes and stop the watch.
+
+        If a write fails, raise its error. Calling `close` again retries that write.
+        """
+        self._closed = True
+        if self._write_behind is not None:
+            self._write_behind.is_reported = True
+        try:
+            with no_deadline():  # flush even if the caller's `deadline` block has run out of time
+                await self.flush()
+        finally:
+            await self._tasks.stop()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,159 @@
+"""`Cache`: caches the results of a user-supplied function. The cluster carries only invalidations, not values.
+
+    users = Cache(client, "users", load_user, store=store_user)
+    user = await users.get("42")
+
+The *source* is the system that holds the real data. A *key* is a key of the cache, such as "42" above, as opposed to a
+*cluster key*. A writer *announces* a change by putting the changed key as the value of the cluster key
+`<name>/.cache/changed`, which all caches watch. A put of the cluster key `<name>/.cache/cleared` invalidates all keys.
+
+A writer could die after changing the source but before announcing the change. It therefore first creates a *marker*,
+`<name>/.cache/changing/<lease id>/<key>`, attached to a lease. If the writer dies, its lease expires and the cluster
+deletes the marker. Caches treat the deletion of a marker as an announcement too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Unpack, cast
+
+from raftkv.client import (
+    AsyncClient,
+    ConfigError,
+    Delete,
+    Event,
+    Lease,
+    LeaseNotFound,
+    OutcomeUnknown,
+    Put,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
+from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
+from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
+from raftkv.recipes.support.names import recipe_key_prefix
+
+
+class Cache(BaseCache[V]):
+    """A cache of the results of `load`, kept coherent with all caches of the same name.
+
+    `BaseCache` provides `get`, `put` and `delete`. It calls `_read`, `_set`, `_write` and `_on_event` of this class.
+
+    Args:
+        client: a raftkv or etcd client.
+        name: caches with the same name receive each other's invalidations.
+        load: returns the value of a key, or None if there is none.
+        store: writes a value to the source, or deletes the key if the value is None. `put` and `delete` need it.
+        writer_ttl: if a writer dies while changing a key, the key is invalidated after this many seconds.
+        options: see `BaseCache`.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: Text,
+        load: Callable[[str], Awaitable[V | None]],
+        *,
+        store: Callable[[str, V | None], Awaitable[object]] | None = None,
+        writer_ttl: Duration = 5.0,
+        **options: Unpack[CacheOptions],
+    ) -> None:
+        super().__init__(client, recipe_key_prefix(name, kind="cache"), **options)
+        writer_ttl = check_ttl(writer_ttl, "writer_ttl")
+        self._load_value = load
+        self._store = store
+        self._writer_ttl_s = writer_ttl
+        self._changed_key, self._cleared_key = self._prefix + b"changed", self._prefix + b"cleared"
+        self._marker_prefix = self._prefix + b"changing/"
+
+    async def invalidate(self, key: Text) -> None:
+        """Notify all caches that a key has changed at the source. It is safe to retry after any error."""
+        cache_key = self._validate_key(key)
+        self._invalidate_locally(cache_key)
+        with no_deadline():  # the source has already changed, so notify other caches even after the caller's deadline
+            await self._client.put(self._changed_key, key_bytes(cache_key))
+
+    async def invalidate_all(self) -> None:
+        """Invalidate all keys in all caches."""
+        self._invalidate_all_locally()
+        with no_deadline():
+            await self._client.put(self._cleared_key, "")
+
+    def changing(self, key: Text) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context manager to wrap around code that changes `key` at the source.
+
+        All caches invalidate the key after the block ends, or after this process dies inside the block.
+
+        Raises:
+            Unavailable: the cluster did not respond, and the block was not run.
+        """
+        return self._changing(self._validate_key(key))
+
+    @contextlib.asynccontextmanager
+    async def _changing(self, key: str) -> AsyncIterator[None]:
+        lease = self._client.lease(self._writer_ttl_s)
+        try:
+            marker = await self._put_marker(lease, key)
+            try:
+                yield
+            finally:
+                self._invalidate_locally(key)
+                with no_deadline():
+                    await self._announce(key, marker)
+        finally:
+            lease.abandon()  # the lease is revoked in the background, so any leftover marker is deleted
+
+    async def _put_marker(self, lease: Lease, key: str) -> bytes:
+        try:
+            await lease.grant()
+            marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
+            await self._client.put(marker, "", lease=lease.id)
+        except (OutcomeUnknown, LeaseNotFound) as error:  # only the marker is in doubt; the source is unchanged
+            raise Unavailable(f"{key!r} was not changed: {error}", code=error.code) from error
+        return marker
+
+    async def _announce(self, key: str, marker: bytes) -> None:
+        # The Put is needed because the marker may have expired while this process was paused. Deleting a missing marker
+        # causes no watch event.
+        try:
+            await self._client.txn().then(Put(self._changed_key, key_bytes(key)), Delete(marker)).commit()
+        except RaftkvError as error:  # raising would wrongly suggest that the source was not changed
+            LOG.warning("raftkv cache: other caches will not drop %r until the writer's lease ends: %s", key, error)
+
+    async def _read(self, key: str) -> tuple[V | None, int]:
+        """Return the source's value and a cluster revision. The value includes all changes up to that revision."""
+        revision = self._client.revision  # the highest revision that the client has seen
+        return await _await_if_needed(self._load_value(key)), revision
+
+    async def _set(self, raw_key: Text, value: V | None) -> None:
+        if self._store is None:
+            raise ConfigError("store", "required by put() and delete(); without it, use changing() or invalidate()")
+        await super()._set(raw_key, value)
+
+    async def _write(self, key: str, value: V | None) -> None:
+        assert self._store is not None, "`_set` must reject writes if there is no store function"
+        async with self._changing(key):
+            await _await_if_needed(self._store(key, value))
+
+    def _on_event(self, event: Event) -> None:
+        """Handle a watch event. An announcement invalidates a value only if it was loaded at an earlier revision."""
+        if event.kind == "delete":
+            if event.key.startswith(self._marker_prefix):
+                _lease_id, _, changed_key = event.key.removeprefix(self._marker_prefix).partition(b"/")
+                self._invalidate_locally(key_text(changed_key), older_than_revision=event.revision)
+        elif event.key == self._changed_key:
+            self._invalidate_locally(key_text(event.value), older_than_revision=event.revision)
+        elif event.key == self._cleared_key:
+            self._invalidate_all_locally()
+
+
+async def _await_if_needed(result: Awaitable[V]) -> V:
+    # The user's `load` or `store` may be synchronous. Awaiting the plain value that such a function returns would raise
+    # TypeError, although the function has succeeded. A cache that buffers its writes (the option `write_behind`) would
+    # then retry a successful write forever.
+    return await result if hasattr(result, "__await__") else cast("V", result)

@@ -1,0 +1,58 @@
+"""`KeyCache`: a local cache of the cluster's keys. A watch keeps it up to date with the writes of all clients."""
+
+from __future__ import annotations
+
+from typing import Unpack
+
+from raftkv.client import AsyncClient, ConfigError, Event
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
+
+
+class KeyCache(BaseCache[bytes]):
+    """The values of the keys that begin with `prefix`, each loaded when it is first read.
+
+    Args:
+        client: a raftkv or etcd client.
+        prefix: the key prefix to cache; "" means all keys. Methods take full keys, including the prefix.
+        options: expiry times such as `ttl`, size limits such as `max_items`, and write buffering. See `BaseCache`.
+    """
+
+    def __init__(self, client: AsyncClient, prefix: Text, **options: Unpack[CacheOptions]) -> None:
+        super().__init__(client, to_bytes(prefix, "prefix"), **options)
+
+    async def put(self, key: Text, value: Text) -> None:
+        """Write a value to the cluster, encoding text as UTF-8.
+
+        This cache sees the new value immediately. Other caches see it when their watch reports the change.
+        """
+        await super().put(key, to_bytes(value, "value"))
+
+    def _validate_key(self, key: Text) -> str:
+        if not to_bytes(key, "key").startswith(self._prefix):
+            raise ConfigError("key", f"{key!r} does not begin with the cache's prefix {self._prefix!r}")
+        return super()._validate_key(key)
+
+    async def _read(self, key: str) -> tuple[bytes | None, int]:
+        """Return the key's value (None if the key does not exist), and the revision of the read."""
+        # The cache indexes its entries by str. `key_bytes` and `key_text` convert between str and bytes keys.
+        read_result = await self._client.range(key_bytes(key), serializable=False)
+        return read_result.items[0].value if read_result else None, read_result.revision
+
+    async def _write(self, key: str, value: bytes | None) -> None:
+        """Write `value` to the cluster, or delete the key if `value` is None."""
+        try:
+            if value is None:
+                await self._client.delete(key_bytes(key))
+            else:
+                await self._client.put(key_bytes(key), value)
+        finally:  # even a failed call may have changed the key
+            self._invalidate_locally(key)
+
+    def _on_event(self, event: Event) -> None:
+        key = key_text(event.key)
+        old_entry = self._invalidate_locally(key, older_than_revision=event.revision)
+        if old_entry is not None:  # the key was cached, and its entry was older than the event
+            # If the watch lags, the cluster may already have an even newer value. So the event does not prove that the
+            # value is fresh, and the new entry keeps the old entry's expiry time.
+            self._cache_value(key, event.value if event.kind == "put" else None, event.revision, old_entry.fresh_until)

@@ -1,0 +1,1 @@
+"""Recipes that coordinate processes: semaphores, barriers, queues, tasks and registries."""

@@ -1,0 +1,158 @@
+"""A counter that many processes can change at the same time, within bounds.
+
+    stock = Counter(client, "stock")
+    left = await stock.add(-1, at_least=0)      # ConditionFailed when nothing is left
+
+The key `<name>/.counter/value` holds the number as decimal text. Each change is a compare-and-swap. If another process
+changed the number first, the change is retried with the new number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+
+from raftkv.client import (
+    DEFAULT,  # as a timeout: use the client's own setting
+    AsyncClient,
+    ConditionFailed,
+    DeadlineExceeded,
+    Get,
+    Guard,
+    Key,
+    KeyValue,
+    Put,
+    RangeResult,
+)
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction; `AsyncClient.commit` executes it
+from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import Deadline
+
+# Bounds for the randomized exponential backoff after a conflict with another process.
+PAUSE_MIN_S: Final = 0.002
+PAUSE_MAX_S: Final = 0.25
+
+
+class Counter(Named):
+    """A named counter. Share one instance within a process: it runs its `add` calls one at a time, to avoid conflicts.
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the counter.
+    """
+
+    def __init__(self, client: AsyncClient, name: Text) -> None:
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._key = recipe_key_prefix(name, kind="counter") + b"value"
+        self._mutex = asyncio.Lock()
+
+    async def value(self, *, timeout: TimeoutArg = DEFAULT) -> int:
+        """Return the current number, or 0 if it was never set.
+
+        Raises:
+            ConditionFailed: the key's value is not a number (code NOT_A_NUMBER).
+            Unavailable: the number was not read.
+        """
+        return self._parse_number(await self._client.get(self._key, serializable=False, timeout=timeout))
+
+    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
+    async def add(
+        self,
+        amount: int = 1,
+        *,
+        at_least: int | None = None,
+        at_most: int | None = None,
+        guards: Sequence[Guard] = (),
+        timeout: Duration | None = 30.0,
+    ) -> int:
+        """Add to the number. Return the number after this change.
+
+        Args:
+            amount: the number to add; may be negative.
+            at_least, at_most: bounds for the number after this change.
+            guards: one result of `Lock.guard()` per lock. The change is made only if all those locks are still held.
+            timeout: total seconds for all attempts. None retries forever.
+        Raises:
+            ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
+                (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
+            LockLost: a lock among `guards` is no longer held. Nothing was changed.
+            DeadlineExceeded: every attempt conflicted with another change, and time ran out. Nothing was changed.
+            OutcomeUnknown: the number may have been changed, as in `AsyncClient.put`.
+            Unavailable: nothing was changed.
+        """
+        if timeout is not None:
+            timeout = check_seconds("timeout", timeout)
+        deadline = Deadline(timeout)
+        async with self._hold_mutex(deadline):
+            current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+            conflicts = 0
+            while True:
+                number = self._parse_number(current_item) + amount
+                self._check_bounds(number, current_item, at_least, at_most)
+                # This `==` builds a transaction condition, not a bool.
+                unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
+                branches = Branches(when=(unchanged,), then=(Put(self._key, str(number)),), otherwise=(Get(self._key),))
+                result = await self._client.commit(branches, guards=guards, timeout=deadline.remaining())
+                if result.succeeded:
+                    return number
+                read_result = result.results[0]
+                assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+                current_item = read_result.items[0] if read_result.items else None
+                conflicts += 1
+                pause_s = random.uniform(0, min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(conflicts, 10)))
+                if deadline.passed:
+                    raise self._contention_error()
+                await asyncio.sleep(pause_s)
+                if conflicts > 1:  # these pauses are longer, so the number may have changed again
+                    current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+
+    async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
+        """Set the number unconditionally. The call is idempotent, and raises the same errors as `AsyncClient.put`."""
+        await self._client.put(self._key, str(int(value)), guards=guards, timeout=timeout)
+
+    @asynccontextmanager
+    async def _hold_mutex(self, deadline: Deadline) -> AsyncIterator[None]:
+        """Hold this instance's mutex during the block. Raise DeadlineExceeded if it is not free in time."""
+        try:
+            async with asyncio.timeout(deadline.remaining()):
+                await self._mutex.acquire()
+        except TimeoutError:
+            raise self._contention_error() from None
+        try:
+            yield
+        finally:
+            self._mutex.release()
+
+    def _contention_error(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"counter {self._name!r}: timed out due to concurrent updates", code="CONTENDED")
+
+    def _parse_number(self, item: KeyValue | None) -> int:
+        if item is None:
+            return 0
+        try:
+            return int(item.value)
+        except ValueError:
+            raise self._condition_failed(
+                f"holds {item.value[:40]!r}, which is not a number", item, "NOT_A_NUMBER"
+            ) from None
+
+    def _check_bounds(self, number: int, item: KeyValue | None, at_least: int | None, at_most: int | None) -> None:
+        if at_least is not None and number < at_least:
+            raise self._condition_failed(f"would be {number}, below {at_least}", item, "OUT_OF_BOUNDS")
+        if at_most is not None and number > at_most:
+            raise self._condition_failed(f"would be {number}, above {at_most}", item, "OUT_OF_BOUNDS")
+
+    def _condition_failed(self, reason: str, item: KeyValue | None, code: str) -> ConditionFailed:
+        error = ConditionFailed(f"counter {self._name!r} {reason}", code=code)
+        error.key = self._key
+        error.current = item
+        return error

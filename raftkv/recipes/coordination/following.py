@@ -1,0 +1,115 @@
+"""`follow`: yields the keys under a prefix, first as they are now and then after every change.
+
+    async for config in follow(client, "config/"):
+        colour = config.get("config/colour")
+        ...
+
+`follow` reads the keys at revision n and then watches from revision n + 1, so it misses no change. The watch survives
+node failures. If unread events are compacted, or the cluster is wiped or restored, `follow` reads the keys again and
+reports the differences.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Mapping
+from dataclasses import dataclass
+from itertools import groupby
+from typing import Final, TypeVar
+
+from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
+from raftkv.client.codecs import Decoder
+from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.recipes.support.sync_async_checks import check_client
+
+T = TypeVar("T")
+RETRY_DELAY_S: Final = 0.5  # delay before retrying a failed read
+
+
+@dataclass(frozen=True, slots=True)
+class FollowedKeys:
+    """One *state* that `follow` yields: the keys at one revision, and the changes since the previous state."""
+
+    items: Mapping[bytes, KeyValue]
+    """All keys that exist, by name."""
+    changed: tuple[KeyValue, ...]
+    """The keys that were written since the previous state. In the first state, all keys."""
+    deleted: tuple[bytes, ...]
+    """The keys of the previous state that no longer exist."""
+    revision: int
+    """The revision of this state."""
+
+    def get(self, key: Text) -> KeyValue | None:
+        """Return the item stored under `key`, or None if it does not exist."""
+        return self.items.get(to_bytes(key, "key"))
+
+    def decode(self, codec: Decoder[T]) -> dict[str, T]:
+        """Return all values as `codec` reads them, by their keys as text: `config.decode(Json(Limits))`."""
+        return {item.key_text: item.decode(codec) for item in self.items.values()}
+
+
+async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
+    """Yield the current state of some keys, and the new state after every change, until the client is closed.
+
+    There is one state for each revision that changes the keys, so a transaction's writes arrive together. Revisions are
+    skipped only if they were compacted before the caller read them. The next state then reports the net effect of the
+    skipped revisions in `changed` and `deleted`.
+
+    Args:
+        client: a raftkv or etcd client.
+        key: the prefix to follow; "" follows all keys.
+        prefix: False follows only the key that is exactly `key`.
+    Raises:
+        Unavailable: the initial read timed out. After that read, `follow` waits indefinitely for the cluster.
+        InvalidRequest: the cluster rejects the read or the watch permanently.
+    """
+    check_client(client, AsyncClient)
+    read_result = await client.range(key, prefix=prefix, serializable=False)
+    state = _state_from_read({}, read_result)
+    yield state
+    while True:
+        watch = client.watch(key, prefix=prefix, start_revision=read_result.revision + 1)
+        try:
+            async for batch in watch.batches():
+                for revision, events in groupby(batch, lambda event: event.revision):
+                    state = _state_after(state.items, tuple(events), revision)
+                    yield state
+            return  # the watch has ended, because the client was closed
+        except Compacted:
+            pass
+        finally:
+            watch.stop()
+        try:
+            read_result = await _read_until_success(client, key, prefix)
+        except Closed:
+            return
+        state = _state_from_read(state.items, read_result)
+        if state.changed or state.deleted:
+            yield state
+
+
+def _state_from_read(previous_items: Mapping[bytes, KeyValue], read_result: RangeResult) -> FollowedKeys:
+    """Build a state from a full read, computing the differences from `previous_items`."""
+    items = {item.key: item for item in read_result}
+    changed = tuple(item for item in read_result if previous_items.get(item.key) != item)
+    return FollowedKeys(items, changed, tuple(key for key in previous_items if key not in items), read_result.revision)
+
+
+def _state_after(previous_items: Mapping[bytes, KeyValue], events: tuple[Event, ...], revision: int) -> FollowedKeys:
+    """Build a state by applying `events`, which all belong to `revision`, to `previous_items`."""
+    items = dict(previous_items)
+    for event in events:
+        if event.kind == "put":
+            items[event.key] = event.item
+        else:
+            items.pop(event.key, None)
+    changed = tuple(event.item for event in events if event.kind == "put")
+    return FollowedKeys(items, changed, tuple(event.key for event in events if event.kind == "delete"), revision)
+
+
+async def _read_until_success(client: AsyncClient, key: Text, prefix: bool) -> RangeResult:
+    while True:
+        try:
+            return await client.range(key, prefix=prefix, serializable=False, timeout=None)
+        except Unavailable:  # even without a timeout, the client may run out of retries
+            await asyncio.sleep(RETRY_DELAY_S)

@@ -1,0 +1,42 @@
+"""`PriorityQueue`: a queue that delivers items by priority, lowest number first, and then by age, oldest first.
+
+    queue = PriorityQueue(client, "jobs")
+    await queue.put("urgent", priority=0)
+    await queue.put("whenever", priority=900)
+
+Priorities range from 0 to 65,535. The default is 32,768.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.client import DEFAULT, ConfigError  # `DEFAULT`: use the client's own timeout
+from raftkv.client.keys import Text
+from raftkv.client.options import Duration, TimeoutArg
+from raftkv.recipes.coordination.queue import Queue
+
+PRIORITY_MAX: Final = 0xFFFF  # an item's key holds its priority as four hex digits
+PRIORITY_DEFAULT: Final = 0x8000  # the middle of the range
+
+
+class PriorityQueue(Queue):
+    """A `Queue` with priorities. It shares no items with a plain `Queue` of the same name."""
+
+    _key_kind = "priority-queue"  # the queue's keys start with `<name>/.priority-queue/`
+
+    async def put(
+        self, value: Text, *, priority: int = PRIORITY_DEFAULT, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT
+    ) -> bytes:
+        """Add an item. Return its id.
+
+        Args:
+            priority: 0 (first) to 65,535 (last).
+            delay: as in `Queue.put`.
+        Raises:
+            ConfigError: the priority is out of range.
+            OutcomeUnknown, Unavailable, InvalidRequest: as in `Queue.put`.
+        """
+        if type(priority) is not int or not 0 <= priority <= PRIORITY_MAX:
+            raise ConfigError("priority", f"{priority!r} is not a whole number from 0 to {PRIORITY_MAX}")
+        return await self._put(b"%04x" % priority, value, delay, timeout)

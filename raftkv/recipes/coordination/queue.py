@@ -1,0 +1,591 @@
+"""`Queue`: a distributed FIFO queue. Each item goes to one consumer.
+
+    queue = Queue(client, "jobs")
+    await queue.put("resize 17")
+    async with queue.take() as job:               # the item stays queued if the body raises or the process dies
+        await client.put("done/17", work(job.value), guards=[job.guard()])
+
+A consumer can choose among three guarantees:
+- At most once: `get` removes an item immediately.
+- At least once: `take` claims an item, and removes it only if the `async with` body succeeds. `job.guard()`
+  returns a condition for a write: the cluster rejects the write if the claim was lost.
+- Exactly once: `job.done(...)` writes the results and removes the item in one transaction.
+
+An item id is `<priority>/<revision before the put><random suffix>`. The priority is always 0, except in the subclass
+`PriorityQueue`. The queue uses these keys:
+
+    <name>/.queue/all/item/<item id>        an item
+    <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
+    <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
+    <name>/.queue/spare                     room for a claim under a quota; see `spare_room`
+    <name>/.queue/dlq/...                   the dead letters, with keys like those under `all/`
+
+Each claim also rewrites the item, so the item's version counts its deliveries. An item is delayed by a claim whose
+lease nobody renews.
+
+Each `put` first reads the cluster's revision linearizably, and includes that revision in the item's key. If put A
+completes before put B starts, A's item therefore sorts first among equal priorities. A shared counter would give the
+same order, but all producers would contend for it.
+
+Consumers that find no unclaimed item wait in line by acquiring the *line lock*, `<name>/.queue/line`. Only the holder
+of that lock watches for items, so a new item wakes just one consumer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import logging
+import math
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final, Self, TypeVar
+
+from raftkv.client import (
+    DEFAULT,
+    AsyncClient,
+    DeadlineExceeded,
+    Delete,
+    Event,
+    Get,
+    Key,
+    KeyValue,
+    Lock,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    Put,
+    QuotaExceeded,
+    RaftkvError,
+    RangeResult,
+)
+from raftkv.client.codecs import Decoder
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
+from raftkv.client.keys import Text, prefix_end
+from raftkv.client.options import Duration, TimeoutArg, check_seconds
+from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
+from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
+from raftkv.recipes.support.spare_room import keep_room
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import Deadline, wait_for_event
+
+T = TypeVar("T")
+LOG: Final = logging.getLogger("raftkv")
+PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted `get` to put its item back
+LINE_LOCK_TTL_S: Final = 10.0
+INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
+RELEASE_TIMEOUT_S: Final = 2.0  # for the release of the line lock, or of a claim after a cancellation
+SPARE_BYTES: Final = 256  # enough for a claim whose `owner` has 200 bytes
+QUOTA_POLL_S: Final = 0.25  # room may come from keys that the queue does not watch
+QUOTA_WARNING_AFTER_S: Final = 10.0
+DELAY_SLACK: Final = 0.02
+OPS_WITH_SPARE_MAX: Final = 100  # a larger transaction may have no room for further operations
+DELIVERIES_MAX: Final = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class Item:
+    """An item of a queue."""
+
+    id: bytes
+    """Items with smaller ids are handed out first."""
+    value: bytes
+
+    @property
+    def text(self) -> str:
+        """The value as text. Raises UnicodeDecodeError if it is not UTF-8."""
+        return self.value.decode()
+
+    def decode(self, codec: Decoder[T]) -> T:
+        """Return the value as `codec` reads it, for example `item.decode(Json(Order))`."""
+        return codec.loads(self.value)
+
+
+class Queue(Named):
+    """A named queue.
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the queue.
+        retry_delay: after a consumer has failed or released its claim, the item waits this many seconds while later
+            items are handed out.
+        max_deliveries: an item that was taken this often without success moves to `dead_letters`. None is no limit.
+    """
+
+    _key_kind = "queue"  # part of the key prefix
+
+    def __init__(
+        self, client: AsyncClient, name: Text, *, retry_delay: Duration = 0.0, max_deliveries: int | None = None
+    ) -> None:
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._retry_delay_s = check_seconds("retry_delay", retry_delay, allow_zero=True)
+        self._max_deliveries = max_deliveries
+        if max_deliveries is not None:
+            check_count("max_deliveries", max_deliveries, DELIVERIES_MAX)
+        self._key_prefix = recipe_key_prefix(name, kind=self._key_kind)
+        self._spare_key = self._key_prefix + b"spare"
+        self._use_keys(b"all/", b"line")
+        # Strong references to the tasks that release the line lock.
+        self._release_tasks: set[asyncio.Task[None]] = set()
+
+    def _use_keys(self, part: bytes, line: bytes) -> None:
+        self._watch_prefix = self._key_prefix + part  # items and claims, so that one watch sees both
+        self._items_prefix = self._watch_prefix + b"item/"
+        self._claims_prefix = self._watch_prefix + b"claim/"
+        self._line_lock_name = self._key_prefix + line
+
+    @property
+    def dead_letters(self) -> Self:
+        """The queue of the items that have used up `max_deliveries`. They keep their ids, and stay until taken."""
+        queue = copy.copy(self)
+        queue._max_deliveries = None
+        queue._use_keys(b"dlq/", b"dlq-line")  # as long as "all/", so that a move needs no room under a quota
+        return queue
+
+    async def put(self, value: Text, *, delay: Duration = 0.0, timeout: TimeoutArg = DEFAULT) -> bytes:
+        """Add an item. Return its id.
+
+        Args:
+            delay: hand out the item only after this many seconds, or up to 2% later. The minimum is that of leases.
+        Raises:
+            OutcomeUnknown: the item may have been added. A retry could duplicate it.
+            Unavailable, InvalidRequest: the item was not added.
+        """
+        return await self._put(b"0", value, delay, timeout)
+
+    async def _put(self, priority: bytes, value: Text, delay: Duration, timeout: TimeoutArg) -> bytes:
+        delay_s = check_seconds("delay", delay, allow_zero=True)
+        read_result = await self._client.range(self._items_prefix, count_only=True, serializable=False, timeout=timeout)
+        id = b"%s/%016x%s" % (priority, read_result.revision, secrets.token_hex(8).encode())
+        ops = (Put(self._items_prefix + id, value), keep_room(self._spare_key, SPARE_BYTES))
+
+        async def write(lease: SharedLease) -> None:
+            delaying = (Put(self._claims_prefix + id, lease=lease.id),) if lease.id else ()
+            await self._client.commit(Branches(then=(*ops, *delaying)), timeout=timeout)
+
+        await RetentionLeases(self._client, delay_s or None, DELAY_SLACK).write(write)
+        return id
+
+    async def size(self, *, timeout: TimeoutArg = DEFAULT) -> int:
+        """Return how many items there are, including those that are claimed or delayed."""
+        read_result = await self._client.range(
+            self._items_prefix, prefix=True, count_only=True, serializable=False, timeout=timeout
+        )
+        return read_result.count
+
+    @cancel_on_caller_deadline  # the time limit of a surrounding `deadline(...)` block also applies
+    async def get(self, *, timeout: Duration | None = None) -> Item:
+        """Remove the first item and return it.
+
+        If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
+        if the process dies before the item is back, or if the cluster is unreachable. `take` never loses items.
+
+        Args:
+            timeout: seconds to wait for an item. None waits forever.
+        Raises:
+            DeadlineExceeded: no item became available in time. Nothing was removed.
+            OutcomeUnknown: an item may have been removed and lost.
+            Unavailable: the cluster was unreachable. Nothing was removed.
+        """
+        if timeout is not None:
+            timeout = check_seconds("timeout", timeout)
+
+        removal: asyncio.Task[Item | None] | None = None
+
+        async def remove(item: KeyValue) -> Item | None:
+            # After the delete, the response holds the only copy of the item. Shield the request, so that the response
+            # arrives and the item can be put back even if `get` is cancelled.
+            nonlocal removal
+            removal = asyncio.create_task(self._remove_if_free(item), name="raftkv queue get")
+            return await asyncio.shield(removal)
+
+        try:
+            return await self.obtain(remove, Deadline(timeout))
+        except asyncio.CancelledError:
+            if removal is not None:
+                self._put_back(removal)
+            raise
+
+    async def _remove_if_free(self, item: KeyValue) -> Item | None:
+        """Remove and return an item. Return None if another consumer has claimed or removed it."""
+        exists = Key(item.key).create_revision == item.create_revision
+        is_free = Key(self.claim_of(item.key)).create_revision == 0
+        ops = (Get(item.key), Delete(item.key), Delete(self._spare_key))
+        result = await self._client.commit(Branches(when=(exists, is_free), then=ops))
+        if not result.succeeded:
+            return None
+        read_result = result.results[0]
+        assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
+        return self.item(read_result.items[0])
+
+    def _put_back(self, removal: Item | asyncio.Task[Item | None]) -> None:
+        """Undo an interrupted `get` in the background. `removal` is the removed item or the task that removes it."""
+
+        async def restore() -> None:
+            try:
+                item = removal if isinstance(removal, Item) else await removal
+                if item is not None:
+                    # Do not retry after an unknown outcome: a second put could deliver the item twice.
+                    await self._client.put(self._items_prefix + item.id, item.value)
+            except RaftkvError as error:
+                LOG.warning("raftkv queue %r: an interrupted get() may have lost an item: %s", self._name, error)
+
+        self._client.delay_close(in_background(restore()), PUT_BACK_WAIT_S)
+
+    def take(self, *, ttl: Duration = 10.0, owner: Text = b"", timeout: Duration | None = None) -> Claim:
+        """Claim the first free item. Use the result in `async with`, or call its `acquire` and then its `done`.
+
+        Args:
+            ttl: seconds after which the item of an unresponsive consumer becomes available again.
+            owner: stored as the value of the claim's key, to show who has the item.
+            timeout: seconds to wait for an item before LockTimeout is raised; None waits forever.
+        """
+        return Claim(self._client, self, self._name, ttl, owner, timeout)
+
+    def item(self, found: KeyValue) -> Item:
+        """Return the item that is stored in this key."""
+        return Item(found.key.removeprefix(self._items_prefix), found.value)
+
+    def claim_of(self, key: bytes) -> bytes:
+        """Return the key of the claim on an item."""
+        return self._claims_prefix + key.removeprefix(self._items_prefix)
+
+    # --- waiting in line --------------------------------------------------------------------------------------------
+
+    async def obtain(
+        self,
+        attempt: Callable[[KeyValue], Awaitable[T | None]],
+        deadline: Deadline,
+        place: RecipeAcquisition | None = None,
+    ) -> T:
+        """Wait for a free item, call `attempt` with it, and return the result of `attempt`.
+
+        Args:
+            attempt: tries to take the item. If it returns None, another consumer was faster, and the wait continues.
+            deadline: the timeout of the wait.
+            place: for `take`, the *acquisition* (the lease and key) of the `Claim` that is waiting for an item. If that
+                lease is lost, `obtain` raises LockLost. `get` passes None.
+        """
+        try:
+            return await self._obtain_in_line(attempt, deadline, place)
+        except QuotaExceeded:
+            if place is not None and not place.may_wait:
+                raise
+        # A place in the line is a key too, and would take the room that a claim needs.
+        result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=True)
+        assert result is not None, "there is no line lock to lose"
+        return result
+
+    async def _obtain_in_line(
+        self, attempt: Callable[[KeyValue], Awaitable[T | None]], deadline: Deadline, place: RecipeAcquisition | None
+    ) -> T:
+        item, _ = await self._first_free_item()
+        attempt_result = await attempt(item) if item is not None else None
+        if attempt_result is None and place is not None and not place.may_wait:
+            attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event())  # no line
+        while attempt_result is None:
+            # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
+            line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S, owner=b"")
+            try:
+                await line_lock.acquire(timeout=deadline.remaining())
+            except LockLost:
+                if place is not None:
+                    place.raise_if_lost()
+                continue  # queue up again, at the end
+            except LockTimeout:
+                raise self._no_item_error() from None
+            try:
+                attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, line_lock.lost)
+            finally:
+                # Other consumers wait for the line lock, so a cancellation must not interrupt the release.
+                release_task = asyncio.create_task(_release_line_lock(line_lock), name="raftkv queue line")
+                self._release_tasks.add(release_task)
+                release_task.add_done_callback(self._release_tasks.discard)
+                await asyncio.shield(release_task)
+        return attempt_result
+
+    async def _obtain_holding_line_lock(
+        self,
+        attempt: Callable[[KeyValue], Awaitable[T | None]],
+        deadline: Deadline,
+        acquisition: RecipeAcquisition | None,
+        line_lost: asyncio.Event,
+        *,
+        is_full: bool = False,
+    ) -> T | None:
+        """Do the work of `obtain` while we hold the line lock. Return None if that lock was lost.
+
+        Args:
+            acquisition: the `place` argument of `obtain`.
+            line_lost: set when the line lock is lost.
+            is_full: a quota has refused a key. Wait for room instead of raising QuotaExceeded.
+        """
+        warn_at = asyncio.get_running_loop().time() + QUOTA_WARNING_AFTER_S
+        while not line_lost.is_set():
+            item, revision = await self._first_free_item()
+            if item is not None:
+                try:
+                    attempt_result = await attempt(item)
+                except QuotaExceeded as error:
+                    if not is_full:
+                        raise
+                    if asyncio.get_running_loop().time() > warn_at:
+                        warn_at = math.inf
+                        LOG.warning("raftkv queue %r: waiting for room to claim an item: %s", self._name, error)
+                    await asyncio.sleep(QUOTA_POLL_S)
+                    continue
+                if attempt_result is not None:
+                    return attempt_result
+                continue
+            try:
+                async with asyncio.timeout(deadline.remaining()):
+                    if acquisition is not None:
+                        # This wait raises LockLost if the claim's lease is lost.
+                        await acquisition.wait_for_key_event(
+                            self._watch_prefix, self._may_free_item, after_revision=revision, prefix=True
+                        )
+                    else:
+                        watch = self._client.watch(self._watch_prefix, prefix=True, start_revision=revision + 1)
+                        await wait_for_event(watch, self._may_free_item)
+            except TimeoutError as error:
+                if isinstance(error, RaftkvError):  # a call to the cluster timed out, rather than this wait
+                    raise
+                raise self._no_item_error() from None
+        return None
+
+    def _may_free_item(self, event: Event) -> bool:
+        """Return whether there may be a free item after this event: an item was put, or a claim deleted."""
+        if event.kind == "put":
+            return event.item.version == 1 and event.key.startswith(self._items_prefix)  # later puts come with a claim
+        return event.key.startswith(self._claims_prefix)
+
+    def _no_item_error(self) -> DeadlineExceeded:
+        return DeadlineExceeded(f"timed out waiting for an item from queue {self._name!r}", code="QUEUE_EMPTY")
+
+    async def _first_free_item(self) -> tuple[KeyValue | None, int]:
+        """Return the first item without a claim, and the revision of the read. The item comes without its value."""
+        limit = INITIAL_PAGE_SIZE
+        while True:
+            get_claims = Get(self._claims_prefix, prefix=True, keys_only=True)
+            get_items = Get(self._items_prefix, prefix=True, keys_only=True, limit=limit)
+            result = await self._client.commit(Branches(then=(get_claims, get_items)))
+            claims_result, items_result = result.results
+            assert isinstance(claims_result, RangeResult), "a Get must return a RangeResult"
+            assert isinstance(items_result, RangeResult), "a Get must return a RangeResult"
+            claim_keys = {claim.key for claim in claims_result}
+            free_item = next((item for item in items_result if self.claim_of(item.key) not in claim_keys), None)
+            if free_item is not None or not items_result.more:
+                return free_item, result.revision
+            limit = max(limit * 2, len(claim_keys) + 1)
+
+
+async def _release_line_lock(line_lock: Lock) -> None:
+    try:
+        await line_lock.release(timeout=RELEASE_TIMEOUT_S)
+    except RaftkvError:
+        return  # the lock was already lost, or will expire with its lease
+
+
+class _ClaimAcquisition(RecipeAcquisition):
+    """The lease and key of a claim. Releasing it means that the item was not processed."""
+
+    end_claim: Callable[[_ClaimAcquisition, bool, TimeoutArg], Awaitable[None]]
+
+    async def release(self, timeout: TimeoutArg = DEFAULT) -> None:
+        self._stop_holding()
+        await self._end(has_failed=True, timeout=timeout)
+
+    async def release_after_body(self, error: BaseException | None) -> None:
+        if not isinstance(error, asyncio.CancelledError):
+            return await super().release_after_body(error)
+        self._stop_holding()
+        return self._client.delay_close(in_background(self._end(False, RELEASE_TIMEOUT_S)), RELEASE_TIMEOUT_S)
+
+    async def _end(self, has_failed: bool, timeout: TimeoutArg) -> None:
+        try:
+            with no_deadline(), contextlib.suppress(RaftkvError):  # the revocation frees the item too
+                await self.end_claim(self, has_failed, timeout)
+        except BaseException:
+            self.lease.abandon()
+            raise
+        await self.lease.revoke(timeout=timeout)
+
+
+class Claim(RecipeLock):
+    """A claim on an item, created by `Queue.take`: while it is held, no other consumer gets the item.
+
+    If the `async with` body ends without an error, the item is removed. After an error, or if the claim is lost, the
+    item is free again. `Queue` can delay it, or move it to the dead letters.
+
+    A claim works like a lock. The base class provides `acquire`, `guard` and `async with`.
+    """
+
+    _noun_in_errors = "queue"  # as in "queue 'jobs' was not free"
+
+    def __init__(
+        self, client: AsyncClient, queue: Queue, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None
+    ) -> None:
+        super().__init__(client, name, ttl_s, owner, timeout)
+        self._queue = queue
+        self._item: Item | None = None  # None until an item was claimed
+        self._item_key = b""  # the key that holds `_item`; the claim has a key of its own
+        self._deliveries = 0
+        self._next_item_key = b""  # of the item after ours, if there was one
+
+    @property
+    def item(self) -> Item:
+        """The item that was taken. Raises LockLost if there is none."""
+        self._current_acquisition()  # raises LockLost if the claim was not acquired
+        assert self._item is not None, "a held claim must have an item"
+        return self._item
+
+    @property
+    def value(self) -> bytes:
+        """The item's value."""
+        return self.item.value
+
+    @property
+    def deliveries(self) -> int:
+        """How often the item was taken, including this time."""
+        self._current_acquisition()
+        return self._deliveries
+
+    def _unacquired_copy(self) -> Self:
+        raise TypeError("a claim cannot decorate a function, which would not get the item")
+
+    def _new_acquisition(self) -> RecipeAcquisition:
+        acquisition = _ClaimAcquisition(self._client, self._ttl_s, self._owner)
+        acquisition.end_claim = self._end_claim
+        return acquisition
+
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        """Wait for a free item and claim it. `acquisition` holds the claim's lease and key."""
+
+        async def claim(item: KeyValue) -> RecipeAcquisition | None:
+            return acquisition if await self._claim(acquisition, item) else None
+
+        # The base class enforces the timeout around this method.
+        await self._queue.obtain(claim, Deadline(timeout_s=None), acquisition)
+
+    async def _claim(self, acquisition: RecipeAcquisition, item: KeyValue) -> bool:
+        acquisition.raise_if_lost()
+        queue = self._queue
+        acquisition.key = queue.claim_of(item.key)
+        exists = Key(item.key).create_revision == item.create_revision
+        is_free = Key(acquisition.key).create_revision == 0
+        if self._is_last_delivery(item.version - 1):  # that consumer has died, or was cancelled
+            if (stored := await self._client.get(item.key, serializable=False)) is not None:
+                await acquisition.commit(Branches(when=(exists, is_free), then=self._move_to_dead_letters(stored)))
+            return False
+        get_next = Get(item.key + b"\0", prefix_end(queue._items_prefix), limit=1, keys_only=True)
+        reads = (get_next, Get(acquisition.key), Get(item.key))
+        writes = (
+            Put(acquisition.key, acquisition.value, lease=acquisition.lease.id),
+            Put(item.key, ignore_value=True, ignore_lease=True),
+            Delete(queue._spare_key),
+        )
+        result = await acquisition.commit(Branches(when=(exists, is_free), then=(*writes, *reads), otherwise=reads))
+        next_result, claim, item_result = result.results[-3:]
+        assert isinstance(next_result, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(claim, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(item_result, RangeResult), "a Get must return a RangeResult"
+        # Check the claim's lease instead of `result.succeeded`. If the response to a successful commit is lost, the
+        # commit is retried. The retry then finds our own claim, and reports failure.
+        if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
+            return False
+        acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
+        self._item = self._queue.item(item_result.items[0])
+        self._item_key, self._deliveries = item.key, item_result.items[0].version - 1
+        self._next_item_key = next_result.items[0].key if next_result else b""
+        return True
+
+    def _is_last_delivery(self, deliveries: int) -> bool:
+        return self._queue._max_deliveries is not None and deliveries >= self._queue._max_deliveries
+
+    def _move_to_dead_letters(self, stored: KeyValue | Item) -> tuple[Op, ...]:
+        queue = self._queue
+        item = stored if isinstance(stored, Item) else queue.item(stored)
+        LOG.warning("raftkv queue %r: item %r has failed too often, and becomes a dead letter", self._name, item.id)
+        return Delete(queue._items_prefix + item.id), Put(queue.dead_letters._items_prefix + item.id, item.value)
+
+    def _room_of(self, acquisition: RecipeAcquisition) -> Branches:
+        """Return the operation that turns the claim's room into a spare. A queue above its quota has no other."""
+        spare_key = self._queue._spare_key
+        return keep_room(spare_key, len(acquisition.key) + len(acquisition.value) - len(spare_key))
+
+    async def _end_claim(self, acquisition: RecipeAcquisition, has_failed: bool, timeout: TimeoutArg) -> None:
+        """End the claim on an item that stays unprocessed, because the work has failed or was cancelled."""
+        assert self._item is not None, "a held claim must have an item"
+        is_last = has_failed and self._is_last_delivery(self._deliveries)
+        moves = self._move_to_dead_letters(self._item) if is_last else ()
+
+        async def write(lease: SharedLease) -> None:
+            claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
+            ops: tuple[Op, ...] = (Delete(acquisition.key), self._room_of(acquisition), *moves)
+            ops = (Put(acquisition.key, lease=lease.id),) if lease.id else ops
+            await self._client.commit(Branches(when=(claim_is_ours,), then=ops), timeout=timeout)
+
+        delay_s = None if is_last or not has_failed else self._queue._retry_delay_s or None
+        await RetentionLeases(self._client, delay_s, DELAY_SLACK).write(write)
+
+    async def done(self, *ops: Op) -> None:
+        """Remove the item and execute `ops` in one transaction: `await job.done(Put("result", ...))`.
+
+        Raises:
+            LockLost: the claim was lost. Nothing was done, and another consumer may take the item.
+            OutcomeUnknown: the transaction may or may not have committed. This happens only if the cluster does not
+                respond for a long time.
+            Unavailable: nothing was done.
+        """
+        acquisition = self._current_acquisition()
+        await self._finish(acquisition, ops)
+        self._acquisition = None
+        acquisition.abandon()  # revokes the claim's lease in the background
+
+    async def _leave(self, acquisition: RecipeAcquisition) -> None:
+        """Remove the item. The base class calls this after an `async with` body that raised no error."""
+        await self._finish(acquisition, ops=())
+        acquisition.abandon()
+
+    async def _finish(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
+        acquisition.check()  # raises LockLost unless the claim is certainly held
+        # Ignore the caller's deadline: the item has been processed, and would be processed again if it stayed queued.
+        # Also stop watching the claim's key, so that deleting the key is not reported as a lost claim.
+        with no_deadline(), acquisition.key_watch_suspended():
+            await self._remove(acquisition, ops)
+
+    async def _remove(self, acquisition: RecipeAcquisition, ops: tuple[Op, ...]) -> None:
+        claim_is_ours = Key(acquisition.key).create_revision == acquisition.fence
+        spare: Op = Delete(self._queue._spare_key)  # an empty queue has no keys
+        if self._next_item_key:
+            has_next = Key(self._next_item_key).version > 0
+            spare = Branches(when=(has_next,), then=(self._room_of(acquisition),), otherwise=(spare,))
+        ops = (*ops, spare) if len(ops) <= OPS_WITH_SPARE_MAX else ops
+        branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
+        unknown_outcome: OutcomeUnknown | None = None
+        for _ in range(WRITE_ATTEMPTS_MAX):
+            try:
+                result = await self._client.commit(branches)
+            except OutcomeUnknown as error:
+                unknown_outcome = error
+                continue
+            if result.succeeded:
+                return
+            if unknown_outcome is None:
+                acquisition.mark_lost("its claim is gone")
+                raise acquisition.not_held_error()
+            break
+        # An earlier attempt with an unknown outcome may have committed. While our lease is valid, no other consumer can
+        # remove the item. So if the item is gone, that attempt succeeded.
+        assert unknown_outcome is not None, "without an unknown outcome, the loop returns or raises"
+        is_lease_valid = acquisition.lease.remaining() > 0
+        if is_lease_valid and await self._client.get(self._item_key, serializable=False) is None:
+            return
+        raise unknown_outcome

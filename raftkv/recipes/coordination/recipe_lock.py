@@ -1,0 +1,245 @@
+"""Base classes for the lock-like objects in `raftkv.recipes`, such as semaphore permits and claims on queue items.
+
+These objects behave as `raftkv.Lock` does, but use only public calls of the client.
+"""
+
+from __future__ import annotations
+
+import abc
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import Self
+
+from raftkv.client import (
+    DEFAULT,
+    AsyncClient,
+    DeadlineExceeded,
+    Event,
+    Get,
+    Key,
+    LeaseNotFound,
+    LockTimeout,
+    OutcomeUnknown,
+    Put,
+    RangeResult,
+    TxnResult,
+    Watch,
+)
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Default, Duration, check_seconds
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
+
+
+class _WouldWait(Exception):
+    """The lock is taken, and the caller has asked not to wait."""
+
+
+class RecipeAcquisition(Acquisition):
+    """One acquisition of a recipe's lock: a lease and a key. `RecipeLock._wait_until_acquired` chooses the key.
+
+    "Our lease" and "our key" are those of this acquisition. `ttl_s` is the lease's TTL, and `value` is the key's value.
+
+    The service registry also uses this class, to hold the key of a registered instance.
+    """
+
+    def __init__(self, client: AsyncClient, ttl_s: float, value: bytes) -> None:
+        super().__init__(client.lease(ttl_s), value, namespace=client.namespace)
+        self._client = client
+        self._watches: set[Watch] = set()  # the open watches of `wait_for_key_event`
+        self.may_wait = True
+
+    # --- acquiring --------------------------------------------------------------------------------------------------
+
+    async def grant_lease(self) -> None:
+        """Get the lease from the cluster. All other methods need the lease, so call this one first."""
+        await self.lease.grant()
+        self.lease.on_lost(self._stop_watches)
+
+    def _stop_watches(self) -> None:
+        for watch in tuple(self._watches):
+            watch.stop()
+
+    async def put_key_and_count(self, prefix: bytes, count_prefix: bytes) -> int:
+        """Put our key, which is `prefix` plus the lease id. Return the new number of keys under `count_prefix`."""
+        self.key = prefix + b"%x" % self.lease.id
+        get_own_key, count_keys = Get(self.key, keys_only=True), Get(count_prefix, prefix=True, count_only=True)
+        put = Put(self.key, self.value, lease=self.lease.id)
+        result = await self.commit(
+            Branches(
+                when=(Key(self.key).create_revision == 0,),  # on a retry, our key may already exist
+                then=(put, get_own_key, count_keys),
+                otherwise=(get_own_key, count_keys),
+            )
+        )
+        own_key_result, count_result = result.results[-2:]
+        assert isinstance(own_key_result, RangeResult), "a Get must return a RangeResult"
+        assert isinstance(count_result, RangeResult), "a Get must return a RangeResult"
+        self.record_fencing_token(own_key_result)
+        return count_result.count
+
+    def record_fencing_token(self, own_key_result: RangeResult) -> None:
+        """Set our fencing token (`fence`) to the create revision of our key.
+
+        `own_key_result` must be a read of our key, made in the same transaction as the put.
+        """
+        if not own_key_result.items:
+            self._lost_reason = KEY_GONE_REASON
+            raise self.not_held_error()
+        self.fence = own_key_result.items[0].create_revision
+
+    async def commit(self, branches: Branches) -> TxnResult:
+        """Commit an idempotent transaction, retrying while its outcome is unknown.
+
+        Raises OutcomeUnknown after `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
+        """
+        attempt = 0
+        while True:
+            try:
+                return await self._client.commit(branches)
+            except OutcomeUnknown:
+                self.raise_if_lost()
+                attempt += 1
+                if attempt == WRITE_ATTEMPTS_MAX:
+                    raise
+            except LeaseNotFound:
+                self._lost_reason = "its lease is gone"
+                raise self.not_held_error() from None
+
+    async def read_keys_up_to_ours(self, prefix: bytes, limit: int) -> RangeResult:
+        """Read up to `limit` keys of the holders and waiters under `prefix`, newest first.
+
+        Skip keys that were created after our key.
+        """
+        return await self._client.range(
+            prefix,
+            prefix=True,
+            max_create_revision=self.fence,
+            sort="-create",
+            limit=limit,
+            keys_only=True,
+            serializable=False,
+        )
+
+    def check_own_key_in(self, found: RangeResult) -> None:
+        """Raise LockLost unless our key is the first item of `found`. The items must be sorted newest first.
+
+        Passing this check proves that our key and its lease still existed at the time of the read.
+        """
+        if not found.items or found.items[0].key != self.key or found.items[0].create_revision != self.fence:
+            self._lost_reason = self._lost_reason or KEY_GONE_REASON
+            raise self.not_held_error()
+
+    async def verify_key_exists(self) -> int:
+        """Raise LockLost unless our key still exists. Return the revision that was read."""
+        own_key_result = await self._client.range(self.key, keys_only=True, serializable=False)
+        self.check_own_key_in(own_key_result)
+        return own_key_result.revision
+
+    async def wait_for_key_event(
+        self, key: bytes, wanted: Callable[[Event], bool], *, after_revision: int, prefix: bool = False
+    ) -> None:
+        """Wait for an event on `key` that satisfies `wanted`. Return early if the history was compacted.
+
+        Raises LockLost if our lease is lost.
+        """
+        self.raise_if_lost()
+        if not self.may_wait:
+            raise _WouldWait
+        watch = self._client.watch(key, prefix=prefix, start_revision=after_revision + 1)
+        self._watches.add(watch)
+        try:
+            await wait_for_event(watch, wanted)
+        finally:
+            self._watches.discard(watch)
+        self.raise_if_lost()
+
+    # --- holding ----------------------------------------------------------------------------------------------------
+
+    def _start_key_watch(self) -> None:
+        """Start a task that marks the lock as lost when our key is deleted."""
+        with no_deadline():  # the task must not inherit the caller's deadline
+            task = asyncio.create_task(self._watch_key(), name=f"raftkv recipe {self.lease.id:x}")
+        self._stop_key_watch = task.cancel
+
+    @contextlib.contextmanager
+    def key_watch_suspended(self) -> Iterator[None]:
+        """Stop watching our key while the block deletes it, so that the deletion is not reported as a lost lock."""
+        self._stop_key_watch()
+        try:
+            yield
+        except BaseException:
+            if not self.lost.is_set():
+                self._start_key_watch()  # the key may still be there
+            raise
+
+    async def _wait_until_deleted(self, key: bytes, revision: int) -> bool:
+        """Return True once `key` is deleted at `revision` or later.
+
+        Return False if the watch stops or its history is compacted, in which case a deletion may have been missed.
+        """
+        return await wait_for_event(self._client.watch(key, start_revision=revision), is_delete)
+
+
+class RecipeLock(BaseLock[RecipeAcquisition]):
+    """Base of the recipes' locks. Each call of `acquire` creates a new `RecipeAcquisition`."""
+
+    def __init__(self, client: AsyncClient, name: Text, ttl_s: Duration, owner: Text, timeout: Duration | None) -> None:
+        check_client(client, AsyncClient)
+        # All users of one `name` share the lock. `ttl_s` is our lease's TTL, and `owner` becomes the value of our key.
+        super().__init__(name, ttl_s, owner)
+        self._client = client
+        self._timeout_s = _check_timeout(timeout)
+
+    @abc.abstractmethod
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        """Put our key, and wait until it is our turn to hold the lock.
+
+        The lease is granted before this call. Raises LockLost if the lease is lost.
+        """
+
+    async def acquire(self, *, timeout: Duration | Default | None = DEFAULT) -> Self:
+        """Wait for the lock, and hold it until `release`.
+
+        Args:
+            timeout: seconds to wait. None waits forever, and 0 only takes a free lock. The default is the timeout with
+                which the lock was made.
+        Raises:
+            LockTimeout: the lock was not free in time. This caller's place in the queue is given up.
+            LockLost: the lease expired during the wait.
+            Unavailable: the cluster did not respond in time.
+        """
+        timeout_s = self._timeout_s if isinstance(timeout, Default) else _check_timeout(timeout)
+        await self._acquire(timeout_s)  # the base class calls `_new_acquisition`, and then `_enter`
+        return self
+
+    def _new_acquisition(self) -> RecipeAcquisition:
+        return RecipeAcquisition(self._client, self._ttl_s, self._owner)
+
+    async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
+        """Get a lease, put our key, and wait until the lock is held."""
+        description = f"{self._noun_in_errors} {self._name!r}"  # for example "semaphore 'database'"
+        acquisition.may_wait = timeout_s != 0
+        try:
+            async with raise_on_timeout(timeout_s or None, LockTimeout, f"{description} was not free", "LOCK_TIMEOUT"):
+                await acquisition.grant_lease()
+                await self._wait_until_acquired(acquisition)
+        except _WouldWait:
+            raise LockTimeout(f"{description} is not free", code="LOCK_TIMEOUT") from None
+        except LockTimeout:
+            if acquisition.lease.id:  # 0 until the lease is granted
+                raise
+            # The lease grant itself timed out, so it is unknown whether the lock is free.
+            text = f"{description} was not acquired within {timeout_s:g} s: the cluster did not answer"
+            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+        acquisition.may_wait = True  # a double barrier also waits when it is left
+        acquisition.mark_held()  # also starts monitoring the lease and the key
+
+
+def _check_timeout(timeout: Duration | None) -> float | None:
+    return None if timeout is None else check_seconds("timeout", timeout, allow_zero=True)

@@ -1,0 +1,135 @@
+"""`Semaphore`: a distributed counting semaphore. Permits are granted in request order.
+
+    async with Semaphore(client, "database", 5).permit() as permit:
+        ...                       # if the permit is lost, the body is cancelled and the block raises LockLost
+
+Each process takes a *place* in a queue, by putting the key `<name>/.semaphore/place/<lease id in hex>`. The processes
+with the oldest keys hold the permits. When a holder leaves, only two waiters wake, however long the queue is:
+
+1. The first waiter watches all keys, so it sees the deletion. It takes the permit and rewrites its own key.
+2. The second waiter watches only the first waiter's key, sees the rewrite, and becomes the first waiter.
+
+If a waiter dies, its key is deleted with its lease, and the next waiter moves up.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from raftkv.client import AsyncClient, Key, KeyValue, Put
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import is_any_event, is_delete
+
+PERMITS_MAX: Final = 10_000  # limited because a waiter reads the keys of all holders in one request
+
+
+class Semaphore(Named):
+    """A named semaphore.
+
+    Args:
+        client: a raftkv or etcd client.
+        name: processes that use the same name share the semaphore.
+        permits: how many processes may hold a permit, 1 to 10,000. The first process to request a permit stores this
+            number in the cluster. A process with a different number gets a ConfigError when it asks for a permit.
+        ttl: seconds after which an unresponsive holder loses its permit.
+    """
+
+    def __init__(self, client: AsyncClient, name: Text, permits: int, ttl: Duration = 10.0) -> None:
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._key_prefix = recipe_key_prefix(name, kind="semaphore")  # `<name>/.semaphore/`
+        self._permits = check_count("permits", permits, PERMITS_MAX)
+        self._ttl_s = ttl
+        self._is_count_verified = False
+
+    def permit(self, *, owner: Text = b"", timeout: Duration | None = None) -> Permit:
+        """Return one permit: `async with semaphore.permit() as permit:`, or `await semaphore.permit().acquire()`.
+
+        Args:
+            owner: stored as the key's value, to show who holds the permit.
+            timeout: seconds to wait for a permit. None waits forever.
+        """
+        return Permit(self._client, self, self._name, self._ttl_s, owner, timeout)
+
+    @property
+    def permits(self) -> int:
+        """The number of permits."""
+        return self._permits
+
+    @property
+    def places(self) -> bytes:
+        """The prefix of the keys of holders and waiters."""
+        return self._key_prefix + b"place/"
+
+    async def agree(self) -> None:
+        """Store the number of permits in the cluster. Raise ConfigError if a different number is already stored."""
+        if not self._is_count_verified:
+            await store_or_check_setting(
+                self._client, self._key_prefix + b"permits", self._permits, parameter="permits"
+            )
+            self._is_count_verified = True
+
+    async def holders(self) -> tuple[KeyValue, ...]:
+        """Return the keys of the current holders, the oldest first. The value of each key is the holder's `owner`."""
+        read_result = await self._client.range(
+            self.places, prefix=True, sort="create", limit=self._permits, serializable=False
+        )
+        return read_result.items
+
+
+class Permit(RecipeLock):
+    """One permit of a semaphore, created by `Semaphore.permit`.
+
+    It is acquired and released like a lock. Its fencing token (`fence`) is larger than that of every permit requested
+    earlier.
+    """
+
+    _noun_in_errors = "semaphore"
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        semaphore: Semaphore,
+        name: Text,
+        ttl_s: Duration,
+        owner: Text,
+        timeout: Duration | None,
+    ) -> None:
+        super().__init__(client, name, ttl_s, owner, timeout)
+        self._semaphore = semaphore
+
+    async def _wait_until_acquired(self, acquisition: RecipeAcquisition) -> None:
+        """Join the queue, and wait for a permit. `acquisition` holds our lease and our key."""
+        semaphore = self._semaphore
+        await semaphore.agree()
+        queue_prefix, permits = semaphore.places, semaphore.permits
+        # Put our key under `queue_prefix`, and count all keys there, including ours.
+        queue_length = await acquisition.put_key_and_count(queue_prefix, count_prefix=queue_prefix)
+        if queue_length <= permits:
+            return
+        while True:
+            # The keys come newest first. The limit leaves room for our key, one earlier waiter, and all holders.
+            queue_keys = await acquisition.read_keys_up_to_ours(queue_prefix, limit=permits + 2)
+            acquisition.check_own_key_in(queue_keys)  # raises LockLost if our key is gone
+            if len(queue_keys) <= permits:
+                break
+            if len(queue_keys) == permits + 1:
+                # We are the first waiter. Wait until any holder leaves.
+                await acquisition.wait_for_key_event(
+                    queue_prefix, is_delete, after_revision=queue_keys.revision, prefix=True
+                )
+            else:
+                # Wait until the waiter before us leaves, or takes a permit and rewrites its key.
+                predecessor = queue_keys.items[1]
+                await acquisition.wait_for_key_event(predecessor.key, is_any_event, after_revision=queue_keys.revision)
+        is_ours = Key(acquisition.key).create_revision == acquisition.fence  # `fence` is our key's create revision
+        put = Put(acquisition.key, acquisition.value, ignore_lease=True)  # changes nothing, but wakes the next waiter
+        result = await acquisition.commit(Branches(when=(is_ours,), then=(put,)))
+        if not result.succeeded:
+            raise acquisition.not_held_error()

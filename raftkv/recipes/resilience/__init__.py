@@ -1,0 +1,1 @@
+"""Recipes for failing or overloaded services: deadlines, retries, breakers and rate limits."""

@@ -1,0 +1,146 @@
+"""`CircuitBreaker`: protects any call with the client SDK's circuit breaker. Safe to share among threads and tasks.
+
+    payments = CircuitBreaker("payments")
+
+    with payments.call():  # raises BreakerOpen while the breaker is open
+        ...
+
+You can also use `async with`, or decorate a function with `@payments`.
+
+A closed breaker allows all calls, and an open breaker rejects them. A half-open breaker allows a few *trial calls*,
+whose outcomes decide whether it closes or opens again.
+
+Every state change increments a counter, the *epoch*. The breaker ignores the outcome of a call that started in an
+earlier epoch. For example, a slow call may fail after the breaker has opened and closed again. That failure does not
+count. Likewise, an old call that finishes while the breaker is half-open does not count as a trial call.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from raftkv.client import Unavailable
+from raftkv.client.client import DEFAULT_BREAKER
+from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
+from raftkv.recipes.resilience.deadlines import as_failure
+from raftkv.recipes.resilience.wrapping import (
+    LOG,
+    DualContextManager,
+    ExceptionFilter,
+    FunctionT,
+    Listeners,
+    exception_predicate,
+    wrap_in_context,
+)
+
+
+class BreakerOpen(Unavailable):
+    """A breaker rejected the call. `retry_after_s` is the time until it allows trial calls."""
+
+    retry_after_s: float = 0.0
+
+
+class _Breaker(Breaker):
+    """The breaker that the SDK keeps for each endpoint, with two extra methods."""
+
+    def trip(self) -> None:
+        self._open()
+
+    def remaining_open_s(self) -> float:
+        """Return how much longer the breaker stays open. The full open duration is `config.reset_s`."""
+        is_open = self.state is BreakerState.OPEN
+        return max(0.0, self._opened_at + self._config.reset_s - self._clock()) if is_open else 0.0
+
+
+class CircuitBreaker:
+    """Rejects calls for a while after several have failed in a row.
+
+    Args:
+        name: the name of the protected dependency, used in errors and logs.
+        config: the failure threshold, the open duration, and the number of successful trials needed to close.
+        on: selects the errors that count as failures: an exception class, a tuple of classes, or a predicate. Any other
+            error counts as a success, since the dependency responded.
+    """
+
+    def __init__(self, name: str, config: BreakerConfig = DEFAULT_BREAKER, *, on: ExceptionFilter = Exception) -> None:
+        self.name = name
+        self._is_failure = exception_predicate(on)
+        self._lock = threading.RLock()  # held while listeners run, so they see state changes in order
+        self._listeners: Listeners[BreakerState] = Listeners()
+        self._breaker = _Breaker(config, time.monotonic, self._on_change)
+
+    def __call__(self, function: FunctionT) -> FunctionT:
+        return wrap_in_context(function, self.call)
+
+    def call(self) -> DualContextManager:
+        """Return a `with` or `async with` context for one call. Entering raises BreakerOpen if the call is rejected."""
+        return _Call(self)
+
+    @property
+    def state(self) -> BreakerState:
+        """The current state. An open breaker becomes half-open on the first call after its open duration."""
+        return self._breaker.state
+
+    def retry_after(self) -> float:
+        """Return seconds until an open breaker lets trials through; otherwise 0."""
+        return self._breaker.remaining_open_s()
+
+    def on_change(self, listener: Callable[[BreakerState], object]) -> Callable[[], object]:
+        """Call `listener` with each new state; it must not block. Return a function that removes it."""
+        return self._listeners.add(listener)
+
+    def trip(self) -> None:
+        """Open the breaker now, as if calls had failed."""
+        with self._lock:
+            self._breaker.trip()
+
+    def allow_trials(self) -> None:
+        """If the breaker is open, make it half-open now."""
+        with self._lock:
+            if self.state is BreakerState.OPEN:
+                # The SDK calls this method when an endpoint reconnects. It makes an open breaker half-open.
+                self._breaker.connection_ready()
+
+    def _on_change(self, state: BreakerState) -> None:
+        # The SDK's breaker ignores outcomes from an earlier `connection_epoch`, so that counter serves as our epoch.
+        self._breaker.connection_epoch += 1
+        LOG.info("raftkv breaker %r is %s", self.name, state.value)
+        self._listeners.notify(state)
+
+    def _allow_or_raise(self) -> int:
+        """Return the current epoch if a call is allowed. Otherwise raise BreakerOpen."""
+        with self._lock:
+            if self._breaker.admit():
+                return self._breaker.connection_epoch
+            error = BreakerOpen(f"the breaker {self.name!r} is {self.state.value}", code="BREAKER_OPEN")
+            error.retry_after_s = self.retry_after()
+        raise error
+
+    def _record_outcome(self, epoch: int, error: BaseException | None) -> None:
+        # The default is for a cancelled call, which is neither a success nor a failure. If the call was a trial,
+        # `release_trial` lets another trial take its slot.
+        record_outcome = self._breaker.release_trial
+        try:
+            if error is None:
+                record_outcome = self._breaker.succeeded
+            # `as_failure` returns None for a cancellation, but treats a cancellation at the deadline as a failure.
+            elif (failure := as_failure(error)) is not None:
+                record_outcome = self._breaker.failed if self._is_failure(failure) else self._breaker.succeeded
+        finally:  # free the trial slot even if the user's `on` predicate raises
+            with self._lock:
+                record_outcome(epoch)
+
+
+class _Call(DualContextManager):
+    """One protected call. The base class calls `_begin` on entry and `_end` on exit."""
+
+    def __init__(self, breaker: CircuitBreaker) -> None:
+        self._breaker = breaker
+
+    def _begin(self) -> None:
+        self._epoch = self._breaker._allow_or_raise()
+
+    def _end(self, error: BaseException | None) -> None:
+        self._breaker._record_outcome(self._epoch, error)

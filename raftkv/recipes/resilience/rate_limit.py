@@ -1,0 +1,348 @@
+"""`RateLimit`: a distributed rate limiter, backed by one token bucket in the key `<name>/.rate-limit/bucket`.
+
+    limit = RateLimit(client, "api", 1000)
+    if await limit.allow(): ...
+
+Each allowed call spends tokens: one by default, or the number given as its `cost`.
+
+Most decisions are local. A process borrows a *batch* of tokens from the bucket, and allows calls while the batch lasts.
+The process denies calls while it knows that the bucket is empty. In all other cases, callers wait for the next
+*exchange*, which is one compare-and-swap on the bucket. An exchange puts unused tokens back, and allows or denies each
+waiting call. It then borrows a new batch, whose size depends on the recent demand.
+
+The bucket stores the time of its last refill. A process reads its wall clock only once, and then counts time with a
+monotonic clock. If the bucket's time is ahead of the process's time, the process adopts the bucket's time. Clock skew
+and clock steps can therefore neither refill the bucket repeatedly nor stall the refill.
+
+The key has a lease, so an idle bucket goes away once it is full anyway. The lease is also the clock that tells a new
+process how much time has passed since a bucket was written by a process whose clock is ahead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+import secrets
+import threading
+import time
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv.client import (
+    AsyncClient,
+    ConditionFailed,
+    ConfigError,
+    DeadlineExceeded,
+    InvalidRequest,
+    LeaseNotFound,
+    OutcomeUnknown,
+    Retry,
+    Unavailable,
+    clock,  # `clock.now()` is the monotonic time in seconds
+)
+from raftkv.client.calls.retry import backoff_s
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration, check_seconds
+from raftkv.recipes.resilience.token_bucket import TokenBucket
+from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.forks import register_for_fork
+from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
+from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import raise_on_timeout
+
+LOG: Final = logging.getLogger("raftkv")
+TOKENS_MAX: Final = 10**15  # floats represent integers of this size exactly
+# A batch holds at most as many tokens as the bucket gains in this many seconds. An empty bucket is polled at about the
+# same interval.
+BATCH_INTERVAL_S: Final = 0.1
+RETURN_UNUSED_AFTER_S: Final = 0.25  # unused tokens are returned after this time
+BATCH_TTL_S: Final = 1.0  # a batch expires after this long, and so does the cached token count of the bucket
+BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand since the last exchange
+KEEP_MIN_S: Final = 600  # an idle bucket stays at least this long, so a busy one needs a new lease once a minute
+KEEP_MAX_S: Final = 10**9  # a bucket that takes longer to fill has no lease
+CLOCK_AHEAD_S: Final = 0.25  # a bucket's time that is further ahead than this is checked against its lease
+CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
+
+
+class _StoredBucket(NamedTuple):
+    """The content of the bucket's key."""
+
+    value: bytes
+    revision: int
+    lease: int = 0
+
+
+_NO_BUCKET: Final = _StoredBucket(value=b"", revision=0)  # stands for a key that does not exist
+
+
+class RateLimit(Named):
+    """Allows `rate` tokens every `per` seconds across all processes. Create one instance per process and reuse it.
+
+    Args:
+        client: a client of a raftkv or etcd cluster.
+        name: processes that use the same name share the limit. They must agree on the rate and the burst.
+        rate, per: how quickly the bucket fills.
+        burst: the bucket's capacity. Defaults to `rate`.
+        timeout: seconds allowed for an exchange. After a timeout, the cluster counts as unreachable until an exchange
+            gets a response. Meanwhile, `allow` immediately returns `fail_open`.
+        fail_open: whether to allow (True) or deny (False) all calls while the cluster is unreachable.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: Text,
+        rate: int,
+        *,
+        per: Duration = 1.0,
+        burst: int | None = None,
+        timeout: Duration = 2.0,
+        fail_open: bool = False,
+    ) -> None:
+        per = check_seconds("per", per)
+        timeout = check_seconds("timeout", timeout)
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._key = recipe_key_prefix(name, kind="rate-limit") + b"bucket"
+        self._rate = check_count("rate", rate, TOKENS_MAX) / per  # tokens per second
+        self._burst = rate if burst is None else check_count("burst", burst, TOKENS_MAX)
+        # Exchange more often if the bucket is small, so that it does not fill up and discard tokens between exchanges.
+        self._batch_interval_s = min(BATCH_INTERVAL_S, self._burst / self._rate / 4)
+        keep_s = max(KEEP_MIN_S, self._burst / self._rate + BATCH_TTL_S)
+        self._leases = RetentionLeases(client, keep_s if keep_s < KEEP_MAX_S else None)
+        self._timeout_s = timeout
+        self._fail_open = fail_open
+        self._clock_offset_s = time.time() - clock.now()  # the process's time is `clock.now() + _clock_offset_s`
+        self._cached_bucket = _NO_BUCKET  # as last seen
+        self._waiters: list[tuple[int, asyncio.Future[bool]]] = []  # (cost, decision) of each waiting caller
+        self._waiter_arrived = asyncio.Event()  # wakes `_exchange_loop` when a caller starts waiting
+        self._acquire_mutex = asyncio.Lock()  # callers of `acquire` wait in order
+        self._tasks = BackgroundTasks(f"raftkv rate limit {name!r}")
+        self._is_exchanging = False  # whether the `_exchange_loop` task is running
+        self._is_unreachable = False
+        # Protects the fields below. The synchronous wrapper in `raftkv.recipes.blocking` uses them from other threads.
+        self._lock = threading.Lock()
+        self._batch_tokens = 0  # unspent tokens in the current batch
+        self._demand = 0  # tokens asked for since the last exchange
+        self._bucket_tokens = 0.0  # the tokens in the bucket after the last exchange
+        # The ages of the batch and of `_bucket_tokens` count from this time. -inf marks both as expired.
+        self._last_exchange_sent_at = -math.inf
+        # When the last exchange completed. The demand per second is measured from this time. Measuring from the send
+        # time would underestimate the demand after a slow exchange. Batches would then shrink, causing more exchanges.
+        self._last_response_at = -math.inf
+        self._next_poll_at = -math.inf  # before this time, do not poll a bucket that had too few tokens
+        register_for_fork(self)  # a forked child process calls `_after_fork`
+
+    async def allow(self, cost: int = 1) -> bool:
+        """If `cost` tokens are available, spend them and return True. If not, return False: do not wait for a refill.
+
+        Raises:
+            ConfigError: `cost` is more than `burst`, or other processes use a different rate or burst.
+        """
+        local_decision = self._decide_locally(cost)
+        return await self._decide_by_exchange(cost) if local_decision is None else local_decision
+
+    @cancel_on_caller_deadline  # honours an enclosing `raftkv.recipes.deadline` block
+    async def acquire(self, cost: int = 1, *, timeout: Duration | None = None) -> None:
+        """Wait until `cost` tokens are available, and spend them. Callers in one process are served in order.
+
+        Raises:
+            DeadlineExceeded: the tokens did not become available within `timeout` seconds.
+            ConfigError: as in `allow`.
+        """
+        check_count("cost", cost, self._burst)
+        if timeout is not None:
+            timeout = check_seconds("timeout", timeout)
+        message = f"the rate limit {self._name!r} did not allow the call"
+        async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
+            while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
+                await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))
+
+    def retry_after(self, cost: int = 1) -> float:
+        """Return the estimated seconds until `cost` tokens are available, assuming that no other caller takes them."""
+        if self._is_unreachable:
+            return BATCH_TTL_S
+        return max(0.0, self._available_at(cost) - clock.now())
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+        # Drop the batch. Otherwise, parent and child would both spend it.
+        self._batch_tokens, self._last_exchange_sent_at = 0, -math.inf
+
+    def _available_at(self, cost: int) -> float:
+        """Estimate the `clock.now()` time from which `cost` tokens are available. -inf means that they already are."""
+        missing_tokens = cost - self._batch_tokens - self._bucket_tokens
+        return (
+            -math.inf
+            if missing_tokens <= 0
+            else max(self._next_poll_at, self._last_exchange_sent_at + missing_tokens / self._rate)
+        )
+
+    def _decide_locally(self, cost: int) -> bool | None:
+        """Return whether to allow a call, or None if the decision needs an exchange. Thread-safe."""
+        if type(cost) is not int or not 1 <= cost <= self._burst:
+            check_count("cost", cost, self._burst)  # raises ConfigError
+        with self._lock:
+            self._demand += cost
+            now = clock.now()
+            # Expire the batch slightly early, because this machine's clock may run slow by the fraction `RATE_ERROR`.
+            if now - self._last_exchange_sent_at >= BATCH_TTL_S * (1 - clock.RATE_ERROR):
+                return None
+            if cost <= self._batch_tokens:
+                self._batch_tokens -= cost
+                return True
+            return False if now < self._available_at(cost) else None
+
+    @cancel_on_caller_deadline
+    async def _decide_by_exchange(self, cost: int) -> bool:
+        if not self._is_exchanging:
+            self._is_exchanging = True
+            self._tasks.start(self._exchange_loop())
+        if self._is_unreachable:
+            await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the exchange task
+            return self._fail_open
+        waiter: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._waiters.append((cost, waiter))
+        self._waiter_arrived.set()
+        return await waiter
+
+    async def _exchange_loop(self) -> None:
+        """Run exchanges while callers are waiting, this process holds a batch, or the cluster is unreachable."""
+        # Identifies our batch in the bucket. It is generated here so that forked processes get distinct ids.
+        holder_id = secrets.token_hex(6)
+        try:
+            while True:
+                has_batch = await self._try_exchange(holder_id)
+                self._resolve_new_waiters()
+                if not self._waiters:
+                    if not has_batch and not self._is_unreachable:
+                        return
+                    self._waiter_arrived.clear()
+                    await wait_until_set(self._waiter_arrived, timeout_s=RETURN_UNUSED_AFTER_S)
+        except Exception as error:  # noqa: BLE001 - propagated to the waiting callers
+            for _, waiter in self._waiters:
+                if not waiter.done():
+                    waiter.set_exception(error)
+        finally:
+            self._is_exchanging = self._is_unreachable = False
+            while self._waiters:
+                _, waiter = self._waiters.pop()
+                waiter.cancel()
+
+    def _resolve_new_waiters(self) -> None:
+        """Resolve the callers that arrived during the last exchange, if they can be decided locally."""
+        for cost, waiter in self._waiters:
+            if not waiter.done():
+                decision = self._fail_open if self._is_unreachable else self._decide_locally(cost)
+                if decision is not None:
+                    waiter.set_result(decision)
+        self._waiters = [(cost, waiter) for cost, waiter in self._waiters if not waiter.done()]
+
+    async def _try_exchange(self, holder_id: str) -> bool:
+        """Run an exchange, retrying conflicts, and return whether this process now holds a batch.
+
+        A failed exchange may lose tokens, but never creates any.
+        """
+        with self._lock:
+            unused_tokens, demand, elapsed_s = self._batch_tokens, self._demand, clock.now() - self._last_response_at
+            self._batch_tokens, self._demand, self._last_exchange_sent_at = 0, 0, -math.inf
+        # Extrapolate the recent demand to the next two batch intervals.
+        expected_demand = demand * min(BATCH_GROWTH_MAX, 2 * self._batch_interval_s / max(elapsed_s, 1e-6))
+        requested_tokens = int(min(expected_demand, self._rate * self._batch_interval_s)) if self._waiters else 0
+        retry_deadline = clock.now() + self._timeout_s
+        conflicts = 0
+        while True:
+            try:
+                exchange = partial(self._exchange, holder_id, unused_tokens, requested_tokens)
+                batch_size = await self._leases.write(exchange, self._timeout_s)
+            except ConditionFailed as conflict:
+                self._is_unreachable = False
+                item = conflict.current
+                self._cached_bucket = _StoredBucket(item.value, item.mod_revision, item.lease) if item else _NO_BUCKET
+                if clock.now() > retry_deadline:
+                    # Heavy contention means overload, not an outage: deny even with `fail_open`.
+                    self._resolve_waiters([(waiter, False) for _, waiter in self._waiters])
+                    return False
+                if conflicts % 2:
+                    # Pause only after every second conflict. The attempt after a pause usually fails, because
+                    # `_cached_bucket` has gone stale. That failure refreshes `_cached_bucket`, so the attempt that
+                    # follows it without a pause can succeed.
+                    await asyncio.sleep(backoff_s(CONFLICT_BACKOFF, conflicts // 2, random.random()))
+                conflicts += 1
+            except (Unavailable, OutcomeUnknown) as error:
+                if not self._is_unreachable:
+                    LOG.warning("raftkv rate limit %r got no response from the cluster: %s", self._name, error)
+                self._is_unreachable = True
+                return False
+            else:
+                self._is_unreachable = False
+                return batch_size > 0
+
+    async def _exchange(self, holder_id: str, unused_tokens: int, requested_tokens: int, lease: SharedLease) -> int:
+        """Perform one compare-and-swap on the bucket, and return the size of the new batch."""
+        bucket = self._decode_bucket(clock.now())
+        if (
+            bucket.expires
+            and self._cached_bucket.lease
+            and bucket.time > clock.now() + self._clock_offset_s + CLOCK_AHEAD_S
+        ):
+            await self._set_clock_by_lease(bucket.expires)
+        now = clock.now()
+        self._clock_offset_s = max(self._clock_offset_s, bucket.time - now)
+        bucket.advance(now + self._clock_offset_s)  # refills the bucket
+        bucket.close_batch(holder_id, unused_tokens)  # returns the rest of our previous batch
+        decisions = [(waiter, bucket.take(cost)) for cost, waiter in self._waiters if not waiter.done()]
+        # Borrow nothing if a caller was denied, so that the bucket can fill up enough for that caller's cost.
+        size = bucket.lend(holder_id, requested_tokens, BATCH_TTL_S) if all(allowed for _, allowed in decisions) else 0
+        lease_ttl_s = (self._leases.keep_s or 0) * (1 + RETENTION_SLACK_FRACTION)
+        expires = lease.requested_at + self._clock_offset_s + lease_ttl_s if lease.id else 0.0
+        bucket.expires = max(expires, bucket.expires) if lease.id == self._cached_bucket.lease else expires
+        value = bucket.encode().encode()  # to text, then to bytes
+        put_result = await self._client.put(
+            self._key, value, lease=lease.id, if_revision=self._cached_bucket.revision, timeout=self._timeout_s
+        )
+        self._cached_bucket = _StoredBucket(value, put_result.revision, lease.id)
+        with self._lock:
+            self._batch_tokens, self._bucket_tokens, self._last_exchange_sent_at = size, bucket.tokens, now
+            self._last_response_at = clock.now()
+            # The jitter keeps any one process from always polling first.
+            self._next_poll_at = self._last_response_at + self._batch_interval_s * random.uniform(0.5, 1.0)
+        self._resolve_waiters(decisions)
+        return size
+
+    async def _set_clock_by_lease(self, expires: float) -> None:
+        """Advance our clock to what the last writer's clock shows at least. A lease never counts down too fast."""
+        with contextlib.suppress(LeaseNotFound, InvalidRequest):
+            remaining_s = (
+                await self._client.lease_info(self._cached_bucket.lease, timeout=self._timeout_s)
+            ).remaining_s
+            remaining_s += 1.0 if remaining_s.is_integer() else 0.001  # etcd rounds down to seconds
+            self._clock_offset_s = max(self._clock_offset_s, expires - remaining_s - clock.now())
+
+    @staticmethod
+    def _resolve_waiters(decisions: list[tuple[asyncio.Future[bool], bool]]) -> None:
+        for waiter, allowed in decisions:
+            if not waiter.done():
+                waiter.set_result(allowed)
+
+    def _decode_bucket(self, now: float) -> TokenBucket:
+        value, revision, _ = self._cached_bucket
+        if not revision:
+            return TokenBucket(self._rate, self._burst, tokens=self._burst, time=now + self._clock_offset_s)
+        try:
+            bucket = TokenBucket.decode(value)
+            if math.isclose(bucket.rate, self._rate) and bucket.burst == self._burst:
+                return bucket
+            problem = f"other processes use {bucket.rate:g} tokens per second with a burst of {bucket.burst}"
+        except ValueError:
+            problem = "the stored value is not a token bucket"
+        # Forget the value. If the key still exists, the next compare-and-swap fails and returns the current value.
+        self._cached_bucket = _NO_BUCKET
+        raise ConfigError("rate", f"{problem}; use another name, or delete {self._key!r}")

@@ -1,0 +1,129 @@
+"""Shares a circuit breaker through the cluster: when the breaker opens in one process, it opens in all processes.
+
+When a breaker opens, its process puts the key `<name>/.breaker/open`. The key has a lease that lasts as long as the
+breaker should stay open. Other processes open their breakers when they see the put. When the key is deleted, they make
+their breakers half-open, which allows trial calls. This needs no synchronized clocks, and a dead process cannot leave
+the breakers open.
+
+Protected calls never wait for the cluster. If the cluster is unreachable, each breaker works independently.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import threading
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Final
+
+from raftkv.client import AsyncClient, Closed, RaftkvError
+from raftkv.client.connections.breaker import BreakerState
+from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
+from raftkv.recipes.resilience.wrapping import LOG
+from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.names import recipe_key_prefix
+from raftkv.recipes.support.sync_async_checks import check_client
+
+# The longest wait for the cluster when entering or leaving `share_breaker`. Failed requests to the cluster are also
+# retried after this delay.
+WAIT_S: Final = 2.0
+# The bounds of the TTL of the key's lease.
+LEASE_MIN_S: Final = 1.0
+LEASE_MAX_S: Final = 86_400.0
+
+
+@asynccontextmanager
+async def share_breaker(client: AsyncClient, breaker: CircuitBreaker) -> AsyncIterator[CircuitBreaker]:
+    """Link `breaker` to all shared breakers of the same name for the duration of the block."""
+    link = _BreakerLink(client, breaker)
+    tasks = BackgroundTasks(f"raftkv breaker {breaker.name}")
+    stop_listening = breaker.on_change(link.on_change)
+    try:
+        link.on_change(breaker.state)  # the breaker may be open already
+        tasks.start(link.publish())
+        tasks.start(link.subscribe())
+        await wait_until_set(link.first_read_done, timeout_s=WAIT_S)
+        yield breaker
+    finally:
+        stop_listening()
+        try:
+            await asyncio.sleep(0)  # run any `_publish_soon` callback that `on_change` has scheduled
+            await wait_until_set(link.published, timeout_s=WAIT_S)
+        finally:
+            await tasks.stop()
+
+
+class _BreakerLink:
+    """Publishes the local breaker's trips, and applies those of other processes. A *trip* is a change to OPEN."""
+
+    def __init__(self, client: AsyncClient, breaker: CircuitBreaker) -> None:
+        check_client(client, AsyncClient)  # rejects a blocking client
+        self._client = client
+        self._breaker = breaker
+        self._key = recipe_key_prefix(breaker.name, kind="breaker") + b"open"
+        self._id = secrets.token_hex(8).encode()  # stored as the key's value, so that we can recognize our own put
+        self._loop = asyncio.get_running_loop()
+        # The id of the thread that is currently applying another process's trip, or 0. `on_change` checks this id to
+        # avoid publishing that trip again.
+        self._remote_trip_thread_id = 0
+        self._opened = asyncio.Event()  # wakes `publish` after a local trip
+        self.first_read_done = asyncio.Event()  # set after the first read of the key
+        self.published = asyncio.Event()  # set while no local trip is waiting to be published
+        self.published.set()
+
+    def on_change(self, state: BreakerState) -> None:
+        """Schedule the publication of a local trip. Runs in whichever thread changed the breaker's state."""
+        if state is BreakerState.OPEN and threading.get_ident() != self._remote_trip_thread_id:
+            self._loop.call_soon_threadsafe(self._publish_soon)
+
+    def _publish_soon(self) -> None:
+        self._opened.set()
+        self.published.clear()
+
+    async def publish(self) -> None:
+        """Put the key after each local trip. Retry a failed put for as long as the breaker stays open."""
+        while await self._opened.wait():
+            self._opened.clear()
+            while open_s := self._breaker.retry_after():  # seconds for which the breaker stays open
+                try:
+                    lease = await self._client.grant_lease(min(max(open_s, LEASE_MIN_S), LEASE_MAX_S))
+                    await self._client.put(self._key, self._id, lease=lease.id)
+                except Closed:  # the client is closed, so give up on this trip
+                    pass
+                except RaftkvError as error:
+                    await self._log_and_back_off(error)
+                    continue
+                break
+            if not self._opened.is_set():
+                self.published.set()
+
+    async def subscribe(self) -> None:
+        """Apply the key's changes to the local breaker, until the client is closed."""
+        try:
+            while True:
+                try:
+                    return await self._follow()
+                except Closed:
+                    return None
+                except RaftkvError as error:
+                    await self._log_and_back_off(error)
+        finally:
+            self.first_read_done.set()
+
+    async def _follow(self) -> None:
+        async with aclosing(follow(self._client, self._key, prefix=False)) as updates:
+            async for update in updates:  # the key's current value first, and then each change
+                # A local trip that is not published yet takes precedence over the deletion of the key.
+                if update.deleted and self.published.is_set():
+                    self._breaker.allow_trials()
+                elif update.changed and update.changed[0].value != self._id:  # another process has put the key
+                    self._remote_trip_thread_id = threading.get_ident()
+                    self._breaker.trip()
+                    self._remote_trip_thread_id = 0
+                self.first_read_done.set()
+
+    async def _log_and_back_off(self, error: RaftkvError) -> None:
+        LOG.warning("raftkv breaker %r cannot currently be shared: %s", self._breaker.name, error)
+        await asyncio.sleep(WAIT_S)

@@ -1,0 +1,241 @@
+"""`Ownership`: a worker process's exclusive right to write a *record*, such as the result of a request.
+
+The record is a key that outlives the worker. A separate *owner key* is attached to the worker's lease and holds a
+random token. Every write of the record checks that token, so the cluster rejects a worker that has lost ownership.
+
+A worker *claims* a record by creating the owner key. Unlike a lock, an ownership has no wait queue and can reuse an
+existing lease, so a claim takes only one round trip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.client import (
+    AsyncClient,
+    Delete,
+    Get,
+    Guard,
+    Key,
+    KeyValue,
+    LeaseNotFound,
+    LeaseState,
+    LockLost,
+    OutcomeUnknown,
+    Put,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.txn import Branches, Comparison, Op  # `Branches` is an etcd transaction
+from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
+from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
+from raftkv.recipes.support.waiting import is_delete, wait_for_event
+
+RETRY_DELAY_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
+
+
+@dataclass(frozen=True, slots=True)
+class NotOwned:
+    """The result of a failed `try_to_own`."""
+
+    owner_key: bytes
+    record: KeyValue | None  # None if the record does not exist
+    revision: int  # the revision at which both keys were read
+
+    async def wait_for_release(self, client: AsyncClient) -> None:
+        """Wait until the owner key is deleted. May return early if the watch is interrupted."""
+        await wait_for_event(client.watch(self.owner_key, start_revision=self.revision + 1), is_delete)
+
+
+async def try_to_own(
+    client: AsyncClient,
+    owner_key: bytes,
+    record_key: bytes,
+    ttl_s: float,
+    *,
+    only_if_new: bool = False,
+    share_lease: bool = True,
+    ops: Sequence[Op] = (),
+) -> Ownership | NotOwned:
+    """Read a record, and claim it unless another worker owns it.
+
+    Args:
+        ttl_s: the TTL of the worker's lease.
+        only_if_new: claim the record only if it does not exist yet.
+        share_lease: use the same lease as the other ownerships of `client`. Pass False for a long-lived ownership.
+        ops: executed together with a successful claim.
+    """
+    while True:
+        # A `WorkerLease` is reference-counted. Once it is `retired`, it is revoked as soon as the count drops to 0.
+        lease = worker_lease(client, ttl_s, owner_key) if share_lease else WorkerLease(client, ttl_s)
+        lease.retired = not share_lease  # an unshared lease ends with this ownership
+        await lease.add_reference()  # also waits until the lease is granted
+        try:
+            return await Ownership(client, lease, owner_key, record_key).try_claim(only_if_new, ops)
+        except LeaseNotFound:
+            continue  # the lease was revoked without the client noticing; the next iteration gets a new lease
+
+
+class Ownership:
+    """The right to write one record, until it is released or the worker's lease expires.
+
+    Attributes:
+        token: the random value that this ownership stores in the owner key.
+        record: the value of the record; None if it does not exist.
+    """
+
+    def __init__(self, client: AsyncClient, lease: WorkerLease, owner_key: bytes, record_key: bytes) -> None:
+        self._client = client
+        self._worker_lease = lease
+        self._owner_key = owner_key
+        self._record_key = record_key
+        self._record_mod_revision = 0
+        self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
+        self._is_released = False
+        self.token: Final = secrets.token_hex(12)
+        self.record: bytes | None = None
+
+    async def try_claim(self, only_if_new: bool, ops: Sequence[Op] = ()) -> Ownership | NotOwned:
+        """Read the record, and claim it unless another worker owns it. See `try_to_own` for the arguments."""
+        must_be_absent = (self._owner_key, self._record_key) if only_if_new else (self._owner_key,)
+        reads = Get(self._owner_key), Get(self._record_key)
+        put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
+        branches = Branches(
+            when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *ops, *reads), otherwise=reads
+        )
+        try:
+            result = await commit_with_retries(self._client, branches)  # retries after a lost response
+        except BaseException:
+            # Our put may be delayed, and create the owner key after `release_in_background` has tried to delete it.
+            # Only revoking the lease removes that risk, so retire the lease.
+            self._worker_lease.retired = True
+            self.release_in_background()
+            raise
+        owner, record = items_from_gets(result)  # one item per `Get`, or None for a missing key
+        if owner is None or owner.text != self.token:
+            self._mark_released()
+            return NotOwned(self._owner_key, record, result.revision)
+        self._claim_revision = owner.create_revision
+        if record is not None:
+            self.record, self._record_mod_revision = record.value, record.mod_revision
+        return self
+
+    @property
+    def held(self) -> bool:
+        """Whether this worker is guaranteed to own the record now. Checks the local clock only."""
+        # `remaining` returns the seconds for which the lease is certainly still alive.
+        return not self._is_released and self._worker_lease.lease.remaining() > 0
+
+    @property
+    def recently_renewed(self) -> bool:
+        """Whether the ownership is held, and its lease was renewed within the last half of its TTL."""
+        return not self._is_released and self._worker_lease.lease.state is LeaseState.HELD
+
+    @property
+    def guard(self) -> Guard:
+        """A condition to attach to a write, so that it takes effect only while this worker owns the record."""
+        return Guard(self._client.namespace + self._owner_key, self._claim_revision)
+
+    def lost_error(self) -> LockLost:
+        """Return the error for a worker that no longer owns the record."""
+        return LockLost(f"this worker no longer owns {self._record_key!r}, so nothing was written", code="LOCK_LOST")
+
+    async def write(
+        self,
+        value: bytes,
+        ops: Sequence[Op] = (),
+        conditions: Sequence[Comparison | Guard] = (),
+        *,
+        release: bool = False,
+        retention_leases: RetentionLeases | None = None,
+    ) -> bool:
+        """Write the record and execute `ops` in one transaction, at most once.
+
+        If the cluster does not respond, retry for as long as the worker's lease is valid.
+
+        Args:
+            value: the new record. Each write of the record must use a different value. If a response is lost, this
+                method compares the stored record with `value` to learn whether the write committed.
+            conditions: further conditions that must hold for the transaction to take effect.
+            release: end the ownership in the same transaction.
+            retention_leases: supplies a lease for the record, so that it expires. None keeps the record forever.
+        Returns:
+            False if one of `conditions` does not hold. In that case, nothing was written.
+        Raises:
+            LockLost: the ownership was lost. Nothing was written.
+            OutcomeUnknown: the cluster did not respond before the worker's lease expired.
+        """
+        comparisons = (
+            Key(self._owner_key).value == self.token,
+            Key(self._record_key).mod_revision == self._record_mod_revision,
+            *(condition for condition in conditions if isinstance(condition, Comparison)),
+        )
+        guards = [condition for condition in conditions if isinstance(condition, Guard)]
+        extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
+
+        async def commit(lease: SharedLease) -> int:
+            put = Put(self._record_key, value, lease=lease.id)
+            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
+
+        while True:
+            try:
+                revision = await (retention_leases.write(commit) if retention_leases else commit(NO_LEASE))
+                break
+            except (Unavailable, OutcomeUnknown) as error:
+                if error.code == "NO_SPACE":
+                    raise  # waiting does not help
+                if not self.held:
+                    text = f"the cluster did not confirm the write of {self._record_key!r}: {error}"
+                    raise OutcomeUnknown(text, code=error.code) from error
+                await asyncio.sleep(RETRY_DELAY_S)
+        if revision:
+            self.record, self._record_mod_revision = value, revision
+            if release:
+                self._mark_released()
+        return revision != 0
+
+    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
+        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
+        with contextlib.suppress(LockLost):  # raised if one of `guards` fails
+            result = await self._client.commit(branches, guards=guards)
+            if result.succeeded:
+                return result.revision
+        owner, record = items_from_gets(
+            await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
+        )
+        revision = record.mod_revision if record is not None else 0
+        if record is not None and record.value == value:
+            return revision  # an earlier attempt committed, but its response was lost
+        if owner is None or owner.text != self.token or revision != self._record_mod_revision:
+            raise self.lost_error()
+        return 0
+
+    def release_in_background(self) -> None:
+        """Release the ownership in the background. Do nothing if it is already released."""
+        if not self._is_released:
+            self._mark_released()
+            if self._worker_lease.lease.remaining():
+                in_background(self._delete_owner_key())
+
+    def _mark_released(self) -> None:
+        if not self._is_released:
+            self._is_released = True
+            self._worker_lease.drop_reference()
+
+    async def _delete_owner_key(self) -> None:
+        # Keep retrying. The owner key would not expire by itself while other ownerships keep the same lease alive.
+        while self._worker_lease.lease.remaining():
+            with contextlib.suppress(RaftkvError):
+                delete_result = await self._client.commit(
+                    Branches(when=(Key(self._owner_key).value == self.token,), then=(Delete(self._owner_key),))
+                )
+                if delete_result.succeeded or self._claim_revision:
+                    return
+            # Either the delete request failed, or our put was never confirmed and may still create the key.
+            await asyncio.sleep(RETRY_DELAY_S if self._claim_revision else self._worker_lease.lease.ttl_s)

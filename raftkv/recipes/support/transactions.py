@@ -1,0 +1,44 @@
+"""Helpers for retrying transactions after a lost response or a conflict with another writer."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+
+from raftkv.client import AsyncClient, Guard, KeyValue, OutcomeUnknown, RangeResult, TxnResult, Unavailable
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
+
+
+async def commit_with_retries(client: AsyncClient, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
+    """Commit an idempotent transaction, retrying while its outcome is unknown.
+
+    The transaction takes effect only if all locks in `guards` are still held.
+
+    Raises:
+        Unavailable: the cluster could not serve the first attempt, so the transaction has not taken effect.
+        OutcomeUnknown: an attempt may have committed, and the retries ran out or found the cluster unavailable.
+    """
+    unknown_outcome: OutcomeUnknown | None = None
+    for _ in range(WRITE_ATTEMPTS_MAX):
+        try:
+            return await client.commit(branches, guards=guards)
+        except OutcomeUnknown as error:
+            unknown_outcome = error
+        except Unavailable:
+            if unknown_outcome is None:
+                raise
+            break
+    assert unknown_outcome is not None
+    raise unknown_outcome
+
+
+def items_from_gets(result: TxnResult) -> list[KeyValue | None]:
+    """Return the item read by each `Get` of the executed branch, with None for a key that does not exist."""
+    return [read.items[0] if read.items else None for read in result.results if isinstance(read, RangeResult)]
+
+
+async def pause_after_conflict(conflicts: int) -> None:
+    """Sleep for a randomized exponential backoff. `conflicts` is the number of consecutive conflicts so far."""
+    await asyncio.sleep(random.uniform(0, 0.002 * 2 ** min(conflicts, 7)))

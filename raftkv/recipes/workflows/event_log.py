@@ -1,0 +1,431 @@
+"""`EventLog`: an append-only sequence of numbered events, from which state can be rebuilt.
+
+    account = EventLog(client, "accounts/17")
+    balance = await account.rebuild(apply, initial=0)  # calls `state = apply(state, event)` for each event
+    await account.append({"withdrawn": 30}, expected_version=balance.version)
+
+An event's number is its *version*. The log's version is the version of its last event. `rebuild` returns a `LogState`:
+the state together with its version.
+
+All keys are under `<name>/.log/`, where `<name>` is the log's name. The key `head` holds the version and time of the
+last event. The events of one append form a *batch*. A batch is one key under `events/`, named after the version of its
+last event. Batches are never overwritten, so compaction does not remove them. Every read uses a bounded key range, so
+its cost does not grow with the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import json
+import logging
+import math
+import secrets
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from datetime import datetime
+from time import time_ns
+from typing import Any, Final, NamedTuple, TypeVar
+
+from raftkv.client import (
+    AsyncClient,
+    Closed,
+    Compacted,
+    ConditionFailed,
+    ConfigError,
+    Get,
+    Guard,
+    Key,
+    KeyValue,
+    LockLost,
+    Put,
+    RequestTooLarge,
+    Unavailable,
+)
+from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.txn import Branches, Comparison  # `Branches` is an etcd transaction
+from raftkv.recipes.coordination.following import RETRY_DELAY_S
+from raftkv.recipes.support.codec import Codec, encode
+from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
+from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, pause_after_conflict
+from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.recipes.workflows.event_snapshots import LogState, SnapshotStore
+
+StateT = TypeVar("StateT")
+LOG: Final = logging.getLogger("raftkv")
+# The maximum number of events per batch. So the batch that holds event n has a key with a version below n + BATCH_MAX.
+BATCH_MAX: Final = 1000
+PAGE_BYTES: Final = 1 << 20  # target size of one read
+VERSION_MAX: Final = 2**63 - 1
+
+
+class LogEvent(NamedTuple):
+    """One event of a log."""
+
+    version: int
+    """The event's position in the log, starting at 1."""
+    time: float
+    """Unix time in seconds by the writer's clock, but never less than the time of the previous event."""
+    data: Any
+
+
+class VersionConflict(ConditionFailed):
+    """The log does not have the expected version. Nothing was appended.
+
+    Attributes:
+        version: the log's actual version.
+    """
+
+    version: int = 0
+
+
+class _Head(NamedTuple):
+    """The content of the key `head`: the version and time of the last event."""
+
+    version: int
+    time_us: int
+
+    @classmethod
+    def from_item(cls, item: KeyValue | None) -> _Head:
+        return cls(0, 0) if item is None else cls(*map(int, item.value.split()))
+
+    def value(self) -> bytes:
+        return b"%019d %019d" % self  # fixed widths, so that the cluster can compare the numbers as bytes
+
+
+class EventLog(Named):
+    """One sequence of events. Instances are cheap, so every account or order can have its own log.
+
+    Args:
+        codec: serializes each batch of events, and each state passed to `save_snapshot`.
+    """
+
+    def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
+        prefix = recipe_key_prefix(name, kind="log")
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._codec = codec
+        self._head_key = prefix + b"head"
+        self._events_prefix = prefix + b"events/"
+        self._snapshots = SnapshotStore(client, prefix, codec)
+        # `append` guesses that the log still has this version. A correct guess saves reading the head.
+        self._last_seen_version = 0
+        self._append_mutex = asyncio.Lock()  # serializes this instance's appends, to avoid conflicts
+
+    # --- writing ----------------------------------------------------------------------------------------------------
+
+    @cancel_on_caller_deadline
+    async def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
+        """Atomically append 1 to 1,000 events, and return the version of the last event.
+
+        Args:
+            expected_version: append only if the log has this version (0: it is empty). None skips the check.
+            guards: the results of calling `guard()` on locks. The events are appended only if all those locks are
+                still held.
+        Raises:
+            VersionConflict: the log has a different version.
+            RequestTooLarge: the encoded events exceed 1 MiB.
+            OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
+        """
+        body = self._encode(events, expected_version)
+        async with self._append_mutex if expected_version is None else contextlib.nullcontext():
+            head = _Head(self._last_seen_version if expected_version is None else expected_version, time_us=0)
+            conflicts = 0
+            while (actual_head := await self._try_append(head, len(events), body, guards)) is not None:
+                self._check_expected(actual_head, expected_version)
+                head = actual_head
+                if conflicts:  # the first conflict may only be a wrong guess of the head, so it needs no pause
+                    await pause_after_conflict(conflicts)
+                    head = await self._read_head()
+                    self._check_expected(head, expected_version)
+                conflicts += 1
+            self._last_seen_version = head.version + len(events)
+            return self._last_seen_version
+
+    async def append_with(self, attempt: Attempt, *events: object, expected_version: int | None = None) -> int:
+        """Append events exactly once, from a step of a `Saga` or from a function decorated with `@once`.
+
+        `attempt` represents the current run of that step or function, and buffers its writes. The events are committed
+        in the same transaction as the run's result. The commit fails if the log changes in the meantime. Call this
+        method at most once per log and attempt.
+        """
+        body = self._encode(events, expected_version)
+        head = await self._read_head()
+        self._check_expected(head, expected_version)
+        conditions, puts = self._append_conditions_and_puts(head, len(events), body)
+        attempt.require(*conditions)
+        attempt.write(*puts)
+        return head.version + len(events)
+
+    def _encode(self, events: Sequence[object], expected_version: int | None) -> bytes:
+        """Validate the arguments of an append, and return the encoded events."""
+        if expected_version is not None:
+            _check_version("expected_version", expected_version)
+        if not 1 <= len(events) <= BATCH_MAX:
+            raise ConfigError("events", f"an append takes 1 to {BATCH_MAX} events, not {len(events)}")
+        return encode(self._codec, list(events), label="events")
+
+    def _check_expected(self, head: _Head, expected: int | None) -> None:
+        if expected not in (None, head.version):
+            text = f"log {self._name!r} was expected to have version {expected}, but has {head.version}"
+            error = VersionConflict(text, code="VERSION_CONFLICT")
+            error.version = head.version
+            raise error
+
+    def _append_conditions_and_puts(
+        self, head: _Head, count: int, body: bytes
+    ) -> tuple[tuple[Comparison, ...], tuple[Put, Put]]:
+        """Return the conditions and the writes that append a batch after `head`."""
+        new_head = _Head(head.version + count, max(time_ns() // 1000, head.time_us))
+        key = Key(self._head_key)
+        # The stored head is "<version> <time>", and is compared as bytes. It lies between the two bounds below only if
+        # its version equals `head.version` and its time is at most the new batch's time.
+        same_version = (
+            key.value > b"%019d" % head.version,
+            key.value < _Head(head.version, new_head.time_us + 1).value(),
+        )
+        # The batch value is "<time> <random token>\n<events>". The token lets the writer recognize its own batch if the
+        # response is lost.
+        batch = b"%d %s\n%s" % (new_head.time_us, secrets.token_hex(8).encode(), body)
+        puts = Put(self._batch_key(new_head.version), batch), Put(self._head_key, new_head.value())
+        log_is_empty = (key.version == 0,)  # this is etcd's key version, which is 0 for a missing key
+        return same_version if head.version else log_is_empty, puts
+
+    async def _try_append(self, head: _Head, count: int, body: bytes, guards: Sequence[Guard]) -> _Head | None:
+        """Try to append a batch after `head`. Return None on success, or the log's actual head on a conflict."""
+        conditions, puts = self._append_conditions_and_puts(head, count, body)
+        batch_put, _ = puts
+        branches = Branches(when=conditions, then=puts, otherwise=(Get(self._head_key), Get(batch_put.key)))
+        try:
+            result = await commit_with_retries(self._client, branches, guards)  # retries after a lost response
+        except LockLost:  # one of `guards` failed, but an earlier try may have committed while the lock was held
+            stored_batch = await self._client.get(batch_put.key, serializable=False)
+            if stored_batch is None or stored_batch.value != batch_put.value:
+                raise
+            return None
+        if result.succeeded:
+            return None
+        head_item, stored_batch = items_from_gets(result)
+        already_committed = stored_batch is not None and stored_batch.value == batch_put.value
+        return None if already_committed else _Head.from_item(head_item)
+
+    # --- reading ----------------------------------------------------------------------------------------------------
+
+    async def version(self, *, at: float | datetime | None = None) -> int:
+        """Return the version of the last event, or of the last event up to the time `at`. Return 0 if there is none."""
+        timestamp: object = at.timestamp() if isinstance(at, datetime) else math.inf if at is None else at
+        if not isinstance(timestamp, (int, float)) or math.isnan(timestamp):
+            raise ConfigError("at", f"{at!r} is neither a datetime nor a Unix time in seconds")
+        head = await self._read_head()
+        low, high = head.version if head.time_us / 1e6 <= timestamp else 0, head.version
+        while low < high:  # binary search by time
+            middle = (low + high) // 2
+            (batch,) = await self._read_batches(after=middle, until=middle + 1, limit=1)
+            if _time_of(batch) <= timestamp:
+                low = self._version_of(batch)
+            else:
+                high = middle
+        return low
+
+    async def read(self, *, after: int = 0, until: int | None = None) -> AsyncGenerator[LogEvent, None]:
+        """Yield the events after version `after`, up to and including `until` or the current end of the log."""
+        async with contextlib.aclosing(self._read_pages(after, until)) as pages:
+            async for page in pages:
+                for event in page:
+                    yield event
+
+    async def subscribe(self, *, after: int = 0) -> AsyncGenerator[LogEvent, None]:
+        """Yield past and future events after version `after`, in order and once each, until the client is closed.
+
+        The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
+
+        Raises:
+            ConditionFailed: events that were already yielded are gone, because the log was removed or the cluster was
+                restored or wiped (code LOG_REPLACED). Rebuild what depends on them, and subscribe again.
+        """
+        async with contextlib.aclosing(self._subscribe_to_pages(after)) as pages:
+            async for page in pages:
+                for event in page:
+                    yield event
+
+    def _batch_key(self, version: int) -> bytes:
+        return self._events_prefix + b"%019d" % version
+
+    def _version_of(self, batch: KeyValue) -> int:
+        return int(batch.key[len(self._events_prefix) :])
+
+    async def _read_head(self) -> _Head:
+        return _Head.from_item(await self._client.get(self._head_key, serializable=False))
+
+    async def _read_batches(self, after: int, until: int, limit: int) -> tuple[KeyValue, ...]:
+        """Return up to `limit` batches, starting with the batch of event `after + 1`. Some may lie beyond `until`."""
+        end = self._batch_key(until + BATCH_MAX)
+        read_result = await self._client.range(self._batch_key(after + 1), end, limit=limit, serializable=False)
+        if not read_result.items:
+            raise self._missing_event_error(after + 1)
+        return read_result.items
+
+    def _missing_event_error(self, version: int) -> ConditionFailed:
+        return ConditionFailed(f"event {version} of log {self._name!r} was deleted", code="EVENT_MISSING")
+
+    def _decode(self, batch: KeyValue, after: int) -> list[LogEvent]:
+        """Return the events of `batch` that come after version `after`."""
+        _, _, encoded_events = batch.value.partition(b"\n")
+        events = self._codec.loads(encoded_events)
+        preceding_version, time = self._version_of(batch) - len(events), _time_of(batch)
+        if preceding_version > after:
+            raise self._missing_event_error(after + 1)
+        return [
+            LogEvent(version, time, data) for version, data in enumerate(events[after - preceding_version :], after + 1)
+        ]
+
+    async def _read_pages(
+        self, after: int, until: int | None, on_batch: Callable[[KeyValue], Awaitable[None]] | None = None
+    ) -> AsyncGenerator[list[LogEvent], None]:
+        """Yield the events of `read` in lists, one (*page*) per range request. `on_batch` gets its last batch."""
+        _check_version("after", after)
+        until = min(VERSION_MAX if until is None else _check_version("until", until), await self.version())
+        # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
+        # adapt to the previous page, aiming at `PAGE_BYTES` per read.
+        limit, version_span = 16, 1
+        while after < until:
+            try:
+                batches = await self._read_batches(after, min(until, after + version_span), min(limit, until - after))
+            except RequestTooLarge:
+                if limit == 1:
+                    raise
+                limit = 1
+                continue
+            if on_batch is not None:
+                await on_batch(next((batch for batch in batches if self._version_of(batch) >= until), batches[-1]))
+            page: list[LogEvent] = []
+            for batch in batches:
+                page += self._decode(batch, after + len(page))
+            batches_per_page = PAGE_BYTES * len(batches) // sum(len(batch.value) for batch in batches)
+            limit = max(1, min(batches_per_page, 8 * limit, BATCH_MAX))
+            # A batch has `len(page) / len(batches)` events on average. Reach just into the last of `limit` batches.
+            version_span = (limit - 1) * len(page) // len(batches) + 1 if len(page) > len(batches) else 1
+            del page[until - after :]
+            after += len(page)
+            yield page
+
+    async def _subscribe_to_pages(self, after: int) -> AsyncGenerator[list[LogEvent], None]:
+        _check_version("after", after)
+        revision = 0
+        # The latest batch that was read. Its value is unique, so while it exists, the log is the same log.
+        anchor: KeyValue | None = None
+
+        async def move_anchor(batch: KeyValue | None) -> None:
+            nonlocal anchor
+            if anchor is not None:
+                stored = await self._client.get(anchor.key, serializable=False)
+                if stored is None or stored.value != anchor.value:
+                    raise self._replaced_error(after)
+            anchor = batch
+
+        while True:
+            try:
+                head_result = await self._client.range(self._head_key, serializable=False)
+                if not revision and after:
+                    anchor = await self._batch_of(after, _Head.from_item(next(iter(head_result), None)))
+                revision = head_result.revision
+                await move_anchor(anchor)
+                async with contextlib.aclosing(self._read_pages(after, None, move_anchor)) as pages:
+                    async for page in pages:
+                        after += len(page)
+                        yield page
+                async with self._client.watch(self._events_prefix, prefix=True, start_revision=revision + 1) as watch:
+                    async for change in watch:
+                        if anchor is not None and change.revision <= anchor.mod_revision:
+                            continue  # the read has seen it
+                        if change.kind == "delete":
+                            if anchor is not None and change.key == anchor.key:
+                                raise self._replaced_error(after)
+                            continue
+                        anchor = change.item
+                        if page := self._decode(change.item, after):
+                            after += len(page)
+                            yield page
+                return
+            except Compacted:
+                continue
+            except (Unavailable, Closed) as error:
+                if not revision:  # the very first request failed
+                    raise
+                if isinstance(error, Closed):
+                    return
+                await asyncio.sleep(RETRY_DELAY_S)
+
+    async def _batch_of(self, version: int, head: _Head) -> KeyValue | None:
+        if version > head.version:
+            text = "raftkv log %r: waiting for events after version %d, but the log has only %d; was it restored?"
+            LOG.warning(text, self._name, version, head.version)
+        start, end = self._batch_key(version), self._batch_key(version + BATCH_MAX)
+        return next(iter(await self._client.range(start, end, limit=1, serializable=False)), None)
+
+    def _replaced_error(self, version: int) -> ConditionFailed:
+        text = f"log {self._name!r} no longer has the events up to version {version}: it was removed or restored"
+        return ConditionFailed(text, code="LOG_REPLACED")
+
+    # --- states -----------------------------------------------------------------------------------------------------
+
+    async def rebuild(
+        self,
+        apply: Callable[[StateT, LogEvent], StateT],
+        initial: StateT,
+        *,
+        until: int | None = None,
+        at: float | datetime | None = None,
+        snapshots: str | None = None,
+    ) -> LogState[StateT]:
+        """Apply all events, or only those up to version `until` or time `at`. Return the state with its version.
+
+        Args:
+            apply: takes a state and an event, and returns the next state. It may mutate the state.
+            initial: the state before the first event. It is copied.
+            snapshots: a name that was passed to `save_snapshot`. The rebuild starts from the latest snapshot of that
+                name whose version does not exceed the requested version.
+        """
+        check_synchronous("apply", apply)
+        start, end = await self._plan_rebuild(initial, until, at, snapshots)
+        state = start.state
+        async with contextlib.aclosing(self._read_pages(start.version, end)) as pages:
+            async for page in pages:
+                for event in page:
+                    state = apply(state, event)
+        return LogState(end, state)
+
+    async def _plan_rebuild(
+        self, initial: StateT, until: int | None, at: float | datetime | None, snapshots: str | None
+    ) -> tuple[LogState[StateT], int]:
+        """Return the state with which `rebuild` begins, and the version at which it ends."""
+        end = min(VERSION_MAX if until is None else _check_version("until", until), await self.version(at=at))
+        start = None if snapshots is None else await self._snapshots.load(snapshots, end)
+        return start or LogState(0, copy.deepcopy(initial)), end
+
+    async def save_snapshot(self, name: str, state: LogState[Any]) -> None:
+        """Store a state of any size, for `rebuild(snapshots=name)`. Use one snapshot name per `apply` function.
+
+        Does nothing if a snapshot with this name and version exists.
+        """
+        data = self._snapshots.encode(state.state)  # encode before awaiting: other tasks may mutate the state
+        if _check_version("state.version", state.version) > (version := await self.version()):
+            raise ConfigError("state.version", f"{state.version} is after the log's version {version}")
+        await self._snapshots.save(name, state.version, data)
+
+    async def delete_snapshots(self, name: str, *, before: int = VERSION_MAX) -> None:
+        """Delete the snapshots of this name: all, or those with a version below `before`. Events are kept."""
+        await self._snapshots.delete(name, _check_version("before", before))
+
+
+def _time_of(batch: KeyValue) -> float:
+    return int(batch.value[: batch.value.index(b" ")]) / 1e6
+
+
+def _check_version(parameter: str, value: object) -> int:
+    if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= VERSION_MAX:
+        raise ConfigError(parameter, f"{value!r} is not a whole number from 0 to {VERSION_MAX}")
+    return value

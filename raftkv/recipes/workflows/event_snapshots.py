@@ -1,0 +1,106 @@
+"""Storage for the snapshots of an `EventLog`, an append-only sequence of numbered events.
+
+A snapshot holds the state after some event. That event's number is the snapshot's *version*. The user chooses a
+*name* for each series of snapshots. A snapshot is split into parts, because it may exceed the size limit for a value.
+
+A writer picks a random token and writes the parts under `parts/<name>/<version>/<token>/`. It then publishes the
+snapshot by storing the token in `snapshots/<name>/<version>`. A writer that crashes therefore never leaves a partial
+snapshot visible. It leaves only orphaned parts, which `delete` removes.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from dataclasses import dataclass
+from typing import Any, Final, Generic, TypeVar
+from urllib.parse import quote
+
+from raftkv.client import AsyncClient, Compacted, ConfigError, Delete, Key, Put
+from raftkv.client.keys import to_bytes
+from raftkv.client.txn import Branches  # an etcd transaction: if `when` holds, run `then`, else `otherwise`
+from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
+from raftkv.recipes.support.names import id_as_text  # validates a name; `parameter` is for the error message
+from raftkv.recipes.support.transactions import commit_with_retries
+
+StateT = TypeVar("StateT")
+PART_BYTES: Final = 512 << 10
+
+
+@dataclass(frozen=True)
+class LogState(Generic[StateT]):
+    """The state built from the events of a log up to and including `version`."""
+
+    version: int
+    state: StateT
+
+
+class SnapshotStore:
+    """The snapshots of the log whose keys begin with `prefix`."""
+
+    def __init__(self, client: AsyncClient, prefix: bytes, codec: Codec) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._codec = codec
+
+    def _key(self, kind: bytes, name: str, version: int) -> bytes:
+        """Return the key `<prefix><kind>/<name>/<version>`, where `kind` is b"snapshots" or b"parts"."""
+        return b"%s%s/%s/%019d" % (
+            self._prefix,
+            kind,
+            quote(id_as_text(name, parameter="name"), safe="").encode(),
+            version,
+        )
+
+    def _parts_prefix(self, name: str, version: int, token: bytes) -> bytes:
+        return b"%s/%s/" % (self._key(b"parts", name, version), token)
+
+    def encode(self, state: object) -> bytes:
+        """Serialize `state` for `save`. Raise ConfigError if a JSON round trip would change it."""
+        data = to_bytes(self._codec.dumps(state), "state")
+        if self._codec is json and json.loads(data) != state:
+            raise ConfigError("state", "JSON would change the value (tuples or non-string keys); use another codec")
+        return data
+
+    async def save(self, name: str, version: int, data: bytes) -> None:
+        """Store a snapshot, unless there is one with this name and version."""
+        token = secrets.token_hex(8).encode()
+        key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
+        for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):  # empty data still gets one part
+            put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
+            await commit_with_retries(self._client, Branches(then=(put,)))
+        # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
+        # version, which is 0 for a missing key.) Checking the first part is enough: a concurrent `delete` removes all
+        # parts written so far, and those always include the first part.
+        #
+        # If the conditions fail, `clean_up` deletes our parts. But if `key` holds our token, `clean_up` keeps them. In
+        # that case an earlier attempt of this transaction published them, and only its response was lost.
+        conditions = Key(key).version == 0, Key(parts_prefix + b"%06d" % 0).version > 0
+        clean_up = Branches(when=(Key(key).value == token,), then=(), otherwise=(Delete(parts_prefix, prefix=True),))
+        await commit_with_retries(
+            self._client, Branches(when=conditions, then=(Put(key, token),), otherwise=(clean_up,))
+        )
+
+    async def load(self, name: str, until: int) -> LogState[Any] | None:
+        """Return the latest snapshot up to and including version `until`; None if there is none."""
+        start_key, end_key = self._key(b"snapshots", name, version=0), self._key(b"snapshots", name, until + 1)
+        while True:
+            latest_snapshot = await self._client.range(start_key, end_key, sort="-key", limit=1, serializable=False)
+            if not latest_snapshot.items:
+                return None
+            _, _, version_digits = latest_snapshot.items[0].key.rpartition(b"/")
+            version = int(version_digits)
+            prefix = self._parts_prefix(name, version, token=latest_snapshot.items[0].value)
+            parts = self._client.scan(prefix, page_size=4, revision=latest_snapshot.revision, serializable=False)
+            try:
+                return LogState(version, self._codec.loads(b"".join([part.value async for part in parts])))
+            except Compacted:  # the revision at which we were reading is gone, so start over
+                continue
+
+    async def delete(self, name: str, before: int) -> None:
+        """Delete the snapshots with a version below `before`."""
+        kinds = b"snapshots", b"parts"
+        deletes = tuple(
+            Delete(self._key(kind, name, version=0), self._key(kind, name, version=before)) for kind in kinds
+        )
+        await commit_with_retries(self._client, Branches(then=deletes))

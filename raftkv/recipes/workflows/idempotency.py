@@ -1,0 +1,335 @@
+"""`once`: run a function once per request id. A retry gets the stored return value, called the *answer*.
+
+    @once(client, key="request_id")
+    async def charge(request_id: str, cents: int) -> dict[str, int]: ...
+
+A *worker* is a process that calls the function, and an *attempt* is one run of the function. The function can buffer
+writes with `current_attempt().write`. It can also make the commit of those writes depend on conditions
+(`Attempt.require`) or on a lock (`Attempt.hold`).
+
+A first transaction either finds the answer at `<name>/.once/answers/<id>`, or *claims* the id: this worker then owns
+the id under a lease, and other calls with that id wait. After the function has run, a second transaction stores the
+answer and the function's buffered writes. That transaction fails if this worker has lost the id, for example because
+its lease expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import inspect
+import json
+import logging
+import sys
+import uuid
+import warnings
+import weakref
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
+
+from raftkv.client import AsyncClient, ConditionFailed, ConfigError, DeadlineExceeded, InvalidRequest, LockTimeout
+from raftkv.client.codecs import to_plain
+from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
+from raftkv.client.keys import Text  # `Text` is `str | bytes`
+from raftkv.client.options import Duration, check_seconds
+from raftkv.recipes.support.codec import Codec, encode
+from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
+from raftkv.recipes.support.ownership import Ownership, try_to_own
+from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.workflows.attempt import Attempt
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Selector: TypeAlias = str | Callable[..., object]
+"""Selects data from a call of the decorated function: a parameter name, or a callable that gets the same arguments."""
+
+KEEP_DEFAULT_S: Final = 86_400.0
+LOG: Final = logging.getLogger("raftkv")
+# The `once` calls that enclose the running code, outermost first.
+_enclosing_requests: Final[ContextVar[tuple[Request, ...]]] = ContextVar("raftkv once requests", default=())
+# root client -> default name -> what the first function of that name had captured
+_closures: Final = weakref.WeakKeyDictionary[AsyncClient, dict[bytes, tuple[object, ...]]]()
+
+
+def once(
+    client: AsyncClient,
+    *,
+    key: Selector,
+    name: Text | None = None,
+    fingerprint: Selector | None = None,
+    keep: Duration | None = KEEP_DEFAULT_S,
+    ttl: Duration = 10.0,
+    timeout: Duration | None = None,
+    codec: Codec = json,
+    wait_until_stored: bool = True,
+) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
+    """Decorate an async function so that it runs once per request id, across all processes.
+
+    If the function raises or its worker dies, nothing is stored. The next call with this id runs the function again.
+
+    Args:
+        key: selects the request id. Either a parameter name, or a callable that receives the call's arguments.
+        name: functions with the same name share their answers. The default is the function's module and name.
+        fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
+            The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
+        keep: seconds to keep an answer; None keeps it forever.
+        ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
+        timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
+        codec: encodes the answer, for example `Json(Receipt)`. Every caller gets the decoded answer, even the first.
+        wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
+            worker then dies before the write commits, a retry runs the function again and may get a different answer.
+            The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
+            if the renewal of this worker's lease is overdue.
+
+    The decorated function raises:
+        ConfigError: the function called itself with the same id, which would deadlock.
+        LockTimeout: another call with this id did not finish in time.
+        LockLost: this worker lost the id while the function ran, and its result was rejected.
+        ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
+            with a different fingerprint (code ID_REUSED).
+        InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
+        Unavailable, OutcomeUnknown: the cluster did not respond. Call again with the same id.
+    """
+    check_client(client, AsyncClient)
+
+    def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
+            raise ConfigError("function", "must be async; for a synchronous function, use raftkv.recipes.blocking.once")
+        config = OnceConfig(client, function, key, name, fingerprint, keep, ttl, timeout, codec)
+
+        @functools.wraps(function)
+        async def call(*args: P.args, **kwargs: P.kwargs) -> R:
+            request = Request(config, args, kwargs)
+            try:
+                record = await request.begin()
+                if record is None:
+                    with request.running():
+                        record = request.encode(await function(*args, **kwargs))
+                    await request.store(record, wait=wait_until_stored)
+            finally:
+                request.end()
+            return cast("R", request.decode(record))
+
+        return call
+
+    return decorate
+
+
+def current_attempt() -> Attempt:
+    """Return the attempt of the `once` function that is running. Raise ConfigError outside of such a function."""
+    requests = _enclosing_requests.get()
+    if not requests:
+        raise ConfigError("attempt", "current_attempt() works only inside a function decorated with @once")
+    return requests[-1]._attempt
+
+
+class OnceConfig:
+    """The configuration of one decorated function. See `once` for the arguments."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        function: Callable[..., object],
+        key: Selector,
+        name: Text | None,
+        fingerprint: Selector | None,
+        keep_s: Duration | None,
+        ttl_s: Duration,
+        timeout_s: Duration | None,
+        codec: Codec,
+    ) -> None:
+        ttl_s = check_ttl(ttl_s)
+        if timeout_s is not None:
+            timeout_s = check_seconds("timeout", timeout_s)
+        self.client = client
+        self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
+        if name is None:
+            _warn_if_name_is_shared(client, self.prefix, function)
+        self.id_of = _as_function(key, function, "key")
+        self.fingerprint_of = None if fingerprint is None else _as_function(fingerprint, function, "fingerprint")
+        self.retention_leases = RetentionLeases(client, keep_s)  # these leases make stored answers expire
+        self.ttl_s = ttl_s
+        self.timeout_s = timeout_s
+        self.codec = codec
+
+
+class Request:
+    """One call of a decorated function. Its stored *record* is a JSON header line followed by the encoded answer."""
+
+    _ownership: Ownership  # `_ownership` and `_attempt` are set when `begin` claims the id
+    _attempt: Attempt
+    _identity: tuple[tuple[str, ...], bytes, str]  # endpoints, key prefix, request id
+    _is_running: bool = False  # True while the decorated function runs
+
+    def __init__(self, config: OnceConfig, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._config = config
+        self._id = id_as_text(config.id_of(*args, **kwargs), parameter="key")
+        self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
+        if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
+            raise ConfigError("key", f"request {self._id!r} called itself with the same id, which would deadlock")
+        self._must_release = False  # True from the claim until `store` takes over releasing the id
+        self._fingerprint = ""
+        if config.fingerprint_of is not None:
+            data = json.dumps(config.fingerprint_of(*args, **kwargs), sort_keys=True, default=to_plain)
+            self._fingerprint = hashlib.sha256(data.encode()).hexdigest()[:32]
+
+    @cancel_on_caller_deadline
+    async def begin(self) -> bytes | None:
+        """Return the stored record, or claim the id and return None. Wait while another call owns the id."""
+        config, id = self._config, self._id.encode()
+        owner_key, record_key = config.prefix + b"owners/" + id, config.prefix + b"answers/" + id
+        has_waited = False
+        try:
+            async with raise_on_timeout(
+                config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
+            ):
+                while True:
+                    # The claim succeeds only if the id has neither an owner nor a record.
+                    claim = await try_to_own(config.client, owner_key, record_key, config.ttl_s, only_if_new=True)
+                    if isinstance(claim, Ownership):
+                        self._start_attempt(claim)
+                        return None
+                    if claim.record is not None:  # another call has already finished
+                        return claim.record.value
+                    has_waited = True
+                    await claim.wait_for_release(config.client)
+        except LockTimeout:
+            if has_waited:
+                raise
+            text = f"request {self._id!r} did not start within {config.timeout_s:g} s: the cluster did not answer"
+            raise DeadlineExceeded(text, code="NO_ANSWER") from None
+
+    def _start_attempt(self, ownership: Ownership) -> None:
+        # A write with `ownership.guard` takes effect only while this worker owns the id.
+        self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard)
+        scope = f"{(self._config.client.namespace + self._config.prefix).hex()}/{self._id}"
+        self._attempt.scoped_id = str(uuid.uuid5(uuid.NAMESPACE_OID, scope))
+        self._must_release = True
+
+    @contextlib.contextmanager
+    def running(self) -> Iterator[None]:
+        """Make `current_attempt` return this call's attempt during the block."""
+        outer_requests = [outer for outer in _enclosing_requests.get() if outer._is_running]
+        token = _enclosing_requests.set((*outer_requests, self))
+        self._is_running = True
+        try:
+            yield
+        finally:
+            self._is_running = False
+            _enclosing_requests.reset(token)
+
+    def encode(self, answer: object) -> bytes:
+        """Return the record for the function's answer."""
+        # The random token lets this worker recognize its own record if the response to the write is lost.
+        header, body = {"token": self._ownership.token, "fingerprint": self._fingerprint}, b""
+        try:
+            body = encode(self._config.codec, answer, label="answer")
+        except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
+            header["error"] = str(error)[:500]
+        return json.dumps(header).encode() + b"\n" + body
+
+    def decode(self, record: bytes) -> object:
+        """Return the answer in `record`."""
+        line, _, body = record.partition(b"\n")
+        header = json.loads(line)
+        if self._fingerprint and header["fingerprint"] not in ("", self._fingerprint):
+            raise ConditionFailed(f"the id {self._id!r} was already used for another request", code="ID_REUSED")
+        if "error" in header:
+            text = f"request {self._id!r} is done, but `codec` could not store its answer: {header['error']}"
+            raise InvalidRequest(text, code="ANSWER_NOT_STORED")
+        return self._config.codec.loads(body)
+
+    async def store(self, record: bytes, *, wait: bool) -> None:
+        """Commit the record and the function's writes. The commit continues even if the caller is cancelled.
+
+        `wait` is the `wait_until_stored` argument of `once`.
+        """
+        self._must_release = False
+        store_task = in_background(self._store(record))
+        # `_queued_ops` are the function's buffered writes. `_conditions` come from `Attempt.require` and `hold`.
+        if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
+            try:
+                async with enforce_deadline():
+                    await asyncio.shield(store_task)
+            except (TimeIsUp, asyncio.CancelledError):
+                self._detach(store_task)
+                raise
+        else:
+            self._detach(store_task)
+
+    def _detach(self, store_task: asyncio.Task[None]) -> None:
+        """Let `store_task` finish in the background. Make `client.close` wait for the task, and log any failure."""
+
+        def log_failure(_: object) -> None:
+            reason = "the write was cancelled" if store_task.cancelled() else store_task.exception()
+            if reason is not None:
+                LOG.warning("raftkv once: request %r may run again, as storing its answer failed: %s", self._id, reason)
+
+        store_task.add_done_callback(log_failure)
+        self._config.client.delay_close(store_task, self._config.ttl_s)
+
+    async def _store(self, record: bytes) -> None:
+        attempt, retention_leases = self._attempt, self._config.retention_leases
+        try:
+            if not await self._ownership.write(
+                record, attempt._queued_ops, attempt._conditions, release=True, retention_leases=retention_leases
+            ):
+                text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
+                raise ConditionFailed(text, code="CONDITION_FAILED")
+        finally:
+            self._release()
+
+    def end(self) -> None:
+        """Release the id if this call claimed it but never reached `store`."""
+        if self._must_release:
+            self._release()
+
+    def _release(self) -> None:
+        self._attempt._close_and_release_locks()
+        self._ownership.release_in_background()
+
+
+def _default_name(function: Callable[..., object]) -> str:
+    if not hasattr(function, "__qualname__"):
+        raise ConfigError("name", f"{function!r} has no name; pass `name` to once()")
+    module = function.__module__
+    if module in ("__main__", "__mp_main__"):  # use the same name whether the file is run or imported
+        main = sys.modules[module]
+        module = main.__spec__.name if main.__spec__ else Path(getattr(main, "__file__", "main")).stem
+    return f"{module}.{function.__qualname__}"
+
+
+def _warn_if_name_is_shared(client: AsyncClient, prefix: bytes, function: Callable[..., object]) -> None:
+    """Warn if a factory has made two functions with different variables. They have one name, so one answer per id."""
+    captured: list[object] = []
+    for cell in getattr(inspect.unwrap(function), "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # the variable has no value yet
+            value = cell.cell_contents
+            captured.append(value if isinstance(value, (str, bytes, int, float)) else id(value))
+    name = client.namespace + prefix
+    if _closures.setdefault(client.root, {}).setdefault(name, tuple(captured)) != tuple(captured):
+        text = f"raftkv once: several functions are named {function.__qualname__} and share their answers; pass `name`"
+        warnings.warn(text, RuntimeWarning, stacklevel=4)
+
+
+def _as_function(selector: Selector, function: Callable[..., object], parameter: str) -> Callable[..., object]:
+    """Return `selector` as a callable. `parameter` is the selector's name in error messages."""
+    if callable(selector):
+        return selector
+    signature = inspect.signature(function)
+    if selector not in signature.parameters:
+        raise ConfigError(parameter, f"{selector!r} is not one of the parameters ({', '.join(signature.parameters)})")
+
+    def select(*args: object, **kwargs: object) -> object:
+        bound = signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound.arguments[selector]
+
+    return select

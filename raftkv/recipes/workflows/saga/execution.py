@@ -1,0 +1,201 @@
+"""`Execution`: runs the steps of one saga while this worker owns it.
+
+A *saga* is a sequence of steps. If a step fails for good, the earlier steps are undone (*compensated*) in reverse
+order. A *stuck* saga needs an operator. A saga is *open* until it finishes or gets stuck. A *worker* is a process
+that runs sagas. If a worker dies or stops during a saga, another worker resumes the saga, which counts as a *takeover*.
+
+The *caller's deadline* is the time limit of an enclosing `deadline(...)` block, if there is one.
+
+A step's writes and the saga's next state are committed in one transaction, which also verifies that this worker is
+still the owner. The writes therefore happen exactly once, even if the step function runs several times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+from typing import Final, TypeAlias
+
+from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
+from raftkv.client.deadline_scope import no_deadline
+from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
+from raftkv.recipes.support.ownership import Ownership
+from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
+from raftkv.recipes.support.transactions import pause_after_conflict
+from raftkv.recipes.workflows.saga import state as saga_state
+from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
+from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
+
+LOG: Final = logging.getLogger("raftkv")
+PAUSE_MAX_S: Final = 60.0  # the backoff between the attempts at a step stops growing at this length
+# The time allowed for storing the result of a step that finished after the caller's deadline.
+STORE_RESULT_WAIT_S: Final = 1.0
+CONFLICTS_MAX: Final = 100  # this many consecutive conflicts count as one failure, so a step cannot retry forever
+TAKEOVERS_MAX: Final = 10  # after this many workers have died at one step, assume that the step crashes them
+
+StepCaller: TypeAlias = Callable[[Callable[[StepAttempt], object], StepAttempt], Awaitable[object]]
+"""Calls a step's function: in the event loop, or in a thread."""
+Sleep: TypeAlias = Callable[[float], Awaitable[None]]
+
+
+class Execution:
+    """Runs one saga, from the moment this worker claims it until the worker releases or loses it."""
+
+    def __init__(
+        self,
+        ownership: Ownership,
+        keys: SagaKeys,
+        steps: Mapping[str, Step],
+        retention_leases: RetentionLeases,
+        call_step: StepCaller,
+        sleep: Sleep,
+    ) -> None:
+        self._ownership = ownership  # this worker's exclusive right to write the saga's state
+        self._keys = keys
+        self._steps = steps
+        self._retention_leases = retention_leases  # these leases make finished sagas expire
+        self._call_step = call_step
+        self._sleep = sleep
+        # None for a new saga. `ownership.record` is the value of the saga's state key.
+        self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
+
+    async def run(self, state: SagaState) -> SagaState:
+        """Run the saga until it finishes or gets stuck, and return its state.
+
+        `state` is the stored state, or the initial state if the saga is new.
+
+        Raises:
+            ConfigError: this worker does not know all of the saga's steps.
+            LockLost, OutcomeUnknown: the ownership was lost.
+        """
+        if not state.open:
+            return state
+        unknown_steps = [name for name in state.steps if name not in self._steps]
+        if unknown_steps:
+            raise ConfigError(
+                "steps", f"saga {state.id!r} has steps that this worker lacks: {', '.join(unknown_steps)}"
+            )
+        if state.status == "pending":  # newly started, or just resolved by an operator
+            state = saga_state.move_to_step(state, state.position)  # `position` is an index into `state.steps`
+        elif state.takeovers + 1 >= TAKEOVERS_MAX:  # `takeovers` counts only those at the current step
+            state = saga_state.mark_stuck(state, f"{TAKEOVERS_MAX} workers have died or stopped at this step")
+        else:
+            state = replace(saga_state.with_history_entry(state, "resumed"), takeovers=state.takeovers + 1)
+        await self._save(state)
+        initial_cancel_count = _cancel_count()
+        while state.open:
+            if _cancel_count() > initial_cancel_count:
+                raise asyncio.CancelledError  # this task was cancelled, but the step suppressed that in order to finish
+            state = await self._run_current_step(state, self._steps[state.step])
+        if not state.finished:
+            LOG.warning("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
+        return state
+
+    async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
+        """Attempt the current step once, then store and return the resulting state."""
+        function = step.compensate if state.undoing else step.action
+        if function is None:  # the step has nothing to undo
+            new_state = saga_state.move_to_step(state, state.position - 1)
+        else:
+            if state.failures:  # the number of failed attempts at this step
+                # The upper bound of the random backoff starts at `step.pause` seconds and doubles with each retry.
+                max_backoff_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
+                await self._sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
+            outcome = await self._attempt(state, function)
+            if isinstance(outcome, SagaState):
+                return outcome
+            new_state = _state_after_failure(state, step, outcome)
+        await self._save(new_state)
+        return new_state
+
+    async def _attempt(self, state: SagaState, function: Callable[[StepAttempt], object]) -> SagaState | Exception:
+        """Call `function`. On success, store and return the new state. On failure, return the exception.
+
+        A *conflict* means that a `StepAttempt.require` condition failed at commit time. The function then runs again.
+        """
+        for conflicts in range(CONFLICTS_MAX):
+            if not self._ownership.held:
+                raise self._ownership.lost_error()
+            raise_if_expired()  # raises if the caller's deadline has passed
+            # A write with `ownership.guard` takes effect only while this worker owns the saga.
+            attempt = StepAttempt(state, self._ownership.guard)
+            try:
+                try:
+                    result = await self._call_step(function, attempt)
+                except Exception as error:  # noqa: BLE001 - the error is recorded in the saga's history
+                    raise_if_expired()  # an error after the caller's deadline does not count as a failed attempt
+                    return error
+                try:
+                    new_state = saga_state.after_success(state, result)
+                    if await self._save_result(new_state, attempt):
+                        return new_state
+                except (TypeError, ValueError, InvalidRequest, LeaseNotFound) as error:
+                    return NeedsPerson(f"the step has run, but its result or its writes cannot be stored: {error}")
+            finally:
+                attempt._close_and_release_locks()
+            await pause_after_conflict(conflicts)
+        return RuntimeError(f"the step's required conditions failed {CONFLICTS_MAX} times in a row")
+
+    async def _save_result(self, new_state: SagaState, attempt: StepAttempt) -> bool:
+        """Call `_save` for a successful step.
+
+        If the caller's deadline passed during the step, this task may be about to be cancelled. Delay that cancellation
+        by up to `STORE_RESULT_WAIT_S`. Without the delay, the result would be lost, and the step would run again.
+        """
+        if remaining_s() > 0:
+            return await self._save(new_state, attempt)
+        save_task = in_background(self._save(new_state, attempt))
+        try:
+            return await asyncio.shield(save_task)
+        except asyncio.CancelledError:
+            await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
+            raise
+        finally:
+            save_task.cancel()
+
+    async def _save(self, new_state: SagaState, attempt: StepAttempt | None = None) -> bool:
+        """Commit `new_state` with the writes of `attempt`. Return False if a condition of `attempt` fails."""
+        index_ops = self._keys.index_update_ops(self.stored_state, new_state, self._retention_leases.keep_s)
+        with no_deadline():  # start the write even if the step finished just after the caller's deadline
+            was_saved = await self._ownership.write(
+                saga_state.to_json(new_state),
+                (*index_ops, *(attempt._queued_ops if attempt else ())),
+                attempt._conditions if attempt else (),
+                release=not new_state.open,
+                retention_leases=self._retention_leases if new_state.finished else None,
+            )
+        if was_saved:
+            self.stored_state = new_state
+        return was_saved
+
+
+def _cancel_count() -> int:
+    task = asyncio.current_task()
+    return task.cancelling() if task is not None else 0
+
+
+def _state_after_failure(state: SagaState, step: Step, error: Exception) -> SagaState:
+    """Return the state after `step` raised `error`: ready for a retry, compensating, or stuck.
+
+    `NeedsPerson` asks for an operator. `StepRefused` means that the step had no effect and should not be retried.
+    `step.attempts` is the maximum number of attempts. An `external` step has side effects in another system.
+    """
+    if isinstance(error, NeedsPerson) or (isinstance(error, StepRefused) and state.undoing):
+        return saga_state.mark_stuck(state, str(error))
+    if isinstance(error, StepRefused):
+        return saga_state.start_compensation(
+            saga_state.with_history_entry(state, "refused", str(error)), str(error), state.position - 1
+        )
+    text = f"{type(error).__name__}: {error}"
+    state = replace(saga_state.with_history_entry(state, "failed", text), failures=state.failures + 1)
+    if state.failures < step.attempts:
+        return state
+    LOG.warning("saga %r: the last attempt at step %r failed", state.id, state.step, exc_info=error)
+    if state.undoing or (step.external and step.compensate is None):
+        return saga_state.mark_stuck(state, text)
+    # The side effects of an external step may have happened even though the step failed. So compensation starts with
+    # that step itself, and not with the previous one.
+    return saga_state.start_compensation(state, text, state.position if step.external else state.position - 1)

@@ -1,0 +1,387 @@
+"""`Saga`: a sequence of steps that is either completed or compensated, even if workers crash.
+
+A `Saga` object defines the steps. Each execution of those steps is called a saga, and has its own id.
+
+A saga is *finished* once it is completed or compensated. A saga that cannot proceed without an operator's decision is
+*stuck*. Any other saga is *open*. At most one worker, the *owner*, runs a saga at a time.
+
+    orders = Saga(client, "orders", [Step(reserve, release), Step(charge, refund, external=True), Step(ship)])
+    state = await orders.run("order-17", {"item": "tea"})
+    await orders.work()  # in each worker: resumes the sagas of dead workers
+
+A `Step` consists of an action, and optionally a compensation that undoes the action. Both are functions that receive a
+`StepAttempt`. They can queue writes to the cluster with `StepAttempt.write`. An `external` action also has other side
+effects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import inspect
+import time
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import replace
+from typing import Final, Literal, TypeAlias, get_args
+from uuid import UUID
+
+from raftkv.client import (
+    AsyncClient,
+    Closed,
+    ConditionFailed,
+    ConfigError,
+    DeadlineExceeded,
+    Delete,
+    Get,
+    Key,
+    LockLost,
+    Put,
+    RaftkvError,
+    TxnResult,
+)
+from raftkv.client.cancelling import being_cancelled
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.client.coordination.lease import check_ttl
+from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope, enforce_deadline
+from raftkv.client.keys import Text, prefix_end
+from raftkv.client.options import Duration, check_seconds
+from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.names import Named, check_count, id_as_text
+from raftkv.recipes.support.ownership import NotOwned, try_to_own
+from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
+from raftkv.recipes.support.spare_room import keep_room
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
+from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.workflows.saga import state as saga_state
+from raftkv.recipes.workflows.saga.backlog import Backlog
+from raftkv.recipes.workflows.saga.execution import LOG, Execution, Sleep, StepCaller
+from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
+from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
+
+SagaId: TypeAlias = str | int | UUID
+Resolution: TypeAlias = Literal["retry", "done", "compensate"]
+CONCURRENCY_MAX: Final = 1000
+OWNED_MAX: Final = 10_000  # sagas of one worker, including those that wait between attempts
+SPARE_BYTES: Final = 2048  # room for an owner key, and for a saga's state to grow
+DELETE_PAGE_SIZE: Final = 50
+ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a cluster error
+
+
+class Saga(Named):
+    """Starts, runs and inspects the sagas stored under one name.
+
+    All processes that use the same `name` share its sagas, and must pass the same steps.
+
+    Args:
+        steps: the steps in execution order. May be empty in a process that only reads sagas or calls `resolve`.
+        ttl: seconds after which other workers take over the sagas of a dead worker.
+        keep: seconds to retain a finished saga; None retains it forever. Once a saga is deleted, its id can be reused.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        name: Text,
+        steps: Sequence[Step] = (),
+        *,
+        ttl: Duration = 10.0,
+        keep: Duration | None = None,
+    ) -> None:
+        ttl = check_ttl(ttl)
+        check_client(client, AsyncClient)
+        self._client = client
+        self._name = name
+        self._keys = SagaKeys(name)
+        self._ttl_s = ttl
+        self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
+        self._steps: dict[str, Step] = {}
+        for step in steps:
+            if not isinstance(step, Step):
+                raise ConfigError("steps", f"{step!r} is not a Step")
+            if step.name in self._steps:
+                raise ConfigError("steps", f"two steps have the name {step.name!r}")
+            self._steps[step.name] = step
+
+    async def start(self, id: SagaId, data: object = None) -> bool:
+        """Store a new saga for `work` to run. Return False, and change nothing, if the id already exists.
+
+        `data` is the input for the steps, and must be JSON-serializable. This call is safe to retry after any error.
+        """
+        new_state = self._initial_state(id, data)
+        stored_state = await self._compare_and_swap(old_state=None, revision=0, new_state=new_state)
+        # The `token` of an initial state is a random UUID, so an equal token proves that this call created the saga.
+        return stored_state is not None and stored_state.token == new_state.token
+
+    async def run(self, id: SagaId, data: object = None) -> SagaState:
+        """Start a saga unless it exists, and return its state when it is completed, compensated or stuck.
+
+        The steps run inside this call, unless another worker owns the saga. If the call is cancelled or fails, `work`
+        or another `run` resumes the saga.
+
+        Raises:
+            Unavailable, OutcomeUnknown: the cluster did not respond. It is safe to retry.
+        """
+        callers_scope = current_scope.get()
+        async with enforce_deadline():
+            # `enforce_deadline` cancels this block at the caller's deadline, but also clears `current_scope`, the
+            # context variable that holds that deadline. Restore it, so that the steps can read the time left.
+            current_scope.set(callers_scope)
+            return await self._run(self._initial_state(id, data), _call_in_loop)
+
+    async def work(self, *, concurrency: int = 16) -> None:
+        """Run sagas that have no owner, until cancelled or the client is closed.
+
+        Args:
+            concurrency: how many sagas run at a time. Those that wait between attempts do not count.
+        """
+        await self._work(concurrency, _call_in_loop)
+
+    async def state(self, id: SagaId) -> SagaState | None:
+        """Return the state and the history of a saga; None if it does not exist."""
+        item = await self._client.get(self._state_key(id), serializable=False)
+        return None if item is None else saga_state.from_json(item.value)
+
+    async def states(self) -> AsyncGenerator[SagaState, None]:
+        """Yield the states of all sagas, sorted by id as text."""
+        async for item in self._client.scan(self._keys.states_prefix, page_size=100, serializable=False):
+            yield saga_state.from_json(item.value)
+
+    @cancel_on_caller_deadline
+    async def wait(self, id: SagaId, *, timeout: Duration | None = None) -> SagaState:
+        """Wait until a saga exists and is completed, compensated or stuck. Raise DeadlineExceeded after `timeout`."""
+        if timeout is not None:
+            timeout = check_seconds("timeout", timeout)
+        async with (
+            raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
+            contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,
+        ):
+            async for update in changes:  # `follow` reports the key's current value, and then each change
+                if update.changed and not (state := saga_state.from_json(update.changed[0].value)).open:
+                    return state
+        raise Closed("the client was closed")
+
+    async def stuck(self) -> tuple[SagaState, ...]:
+        """Return the stuck sagas, oldest first. The last history entry of each saga gives the reason."""
+        # Each stuck saga has a key under `stuck_prefix` that ends with the saga's id.
+        index = await self._client.range(self._keys.stuck_prefix, prefix=True, sort="create", serializable=False)
+        indexed_states = [await self.state(item.key.removeprefix(self._keys.stuck_prefix).decode()) for item in index]
+        return tuple(state for state in indexed_states if state is not None and state.status == "stuck")
+
+    async def resolve(self, id: SagaId, decision: Resolution, *, note: str = "", result: object = None) -> None:
+        """Record an operator's decision about a stuck saga, so that workers can resume it.
+
+        Args:
+            decision: "retry" runs the action or compensation again. "done" declares that it has taken effect, perhaps
+                manually. "compensate" declares that the action has not taken effect, and undoes the earlier steps.
+            note: a comment to record in the saga's history.
+            result: with "done", the value that later steps see as the action's result.
+        Raises:
+            ConditionFailed: the saga is not stuck (code NOT_STUCK).
+        """
+        if decision not in get_args(Resolution):
+            raise ConfigError("decision", f"{decision!r} is not one of {', '.join(get_args(Resolution))}")
+        item = await self._client.get(self._state_key(id), serializable=False)
+        if item is None or (old_state := saga_state.from_json(item.value)).status != "stuck":
+            raise ConditionFailed(f"there is no stuck saga {id!r}", code="NOT_STUCK")
+        new_state = saga_state.with_history_entry(old_state, "resolved", f"{decision}: {note}" if note else decision)
+        our_history_entry = new_state.history[-1]
+        if decision == "done":
+            new_state = saga_state.after_success(new_state, result)
+        elif decision == "compensate":
+            if old_state.undoing:  # the compensation has already begun
+                raise ConfigError("decision", f"saga {id!r} is stuck in a compensation: choose retry or done")
+            # `position` is the index of the stuck step, so the compensation starts with the step before it.
+            new_state = saga_state.start_compensation(
+                new_state, note or old_state.history[-1].detail, old_state.position - 1
+            )
+        # A "pending" saga waits for a worker to run it.
+        stored_state = await self._compare_and_swap(
+            old_state, item.mod_revision, new_state if new_state.finished else replace(new_state, status="pending")
+        )
+        if stored_state is None or our_history_entry not in stored_state.history:
+            raise ConditionFailed(f"saga {id!r} was already resolved by another call", code="NOT_STUCK")
+
+    async def delete_finished(self, *, older_than: Duration = 0.0) -> int:
+        """Delete the sagas that finished at least `older_than` seconds ago, and return how many. Their ids are free."""
+        cutoff, count = time.time() - check_seconds("older_than", older_than, allow_zero=True), 0
+        start, end = self._keys.states_prefix, prefix_end(self._keys.states_prefix)
+        while page := await self._client.range(start, end, limit=DELETE_PAGE_SIZE, serializable=False):
+            deletes = tuple(
+                Branches(when=(Key(item.key).mod_revision == item.mod_revision,), then=(Delete(item.key),))
+                for item in page
+                if (state := saga_state.from_json(item.value)).finished and state.history[-1].time <= cutoff
+            )
+            count += sum(map(bool, (await self._client.commit(Branches(then=deletes))).results))
+            start = page.items[-1].key + b"\0"
+        return count
+
+    async def _retention_of(self, state: SagaState) -> RetentionLeases:
+        """Return our retention. An operator's `Saga` may have none, and then takes that of the stuck saga's worker."""
+        if self._retention_leases.keep_s is not None:
+            return self._retention_leases
+        item = await self._client.get(self._keys.stuck_prefix + state.id.encode(), serializable=False)
+        return RetentionLeases(self._client, float(item.value) if item and item.value else None)
+
+    def _state_key(self, id: SagaId) -> bytes:
+        return self._keys.states_prefix + id_as_text(id, parameter="id").encode()
+
+    def _check_steps(self) -> None:
+        if not self._steps:
+            raise ConfigError("steps", "a saga needs at least one step")
+
+    def _initial_state(self, id: SagaId, data: object) -> SagaState:
+        self._check_steps()
+        return saga_state.initial_state(id_as_text(id, parameter="id"), data, tuple(self._steps))
+
+    @cancel_on_caller_deadline
+    async def _compare_and_swap(
+        self, old_state: SagaState | None, revision: int, new_state: SagaState
+    ) -> SagaState | None:
+        """Store `new_state` if the saga is unchanged since `revision`. Return the state that is stored afterwards."""
+        key = self._state_key(new_state.id)
+        ops = self._keys.index_update_ops(old_state, new_state)
+        if old_state is None:
+            ops = (*ops, keep_room(self._keys.spare, SPARE_BYTES))
+
+        async def commit(lease: SharedLease) -> TxnResult:
+            put = Put(key, saga_state.to_json(new_state), lease=lease.id)
+            branches = Branches(when=(Key(key).mod_revision == revision,), then=(put, *ops), otherwise=(Get(key),))
+            return await commit_with_retries(self._client, branches)
+
+        result = await ((await self._retention_of(new_state)).write(commit) if new_state.finished else commit(NO_LEASE))
+        if result.succeeded:
+            return new_state
+        (item,) = items_from_gets(result)
+        return None if item is None else saga_state.from_json(item.value)
+
+    async def _run(self, new_state: SagaState, call_step: StepCaller) -> SagaState:
+        """Implement `run`. `call_step` calls a step's function, either on the event loop or in a thread."""
+        while True:
+            with contextlib.suppress(LockLost):
+                outcome = await self._claim_and_run(new_state.id.encode(), new_state, call_step)
+                if isinstance(outcome, SagaState):
+                    return outcome
+                # Another worker owns the saga. If the saga is still open, wait for that worker to release it.
+                # `outcome.record` is the key-value pair with the saga's state, if that exists.
+                if outcome.record is not None and not (state := saga_state.from_json(outcome.record.value)).open:
+                    return state
+                await outcome.wait_for_release(self._client)
+
+    async def _claim_and_run(
+        self, id: bytes, new_state: SagaState | None, call_step: StepCaller, sleep: Sleep = asyncio.sleep
+    ) -> SagaState | NotOwned:
+        """Claim and run a saga, unless another worker owns it. `new_state` is used if the saga does not exist yet."""
+        ownership = await try_to_own(
+            self._client,
+            owner_key=self._keys.owners_prefix + id,
+            record_key=self._keys.states_prefix + id,
+            ttl_s=self._ttl_s,
+            ops=(Delete(self._keys.spare),) if new_state is None else (),
+        )
+        if isinstance(ownership, NotOwned):
+            return ownership
+        try:
+            execution = Execution(ownership, self._keys, self._steps, self._retention_leases, call_step, sleep)
+            state = execution.stored_state or new_state
+            if state is None:
+                raise LookupError("its state was deleted")
+            return await execution.run(state)
+        finally:
+            ownership.release_in_background()
+
+    @cancel_on_caller_deadline
+    async def _work(self, concurrency: int, call_step: StepCaller) -> None:
+        check_count("concurrency", concurrency, CONCURRENCY_MAX)
+        self._check_steps()
+        backlog = Backlog(self._client, self._keys)  # tracks the open sagas that have no owner
+        runs = BackgroundTasks(f"raftkv saga {self._name!r}")
+        # Ends `work` when a run finds the client closed, or fails in a way that it cannot handle.
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        tasks = [
+            asyncio.create_task(self._dispatch(backlog, asyncio.Semaphore(concurrency), runs, ended, call_step)),
+            asyncio.create_task(backlog.keep_up_to_date()),
+        ]
+        try:
+            finished, _ = await asyncio.wait([*tasks, ended], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await runs.stop()
+            await asyncio.wait(tasks)
+        for future in finished:
+            future.result()
+
+    async def _dispatch(
+        self,
+        backlog: Backlog,
+        slots: asyncio.Semaphore,
+        runs: BackgroundTasks,
+        ended: asyncio.Future[None],
+        call_step: StepCaller,
+    ) -> None:
+        """Start a task for each saga of the backlog. It has one of the `slots`, except while it waits to retry."""
+        owned = asyncio.Semaphore(OWNED_MAX)
+
+        async def run(id: bytes) -> None:
+            has_slot = True
+
+            async def sleep(seconds: float) -> None:
+                nonlocal has_slot
+                has_slot = False
+                slots.release()
+                await asyncio.sleep(seconds)
+                await slots.acquire()
+                has_slot = True
+
+            try:
+                await self._resume(id, backlog, call_step, sleep)
+            except (Closed, asyncio.CancelledError):
+                if not ended.done():
+                    ended.set_result(None)
+            except Exception as error:  # noqa: BLE001 - `work` raises it
+                if not ended.done():
+                    ended.set_exception(error)
+            finally:
+                owned.release()
+                if has_slot:
+                    slots.release()
+
+        while True:
+            await owned.acquire()
+            await backlog.wait()
+            await slots.acquire()
+            if (id := backlog.take()) is None:  # other workers were faster
+                slots.release()
+                owned.release()
+            else:
+                runs.start(run(id), context=contextvars.copy_context())
+
+    async def _resume(self, id: bytes, backlog: Backlog, call_step: StepCaller, sleep: Sleep) -> None:
+        try:
+            await self._claim_and_run(id, None, call_step, sleep)
+        except Closed:
+            raise
+        except (ConfigError, LookupError, TypeError, ValueError) as error:
+            # The saga has steps that this worker does not know, or its state is missing or unreadable.
+            LOG.warning("leaving saga %r to other workers: %s", id, error)
+            backlog.ignore(id)
+        except RaftkvError as error:
+            LOG.warning("saga %r was interrupted and will be resumed: %s", id, error)
+            await asyncio.sleep(ERROR_PAUSE_S)  # with its slot, so that an outage slows the worker down
+            backlog.refresh(id)  # offer the saga again
+
+
+async def _call_in_loop(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
+    try:
+        result = function(attempt)
+        # Run the step in its own task. Before Python 3.13, a failing TaskGroup leaves its parent task marked as
+        # cancelled. If that parent were the saga's task, the saga would stop.
+        return await asyncio.ensure_future(result) if inspect.isawaitable(result) else result
+    except asyncio.CancelledError as error:
+        if being_cancelled():
+            raise
+        raise RuntimeError("the step awaited something that was cancelled") from error

@@ -1,0 +1,89 @@
+"""The types for defining a saga: `Step`, `StepAttempt`, and the exceptions that a step's functions may raise.
+
+A *saga* is a sequence of steps, run by one *worker* process at a time. Each step has an *action*, and may have a
+*compensation* that undoes the action. A *stuck* saga cannot proceed until an operator intervenes.
+"""
+
+from __future__ import annotations
+
+import copy
+import uuid
+from collections.abc import Callable
+from dataclasses import KW_ONLY, dataclass
+from typing import Any, Final
+
+from raftkv.client import ConfigError, Guard
+from raftkv.client.options import Duration, check_seconds
+from raftkv.recipes.support.names import check_count
+from raftkv.recipes.support.sync_async_checks import check_runs_when_called
+from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.recipes.workflows.saga.state import SagaState
+
+ATTEMPTS_MAX: Final = 1_000_000
+
+
+class StepRefused(Exception):
+    """Raised by an action that had no effect and should not be retried. The earlier steps are compensated."""
+
+
+class NeedsPerson(Exception):
+    """Raised by an action or compensation to make the saga stuck. `Saga.stuck()` then lists it for an operator."""
+
+
+class StepAttempt(Attempt):
+    """The argument of an action or a compensation.
+
+    The inherited `write` method queues writes to the cluster. They commit after the action or compensation has
+    returned, and only if the worker still owns the saga.
+
+    Attributes:
+        id: the UUID of this action or compensation. It stays the same across attempts.
+        action_id: the `id` of the step's action. A compensation uses it to identify the operation to undo.
+        saga_id: the id with which the saga was started.
+        data: the data with which the saga was started.
+        results: the return values of the completed actions, by step name.
+    """
+
+    def __init__(self, state: SagaState, guard: Guard) -> None:
+        """`state` is the saga's stored progress. `guard` is the condition that this worker still owns the saga."""
+        self.action_id = state.action_id
+        undoing = state.status == "compensating"
+        # A compensation derives its id from the id of the action, so the id is the same on every worker.
+        super().__init__(str(uuid.uuid5(uuid.UUID(self.action_id), "undo")) if undoing else self.action_id, guard)
+        self.saga_id = state.id
+        # Copy the values, because the step's function may mutate them. Without the copy, later attempts on this worker
+        # would see that mutation, while attempts on other workers would not.
+        self.data: Any = copy.deepcopy(state.data)
+        self.results: dict[str, Any] = copy.deepcopy(state.results)
+
+
+@dataclass(frozen=True, slots=True)
+class Step:
+    """One step of a saga. Its functions take a `StepAttempt`, and are async unless the blocking `Saga` is used."""
+
+    action: Callable[[StepAttempt], object]
+    """Performs the step. The return value must be JSON-serializable."""
+    compensate: Callable[[StepAttempt], object] | None = None
+    """Undoes the step; None if there is nothing to undo."""
+    _: KW_ONLY
+    name: str = ""
+    """Identifies the step in stored sagas. Defaults to the name of `action`."""
+    external: bool = False
+    """Whether the action has side effects besides the writes that it queues with `StepAttempt.write`. Such an action
+    may have taken effect even if all attempts failed, so the failed step is compensated too. If an external step fails
+    in this way and has no `compensate`, the saga gets stuck."""
+    attempts: int = 5
+    """The maximum number of attempts. If the action uses them up, the saga is compensated. If the compensation uses
+    them up, the saga gets stuck and waits for an operator."""
+    pause: Duration = 0.2
+    """The maximum backoff before the first retry, in seconds. It doubles with each retry, up to a minute."""
+
+    def __post_init__(self) -> None:
+        for field, function in (("action", self.action), ("compensate", self.compensate or self.action)):
+            check_runs_when_called(field, function)
+        check_count("attempts", self.attempts, ATTEMPTS_MAX)
+        object.__setattr__(self, "pause", check_seconds("pause", self.pause))
+        name = self.name or getattr(self.action, "__name__", "<lambda>")
+        if name == "<lambda>":
+            raise ConfigError("name", "the action has no name of its own, so the step needs one")
+        object.__setattr__(self, "name", name)

@@ -1,0 +1,1 @@
+"""Limits on what callers may use of a node."""

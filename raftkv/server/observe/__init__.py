@@ -1,0 +1,1 @@
+"""What a node records about itself: measures, recent activity and trace steps."""

@@ -1,0 +1,1 @@
+"""The node as a process: its limits, sockets, certificates and service manager."""

@@ -1,0 +1,265 @@
+"""Loads the TLS certificates for a node's client and peer ports, and opens connections to other nodes.
+
+The files are reloaded when they change. New connections use the new certificate, and existing connections are
+unaffected. If the new files are unusable, the previous ones stay in effect. For example, the files are briefly unusable
+when the certificate file has been replaced but the key file has not been replaced yet. A certificate that is not
+valid yet waits until it is.
+
+The setting `allow_plaintext` is for migrating a cluster to TLS. With it, a node also accepts plaintext connections, and
+connects in plaintext to nodes that have no TLS yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import Final, NamedTuple
+
+import structlog
+
+from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.opening import ServerTls
+from raftkv.rpc.tls import CERTIFICATE, NOT_TLS, PRIVATE_KEY, load_certificate, read_pem
+from raftkv.server.errors import ConfigError
+from raftkv.server.process.certificate_policy import CertificatePolicy
+from raftkv.server.settings.cipher_suites import openssl_ciphers
+from raftkv.server.settings.config import NodeConfig
+
+RELOAD_EVERY_S: Final = 1.0
+EXPIRY_WARNING_PERIOD: Final = timedelta(days=30)  # warnings start this long before a certificate expires
+EXPIRY_WARNING_INTERVAL_S: Final = 24 * 3600.0
+TLS_TIMEOUT_FACTOR: Final = 3
+"""Multiplies the connect timeout, because connecting with TLS takes three round trips instead of one."""
+_VERSIONS: Final = {"TLS1.2": ssl.TLSVersion.TLSv1_2, "TLS1.3": ssl.TLSVersion.TLSv1_3}
+
+
+class _Validity(NamedTuple):
+    start: datetime
+    end: datetime
+
+
+@dataclass(frozen=True, slots=True)
+class _Pems:
+    """The contents of the PEM files for one port."""
+
+    certificate: bytes
+    key: bytes
+    authorities: bytes  # the trusted CA certificates; empty if clients need no certificate
+
+
+class PortCertificates:
+    """The certificate and trusted CAs of one port.
+
+    They are loaded into two SSL contexts: `server_context` accepts connections, and `client_context` dials other nodes.
+    """
+
+    def __init__(self, config: NodeConfig, prefix: str) -> None:
+        """Load the port's files. `prefix` selects the settings: "" for the client port, "peer_" for the peer port.
+
+        Raises:
+            ConfigError: a file cannot be used.
+        """
+        self._config = config
+        self._is_for_peers = bool(prefix)
+        self._cert_setting, self._key_setting, self._ca_setting = (
+            f"{prefix}{name}_file" for name in ("cert", "key", "trusted_ca")
+        )
+        self._logged_errors: dict[str, str] = {}  # the latest one, by file
+        self._serves_until = datetime.min.replace(tzinfo=UTC)  # when the certificate in use expires, if it is valid
+        self._chain_warning = ""  # logged by `reload`, because logging is not set up yet
+        self.policy = CertificatePolicy(config, "peer" if prefix else "client")
+        self._next_expiry_warning_at = 0.0
+        self._build_contexts(self._read_files())
+
+    def reload(self) -> None:
+        """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread."""
+        log = structlog.get_logger()
+        cert_file = getattr(self._config, self._cert_setting)
+        self._try_reload(self._reload_pems, cert_file)
+        self._try_reload(self.policy.reload, self.policy.crl_file)  # a bad certificate must not delay a revocation
+        if self._chain_warning:
+            log.warning("certificate_chain_invalid", file=cert_file, detail=self._chain_warning)
+            self._chain_warning = ""
+        if time.monotonic() >= self._next_expiry_warning_at:
+            for setting, expires in self.expiries.items():
+                if expires - datetime.now(UTC) < EXPIRY_WARNING_PERIOD:
+                    self._next_expiry_warning_at = time.monotonic() + EXPIRY_WARNING_INTERVAL_S
+                    log.warning("certificate_expires", file=getattr(self._config, setting), at=expires.isoformat())
+
+    def _try_reload(self, reload: Callable[[], bool], file: str) -> None:
+        log = structlog.get_logger()
+        try:
+            if reload():
+                log.info("certificate_reloaded", file=file)
+            self._logged_errors.pop(file, None)
+        except ConfigError as error:
+            if str(error) != self._logged_errors.get(file):
+                self._logged_errors[file] = str(error)
+                log.error("certificate_unusable", reason=str(error), detail="the previous files remain in use")
+
+    def _reload_pems(self) -> bool:
+        if (pems := self._read_files()) == self._pems:
+            return False
+        self._build_contexts(pems)
+        return True
+
+    def _read_files(self) -> _Pems:
+        return _Pems(
+            self._read_pem_setting(self._cert_setting),
+            self._read_pem_setting(self._key_setting, PRIVATE_KEY),
+            self._read_pem_setting(self._ca_setting),
+        )
+
+    def _read_pem_setting(self, setting: str, pem_label: bytes = CERTIFICATE) -> bytes:
+        path = getattr(self._config, setting)
+        try:
+            return read_pem(path, pem_label) if path else b""
+        except ValueError as error:
+            raise ConfigError(setting, str(error)) from None
+
+    def _build_contexts(self, pems: _Pems) -> None:
+        now = datetime.now(UTC)
+        chain = _validities(self._cert_setting, pems.certificate)
+        # Only the first certificate must be unexpired. Clients may not need the others, such as a cross-signed root.
+        validities = {self._cert_setting: _Validity(max(each.start for each in chain), chain[0].end)}
+        if pems.authorities:  # during a CA rotation the file contains both CAs, and one valid CA is enough
+            starts, ends = zip(*_validities(self._ca_setting, pems.authorities), strict=True)
+            validities[self._ca_setting] = _Validity(min(starts), max(ends))
+        for setting, (start, end) in validities.items():
+            if end < now:
+                raise ConfigError(setting, f"the certificate expired on {end:%Y-%m-%d at %H:%M} UTC")
+            if now < start and now < self._serves_until:  # without a good one, take it: our clock may be slow
+                raise ConfigError(setting, f"the certificate is not valid before {start:%Y-%m-%d at %H:%M:%S} UTC")
+        server_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), pems)
+        # A proxy offers both protocols, and can forward gRPC only over HTTP/2 ("h2").
+        server_context.set_alpn_protocols(["h2"] if self._is_for_peers else ["h2", "http/1.1"])
+        if self.policy.crl_file:  # a session ticket lacks the client's intermediate CAs, which may be revoked
+            server_context.options |= ssl.OP_NO_TICKET
+            server_context.num_tickets = 0
+        client_context = self._configure_context(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), pems)
+        client_context.set_alpn_protocols(["h2"])
+        # With --join, this node connects to another node's client port and must verify its certificate. If no CA is
+        # configured for the client port, trust the system's CAs and the peer CAs.
+        if not pems.authorities:
+            client_context.load_default_certs()
+            if peer_authorities := self._read_pem_setting("peer_trusted_ca_file"):
+                _trust_authorities(client_context, "peer_trusted_ca_file", peer_authorities)
+        self.server_context, self.client_context, self._pems = server_context, client_context, pems
+        self._serves_until = chain[0].end if chain[0].start <= now else now
+        expiries = {setting: validity.end for setting, validity in validities.items()}
+        self.expiries = {**expiries, self._cert_setting: min(each.end for each in chain if each.end >= now)}
+        """The next certificate expiry date, by setting name."""
+        self._chain_warning = "; ".join(
+            f"certificate {number} is valid only from {start:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC"
+            for number, (start, end) in enumerate(chain, 1)
+            if not start <= now <= end
+        )
+        self._next_expiry_warning_at = 0.0
+
+    def _configure_context(self, context: ssl.SSLContext, pems: _Pems) -> ssl.SSLContext:
+        config = self._config
+        context.minimum_version = _VERSIONS[config.tls_min_version]
+        context.maximum_version = _VERSIONS[config.tls_max_version]
+        if ciphers := openssl_ciphers(config.cipher_suites):
+            try:
+                context.set_ciphers(ciphers)
+            except ssl.SSLError:
+                raise ConfigError("cipher_suites", "OpenSSL supports none of these suites") from None
+        elif config.cipher_suites:  # all of them belong to TLS 1.3
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.options |= ssl.OP_NO_RENEGOTIATION  # HTTP/2 forbids it
+        if pems.authorities:
+            context.verify_mode = ssl.CERT_REQUIRED
+            _trust_authorities(context, self._ca_setting, pems.authorities)
+        try:
+            load_certificate(context, pems.certificate, pems.key)
+        except OSError as error:
+            if getattr(error, "reason", "") in ("KEY_VALUES_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):
+                raise ConfigError(
+                    self._key_setting, f"this is not the key of {getattr(self._config, self._cert_setting)}"
+                ) from None
+            raise ConfigError(self._key_setting, f"OpenSSL cannot use it: {error}") from None
+        return context
+
+
+def _trust_authorities(context: ssl.SSLContext, setting: str, authorities: bytes) -> None:
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in etcd, trust an intermediate CA without its root
+    try:
+        context.load_verify_locations(cadata=authorities.decode("ascii", "ignore"))
+    except ssl.SSLError as error:
+        raise ConfigError(setting, f"OpenSSL cannot use it: {error}") from None
+
+
+def _validities(setting: str, pem: bytes) -> list[_Validity]:
+    from cryptography import x509  # imported lazily to save startup time and memory on nodes without TLS
+
+    try:
+        certificates = x509.load_pem_x509_certificates(pem)
+        return [_Validity(each.not_valid_before_utc, each.not_valid_after_utc) for each in certificates]
+    except (ValueError, x509.InvalidVersion):
+        raise ConfigError(setting, "the file contains a damaged or truncated certificate") from None
+
+
+class NodeTls:
+    """The TLS configuration of the client and peer ports. A port without a certificate uses plaintext."""
+
+    def __init__(self, config: NodeConfig) -> None:
+        """
+        Raises:
+            ConfigError: a file cannot be used.
+        """
+        self._config = config
+        self._client_certificates = PortCertificates(config, prefix="") if config.cert_file else None
+        self._peer_certificates = PortCertificates(config, prefix="peer_") if config.peer_cert_file else None
+        self.ports = [port for port in (self._client_certificates, self._peer_certificates) if port is not None]
+        """The certificates of each port that uses TLS."""
+        # The TLS settings for accepting connections on each port; None for a plaintext port.
+        self.client_port = self._server_tls(self._client_certificates)
+        self.peer_port = self._server_tls(self._peer_certificates)
+
+    def _server_tls(self, port: PortCertificates | None) -> ServerTls | None:
+        if port is None:
+            return None
+        return ServerTls(lambda: port.server_context, self._config.allow_plaintext, port.policy.objection)
+
+    async def reload_periodically(self) -> None:
+        """Reload changed files and warn of expiring certificates, until cancelled."""
+        while self.ports:
+            for port in self.ports:
+                await asyncio.to_thread(port.reload)
+            await asyncio.sleep(RELOAD_EVERY_S)
+
+    async def dial_peer(self, address: str, timeout_s: float) -> Connection:
+        """Connect to another node's peer port. Raise OSError on failure."""
+        return await self._dial(self._peer_certificates, address, timeout_s)
+
+    async def dial_client_port(self, address: str, timeout_s: float) -> Connection:
+        """Connect to another node's client port, using TLS if our own client port does. Raise OSError on failure."""
+        return await self._dial(self._client_certificates, address, timeout_s)
+
+    async def _dial(self, port: PortCertificates | None, address: str, timeout_s: float) -> Connection:
+        if port is not None:
+            try:
+                connection = await dial(address, timeout_s * TLS_TIMEOUT_FACTOR, tls=port.client_context)
+            except OSError as error:
+                # Fall back to plaintext only if the remote node has no TLS at all. Falling back after every TLS error
+                # would hide a bad certificate until `allow_plaintext` is turned off.
+                if not (self._config.allow_plaintext and _remote_lacks_tls(error)):
+                    raise
+            else:
+                # A revoked node must not receive data either. Only the peer CRL is about the certificates of nodes.
+                ssl_object = connection.ssl_object if port is self._peer_certificates else None
+                if ssl_object is not None and (revocation := port.policy.revocation(ssl_object)):
+                    connection.abort(revocation)
+                    raise ConnectionError(f"its certificate was rejected: {revocation}")
+                return connection
+        return await dial(address, timeout_s)
+
+
+def _remote_lacks_tls(error: OSError) -> bool:
+    """Return whether the remote side responded to the handshake with non-TLS data or closed the connection."""
+    return isinstance(error, ConnectionResetError) or getattr(error, "reason", "") in NOT_TLS

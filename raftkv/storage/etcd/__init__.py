@@ -1,0 +1,1 @@
+"""etcd's files: its snapshots and its data directory."""

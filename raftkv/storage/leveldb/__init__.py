@@ -1,0 +1,1 @@
+"""LevelDB: its binding, options and files."""

@@ -1,0 +1,322 @@
+"""`Engine`, a LevelDB wrapper that enables paranoid checks, raises specific errors, and stops after a failed write.
+
+A failed write *poisons* the engine: nothing more is written, and the LevelDB handle is never closed. The engine raises
+a `NodeFatal` error, and the process must then exit without using or closing the database.
+
+Poisoning is needed because LevelDB itself refuses further writes only after a failed sync. After a failed append to its
+log file, it continues with a wrong file offset. Later writes appear to succeed, but are lost on the next open.
+
+One thread writes. Closing while another thread still uses the handle crashes the interpreter, so call `close` only
+after joining the writing thread.
+
+In the names of errors, such as `StoreMissing`, a *store* is a database.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import os
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftkv.storage.errors import (
+    DAMAGED_STORE_ADVICE,
+    NodeFatal,
+    StoreDamaged,
+    StoreForeign,
+    StoreLocked,
+    StoreMissing,
+    SyncFailed,
+    WriteFailed,
+)
+from raftkv.storage.leveldb.binding import leveldb
+
+AFTER_EVERY_KEY = b"\xff" * 256
+"""Sorts after every key, because no key begins with this many 0xff bytes."""
+
+# Directories that are open in this process.
+_open_paths: set[Path] = set()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EngineOptions:
+    """Settings for one LevelDB.
+
+    Memory limits are low, because a node has two databases (the Raft log and the state machine's), and a developer may
+    run five nodes on one machine.
+
+    LevelDB collects new records in an in-memory *memtable*. A full memtable is written to a sorted file, a *table*.
+    """
+
+    write_buffer_bytes: int = 4 << 20
+    """Size at which a memtable is full. LevelDB holds up to two memtables. 4 MiB is LevelDB's default."""
+    cache_bytes: int = 2 << 20
+    """Size of LevelDB's cache of uncompressed blocks. It excludes the operating system's page cache."""
+    open_files_max: int = 64
+    """How many tables may be open. Each takes a descriptor, and memory for its index and its Bloom filter."""
+    block_bytes: int = 4 << 10
+    """Size of a table's blocks. LevelDB writes a block with one call, and reads and verifies it as a whole."""
+    compression: str | None = "snappy"  # None disables compression
+    bloom_filter_bits: int = 0
+    """Bits per key; 0 means no filter."""
+
+
+class Engine:
+    """A LevelDB handle that permanently rejects writes after the first failed write."""
+
+    def __init__(self, path: Path, handle: leveldb.DB) -> None:
+        self.path = path
+        self.handle = handle
+        self._failure: NodeFatal | None = None  # the error of the first failed write
+        _open_paths.add(path.resolve())
+        self.get = handle.get  # bound directly, to save a function call on every read
+
+    @classmethod
+    def open(cls, path: Path, options: EngineOptions, *, create: bool) -> Engine:
+        """Open the LevelDB in the directory `path`.
+
+        Args:
+            path: the database's directory.
+            options: limits and formats of the database.
+            create: create a new database if there is none.
+        Raises:
+            StoreMissing: there is no LevelDB, and `create` is false.
+            StoreLocked: the database is open in another process, or already in this one.
+            StoreDamaged: LevelDB cannot open the database.
+            StoreForeign: the path is not a directory, or the database belongs to another program.
+        """
+        if path.exists() and not path.is_dir():
+            raise StoreForeign(path, "is not a directory", "point --data-dir at the node's own directory")
+        # Detect a second open in this process before LevelDB does. LevelDB would open the lock file again and close it.
+        # Closing any descriptor of a file releases the process's POSIX lock, so the first handle would lose its lock.
+        if path.resolve() in _open_paths:
+            raise StoreLocked(path, "already open in this process", "close it first")
+        # LevelDB creates the directory and a lock file even if told not to create a database, so check first.
+        if not (path / "CURRENT").exists():
+            if any(_database_files(path)):
+                fault = "the file is missing, but other database files exist"
+                raise StoreDamaged(path / "CURRENT", fault, DAMAGED_STORE_ADVICE)
+            if not create:
+                advice = "check --data-dir; to start a new node, use --initial-cluster-state new"
+                raise StoreMissing(path, "no store here", advice)
+        try:
+            path.mkdir(parents=True, exist_ok=True)
+            handle = leveldb.DB(
+                str(path),
+                create_if_missing=create,
+                paranoid_checks=True,
+                write_buffer_size=options.write_buffer_bytes,
+                lru_cache_size=options.cache_bytes,
+                max_open_files=options.open_files_max,
+                block_size=options.block_bytes,
+                compression=options.compression,
+                bloom_filter_bits=options.bloom_filter_bits,
+            )
+        except (leveldb.Error, OSError) as error:
+            raise _explain_open_failure(path, error) from error
+        return cls(path, handle)
+
+    def iterate(self, start: bytes, stop: bytes | None, *, fill_cache: bool = True) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate over the records in [start, stop), verifying block checksums."""
+        return verified_records(self.handle, start, stop, fill_cache=fill_cache)
+
+    def iterate_back(self, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Iterate backwards over the records before `stop`, verifying block checksums."""
+        return verified_records(self.handle, b"", stop, reverse=True, fill_cache=False)
+
+    def view(self) -> leveldb.Snapshot:
+        """Return a LevelDB snapshot: the database as it is now. While it is open, replaced records stay on disk."""
+        return self.handle.snapshot()
+
+    def batch(self, *, sync: bool) -> leveldb.WriteBatch:
+        """Return a new write batch. With `sync`, writing the batch also syncs it. Pass the same `sync` to `write`."""
+        if self._failure is not None:
+            raise self._failure
+        return self.handle.write_batch(sync=sync)
+
+    def write(self, batch: leveldb.WriteBatch, *, sync: bool) -> None:
+        """Write a batch; with `sync` it is durable on return.
+
+        Raises:
+            SyncFailed, WriteFailed: the write failed. The engine is poisoned, and every later write raises this error.
+        """
+        if self._failure is not None:
+            raise self._failure
+        try:
+            batch.write()
+        except BaseException as error:
+            raise self.poison(error, sync=sync) from error
+
+    def poison(self, error: BaseException, *, sync: bool) -> NodeFatal:
+        """Reject all further writes because of `error`, and return the exception to raise.
+
+        The exception is `SyncFailed` if the failed operation included a `sync`, and `WriteFailed` otherwise.
+        """
+        if self._failure is None:
+            error_type = SyncFailed if sync else WriteFailed
+            operation = "synced write" if sync else "write"
+            self._failure = error_type(
+                f"{self.path}: {operation} failed: {error_text(error)}; the node stops because "
+                "further writes could be lost; check whether the disk is full or failing, then restart the node"
+            )
+            # Leak the handle on purpose. Freeing it, even at exit, would close the database and flush its buffers.
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.handle))
+        return self._failure
+
+    def raise_if_poisoned(self) -> None:
+        """Raise the error of the first failed write, if there was one.
+
+        Raises:
+            NodeFatal: a write has failed.
+        """
+        if self._failure is not None:
+            raise self._failure
+
+    @property
+    def poisoned(self) -> bool:
+        """Whether a write has failed."""
+        return self._failure is not None
+
+    @property
+    def closed(self) -> bool:
+        """Whether the handle was closed."""
+        return bool(self.handle.closed)
+
+    def compact(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
+        """Let LevelDB merge the tables of [start, stop] and drop deleted records. Blocks only the calling thread."""
+        if self._failure is not None:
+            raise self._failure
+        try:
+            self.handle.compact_range(start=start, stop=stop)
+        except BaseException as error:
+            raise self.poison(error, sync=False) from error
+
+    def rewrite(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
+        """Compact a range like `compact`, but also rewrite the tables of the last level, which LevelDB would skip.
+
+        Args:
+            start, stop: the range. This method appends a zero byte to each bound and deletes the resulting keys, so
+                those two keys must be unused.
+        """
+        # Write the memtable to a table. Every compaction does that first, even for a tiny range like this one.
+        self.compact(stop, stop + b"\0")
+        # LevelDB rewrites a table only if it overlaps a table that is merged down from the level above. So write a
+        # tombstone at each end of the range. The two tombstones form a new table that spans the whole range. Merging
+        # that table down rewrites the range on every level.
+        boundary_tombstones = self.batch(sync=False)
+        boundary_tombstones.delete(start + b"\0")
+        boundary_tombstones.delete(stop + b"\0")
+        self.write(boundary_tombstones, sync=False)
+        self.compact(start, stop + b"\0")
+
+    def size_between(self, start: bytes, stop: bytes) -> int:
+        """Return the approximate size of a key range in the table files, in bytes, including deleted records."""
+        return int(self.handle.approximate_size(start, stop))
+
+    def tables(self) -> set[int]:
+        """Return the file numbers of the current tables. The newest records may not be in any table yet."""
+        table_listing = self.handle.get_property(b"leveldb.sstables") or b""
+        return {int(number) for number in re.findall(rb"^ (\d+):\d+\[", table_listing, re.MULTILINE)}
+
+    def size_bytes(self) -> int:
+        """Return the total size of the database's files."""
+        total = 0
+        for file in list(os.scandir(self.path)):
+            try:
+                total += file.stat().st_size
+            except FileNotFoundError:  # LevelDB's own thread removes merged tables
+                continue
+        return total
+
+    def close(self) -> None:
+        """Close the handle; does nothing after a failed write. No other thread may be using it."""
+        if self._failure is None:
+            self.handle.close()
+            _open_paths.discard(self.path.resolve())
+
+
+def verified_records(
+    source: leveldb.DB | leveldb.Snapshot, start: bytes, stop: bytes | None, *, reverse: bool = False, fill_cache: bool
+) -> Iterator[tuple[bytes, bytes]]:
+    """Iterate over the records in [start, stop) as they are at this call. A damaged block raises `leveldb.Error`.
+
+    plyvel's ordinary iterator will not do: if no readable record follows a damaged block, it ends without an error.
+    """
+    cursor = source.raw_iterator(verify_checksums=True, fill_cache=fill_cache)
+    return _backwards(cursor, start, stop) if reverse else _forwards(cursor, start, stop)
+
+
+def _forwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    cursor.seek(start)
+    while cursor.valid():
+        key = cursor.key()
+        if stop is not None and key >= stop:
+            return
+        yield key, cursor.value()
+        cursor.next()
+
+
+def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    if stop is not None:
+        cursor.seek(stop)
+    if cursor.valid():
+        cursor.prev()
+    else:
+        cursor.seek_to_last()
+    while cursor.valid() and (key := cursor.key()) >= start:
+        yield key, cursor.value()
+        cursor.prev()
+
+
+def is_locked(path: Path) -> bool:
+    """Return whether the LevelDB in `path` is open in any process. If so, its files must not be changed."""
+    # Check this process first: opening and closing the lock file would release this process's lock.
+    if path.resolve() in _open_paths:
+        return True
+    try:
+        with (path / "LOCK").open("r+b") as file:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except FileNotFoundError:
+        return False
+    except OSError:
+        return True
+    return False
+
+
+def error_text(error: BaseException) -> str:
+    """Return an error's message as a string. The LevelDB binding, plyvel, provides messages as bytes."""
+    if isinstance(error, leveldb.Error) and error.args and isinstance(error.args[0], bytes):
+        return error.args[0].decode("utf-8", "replace")
+    return str(error) or type(error).__name__
+
+
+def _database_files(path: Path) -> Iterator[Path]:
+    """Yield the files that show that `path` has held a database: tables, manifests, and logs that are not empty."""
+    for file in path.iterdir() if path.is_dir() else ():
+        is_log = re.fullmatch(r"\d+\.log", file.name)
+        if re.fullmatch(r"\d+\.(ldb|sst)|MANIFEST-\d+", file.name) or (is_log and file.stat().st_size > 0):
+            yield file
+
+
+def _explain_open_failure(path: Path, error: Exception) -> Exception:
+    text = error_text(error)
+    if "LOCK" in text and ("already held" in text or "temporarily unavailable" in text):
+        return StoreLocked(path, "open in another process", "stop that process, or give this node its own --data-dir")
+    if isinstance(error, leveldb.CorruptionError):
+        return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
+    if "does not match existing comparator" in text or "exists (error_if_exists is true)" in text:
+        return StoreForeign(path, text, "point --data-dir at the node's own directory")
+    if "No space left" in text:
+        return StoreDamaged(path, text, "free some space on this disk and start the node again")
+    if "Permission denied" in text or "Read-only" in text:
+        return StoreDamaged(path, text, "give the node's user read and write access to this directory")
+    return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
+
+
+def _file_named_in(path: Path, text: str) -> Path:
+    """Return the file that LevelDB's message names, or the database's directory."""
+    match = re.search(r"(\d{6,}\.(?:log|ldb|sst)|MANIFEST-\d+|CURRENT)", text)
+    return path / match.group(1) if match else path
