@@ -25,7 +25,6 @@ from typing import Any
 from common import Report, cpu_s, kinds, make_parser, summary
 
 sys.path.append(str(Path(__file__).parents[1]))
-from tests.compat.clusters import Cluster, running_cluster, until
 from tests.compat.kubernetes import (
     CONFIG_MAPS,
     FAILURES,
@@ -35,6 +34,7 @@ from tests.compat.kubernetes import (
     Refused,
     running_apiserver,
 )
+from tests.support.clusters import Cluster, running_cluster, until
 
 DATA = {"text": "x" * 1000}
 CONFLICT = 409

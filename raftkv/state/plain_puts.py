@@ -6,7 +6,7 @@ command on its general path, and then calls `apply_plain_puts` again.
 Nodes of different versions may treat different commands as plain, so both paths must have byte-identical effects. The
 two paths must produce the same store writes, results and client sessions, and report the same sessions as used.
 Replicas compare a rolling hash of their changes, so both paths must also append the same bytes, in the same order, to
-`Overlay.hash_input`. tests/unit/state/test_state_plain_puts.py checks all this.
+`Overlay.hash_input`. tests/unit/state/test_plain_puts.py checks all this.
 
 Function calls would dominate the cost of a put. Therefore this module is a single loop over local variables, and
 inlines the logic of two classes:

@@ -11,7 +11,7 @@ from typing import Any
 
 from playwright.sync_api import Page
 
-from tests.integration.terminal import Terminal
+from tests.support.terminal import Terminal
 
 CHROMIUM_FLAGS = [
     "--disable-gpu",

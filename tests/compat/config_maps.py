@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.compat.clusters import until
 from tests.compat.kubernetes import CONFIG_MAPS, FAILURES, PATIENCE_S, Api, Refused, eventually, version
+from tests.support.clusters import until
 
 WRITERS = 3
 PAUSE_S = 0.1

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, running_cluster
+from tests.support.clusters import Cluster, Etcdctl, running_cluster
 
 
 @pytest.fixture(scope="session", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])

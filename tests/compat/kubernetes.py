@@ -13,9 +13,9 @@ from typing import Any
 from raftkv.local.certificates import NODE_NAME, CertificateFiles
 from raftkv.local.layout import TLS_FOLDER, Layout
 from raftkv.local.supervisor import NODE_COMMAND
-from tests.compat.clusters import ETCD_TLS_COMMAND, until
 from tests.compat.servers import running_server
-from tests.ports import own_port
+from tests.support.clusters import ETCD_TLS_COMMAND, until
+from tests.support.ports import own_port
 
 # With the interval that kubeadm sets.
 STORE_COMMANDS = {

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
-from tests.compat.clusters import Cluster, Etcdctl, until
-from tests.ports import own_port
+from tests.support.clusters import Cluster, Etcdctl, until
+from tests.support.ports import own_port
 
 
 def etcdctl_with_tls(layout: Layout, endpoints: Sequence[str]) -> Etcdctl:

@@ -16,8 +16,8 @@ from typing import Any
 import psutil
 
 from raftkv.local.ports import reserve_free
-from tests.compat.clusters import get_json
 from tests.compat.installed import installed
+from tests.support.clusters import get_json
 
 # PostgreSQL refuses to run as root.
 AS_OWNER: dict[str, Any] = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.geteuid() == 0 else {}

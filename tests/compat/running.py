@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import IO
 
-from tests.compat.clusters import Cluster, etcdctl_environment
+from tests.support.clusters import Cluster, etcdctl_environment
 
 
 class Running:

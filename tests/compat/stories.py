@@ -9,8 +9,8 @@ import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from tests.compat.clusters import Cluster
 from tests.compat.installed import installed
+from tests.support.clusters import Cluster
 
 PROGRAMS = Path(__file__).parent / "clients"
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import aetcd
 import pytest
 
-from tests.compat.clusters import Cluster, until
+from tests.support.clusters import Cluster, until
 
 pytestmark = pytest.mark.integration
 

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftkv._pb import auth_pb2, cluster_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, watch_pb2
 from tests.compat.answers import Side
-from tests.compat.clusters import running_cluster
+from tests.support.clusters import running_cluster
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

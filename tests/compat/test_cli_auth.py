@@ -13,8 +13,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import run
-from tests.compat.clusters import Cluster, Etcdctl
 from tests.compat.users import PASSWORD, add_user, cluster_with_auth
+from tests.support.clusters import Cluster, Etcdctl
 
 pytestmark = pytest.mark.integration
 

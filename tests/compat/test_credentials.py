@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, running_cluster, until
 from tests.compat.stories import tell, telling
+from tests.support.clusters import Cluster, Etcdctl, running_cluster, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 

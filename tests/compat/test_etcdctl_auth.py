@@ -11,10 +11,10 @@ import aetcd
 import pytest
 
 from raftkv.local.certificates import Authority
-from tests.compat.clusters import Etcdctl, running_cluster, until
 from tests.compat.logins import DENIED, NO_USER
 from tests.compat.running import running
-from tests.integration.test_joining import Spare
+from tests.integration.members.test_joining import Spare
+from tests.support.clusters import Etcdctl, running_cluster, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, until
+from tests.support.clusters import Cluster, Etcdctl, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, put_surely, until
 from tests.compat.running import Running, running
 from tests.compat.test_etcdctl_lease import grant
+from tests.support.clusters import Cluster, Etcdctl, put_surely, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

@@ -8,7 +8,7 @@ import json
 import pytest
 
 from raftkv._pb import kv_pb2
-from tests.compat.clusters import Etcdctl
+from tests.support.clusters import Etcdctl
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

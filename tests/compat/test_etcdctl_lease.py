@@ -10,8 +10,8 @@ from click.testing import CliRunner
 
 from raftkv import Client
 from raftkv.cli import cli
-from tests.compat.clusters import Cluster, Etcdctl, until
 from tests.compat.running import running
+from tests.support.clusters import Cluster, Etcdctl, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, put_surely, running_cluster, until
 from tests.compat.running import running
+from tests.support.clusters import Cluster, Etcdctl, put_surely, running_cluster, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

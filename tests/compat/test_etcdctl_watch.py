@@ -13,8 +13,8 @@ import pytest
 from raftkv._pb import election_pb2 as election
 from raftkv._pb import lease_pb2 as lease
 from raftkv._pb import lock_pb2 as lock
-from tests.compat.clusters import Cluster, Etcdctl
 from tests.compat.running import running
+from tests.support.clusters import Cluster, Etcdctl
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 

@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from tests.compat.clusters import until
 from tests.compat.gateway import ask, b64, opened, post, result
+from tests.support.clusters import until
 
 pytestmark = pytest.mark.integration
 

@@ -12,8 +12,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, running_cluster
 from tests.compat.stories import tell, telling
+from tests.support.clusters import Cluster, Etcdctl, running_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 

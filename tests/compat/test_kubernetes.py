@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, running_cluster
 from tests.compat.config_maps import running_traffic
 from tests.compat.kubernetes import (
     CONFIG_MAPS,
@@ -22,6 +21,7 @@ from tests.compat.kubernetes import (
     version,
 )
 from tests.compat.moving import etcdctl_with_tls, move
+from tests.support.clusters import Cluster, Etcdctl, running_cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 

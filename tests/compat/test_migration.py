@@ -14,9 +14,9 @@ from raftkv import Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
-from tests.compat.clusters import Etcdctl, get_json, until
-from tests.ports import own_port
-from tests.unit.state.state_driver import Driver
+from tests.support.clusters import Etcdctl, get_json, until
+from tests.support.ports import own_port
+from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import write_backup
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.clusters import Cluster, running_cluster, until
 from tests.compat.patroni import Server, query, running_servers, writing
+from tests.support.clusters import Cluster, running_cluster, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 

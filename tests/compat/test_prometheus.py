@@ -17,7 +17,7 @@ import yaml
 
 import raftkv
 from raftkv.local.ports import reserve_free
-from tests.compat.clusters import get_json, running_cluster, until
+from tests.support.clusters import get_json, running_cluster, until
 
 pytestmark = pytest.mark.system
 

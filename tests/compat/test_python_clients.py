@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compat.clusters import Cluster
 from tests.compat.stories import tell, tell_while_leaders_die
+from tests.support.clusters import Cluster
 
 pytestmark = pytest.mark.integration
 

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from raftkv._pb import kv_pb2, watch_pb2
-from tests.compat.clusters import Cluster, until
+from tests.support.clusters import Cluster, until
 
 pytestmark = pytest.mark.integration
 

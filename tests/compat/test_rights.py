@@ -18,8 +18,8 @@ from google.protobuf.message_factory import GetMessageClass
 from raftkv._pb import session_pb2
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
-from tests.compat.clusters import ETCD_COMMAND
 from tests.compat.logins import BAD_TOKEN, DENIED, METHODS, NO_USER, OK, Login, under
+from tests.support.clusters import ETCD_COMMAND
 
 pytestmark = pytest.mark.integration
 

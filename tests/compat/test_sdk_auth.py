@@ -23,8 +23,8 @@ from raftkv.client import (
     Unauthenticated,
     User,
 )
-from tests.compat.clusters import Cluster
 from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
+from tests.support.clusters import Cluster
 
 pytestmark = pytest.mark.integration
 

@@ -7,9 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.compat.clusters import Cluster
 from tests.compat.installed import ROOT, installed
 from tests.compat.stories import tell, tell_while_leaders_die
+from tests.support.clusters import Cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from tests.compat.clusters import Cluster, Etcdctl, get_json, until
 from tests.compat.servers import running_server
-from tests.ports import own_port
+from tests.support.clusters import Cluster, Etcdctl, get_json, until
+from tests.support.ports import own_port
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 

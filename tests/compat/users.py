@@ -9,7 +9,7 @@ from pathlib import Path
 from raftkv.client import Client
 from raftkv.local import LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
-from tests.compat.clusters import ETCD_COMMAND, Cluster
+from tests.support.clusters import ETCD_COMMAND, Cluster
 
 PASSWORD = "s3cret:/@ä#'x"  # of all users; with characters that mean something in a URL or a shell
 ROOT = {"user": "root", "password": PASSWORD}

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.operated import Site
-from tests.integration.released import FIRST, LAST, Release, unpack
-from tests.integration.terminal import Terminal
+from tests.support.operated import Site
+from tests.support.released import FIRST, LAST, Release, unpack
+from tests.support.terminal import Terminal
 
 
 @pytest.fixture(scope="session")

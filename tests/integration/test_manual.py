@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_row
+from tests.support.ports import free_row
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 

@@ -18,7 +18,7 @@ import pytest
 
 from raftkv._pb import cluster_pb2, kv_pb2, maintenance_pb2
 from raftkv.client import AsyncClient, Timeout
-from tests.ports import own_port
+from tests.support.ports import own_port
 
 Script = Callable[[str, Any, Any], Awaitable[Any]]
 

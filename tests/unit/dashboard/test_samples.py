@@ -17,7 +17,7 @@ from raftkv.server.errors import TooManyRequests
 from raftkv.server.samples import keys, leases, locks, service
 from raftkv.server.samples.sampler import READ_BYTES_MAX
 from raftkv.state.rights import ALL_KEYS
-from tests.unit.state.state_driver import Driver
+from tests.unit.state.driver import Driver
 
 
 class View:

@@ -30,7 +30,7 @@ from raftkv.local.errors import ClusterUnreachable
 from raftkv.local.layout import LOCK_FILE, UPGRADE_LOCK_FILE, Layout, nodes_from_port
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import remove_cluster, take_lock
-from tests.ports import free_row
+from tests.support.ports import free_row
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 

@@ -1,4 +1,4 @@
-"""The rules of `recover` that tests/unit/server/test_recover.py does not reach with files."""
+"""The rules of `recover` that tests/unit/server/recovery/test_recover.py does not reach with files."""
 
 from __future__ import annotations
 

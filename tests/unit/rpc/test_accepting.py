@@ -16,7 +16,7 @@ from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.server import Server
-from tests.ports import own_port
+from tests.support.ports import own_port
 from tests.unit.rpc.test_rpc import ECHO, connected, echo
 
 HEALTH = "/test.Health/Check"

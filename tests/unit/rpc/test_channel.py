@@ -16,7 +16,7 @@ from raftkv.rpc import dialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
-from tests.ports import own_port
+from tests.support.ports import own_port
 
 LIMITS = Limits(message_bytes_max=1 << 30)
 

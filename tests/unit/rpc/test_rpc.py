@@ -16,7 +16,7 @@ from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Handler, Server
-from tests.ports import own_port
+from tests.support.ports import own_port
 
 ECHO = "/test.Echo/Echo"
 

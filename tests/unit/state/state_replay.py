@@ -13,8 +13,8 @@ from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.state.commands import decode_batch, encode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
-from tests.unit.state.state_driver import group
-from tests.unit.state.state_ops import Chooser, Ops
+from tests.unit.state.driver import group
+from tests.unit.state.ops import Chooser, Ops
 
 ENTRIES = 200
 

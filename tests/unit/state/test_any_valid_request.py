@@ -20,7 +20,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refused
 from raftkv.state.store import MemoryStore
 from raftkv.state.validate import InvalidRequest
-from tests.unit.state.state_driver import group
+from tests.unit.state.driver import group
 
 NUMBERS = (0, 1, 2, -1, 1 << 31, 1 << 62, (1 << 63) - 1, -(1 << 63))
 BYTES = (b"\0", b"a", b"a/", b"a0", b"a/b", b"b", b"\xff", b"\xff\xff")

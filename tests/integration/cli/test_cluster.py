@@ -1,0 +1,145 @@
+"""`raftkv cluster`, as a person uses it: from several terminals, with real nodes."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.terminal import Terminal, wait_gone
+
+# More than twenty commands in a test, each a process: on a busy machine the start of one takes seconds.
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+
+def test_a_detached_cluster_is_used_disturbed_and_ended_from_other_terminals(terminal: Terminal) -> None:
+    shown = terminal.run("cluster", "up", "--nodes", "3", "--base-port", "0", "--detach")
+    assert "export RAFTKV_ENDPOINTS=127.0.0.1:" in shown
+    assert "already running" in terminal.run("cluster", "up", code=1)
+    pids = terminal.pids()
+    assert len(pids) == 3
+    # Client commands find the running cluster by themselves.
+    assert terminal.run("put", "greeting", "hello") == "OK\n"
+    assert terminal.run("get", "greeting") == "greeting\nhello\n"
+    assert terminal.run("put", "from-stdin", stdin="a\nb") == "OK\n"
+    assert terminal.run("get", "from-stdin", "--print-value-only") == "a\nb\n"
+    terminal.one_with("leader")
+    leader = terminal.run("cluster", "kill", "leader").removeprefix("killed ").strip()
+    assert "became_leader" in terminal.run("cluster", "logs", leader, "-n", "500")
+    assert "SIGKILL" in terminal.run("cluster", "status")
+    assert terminal.run("get", "greeting") == "greeting\nhello\n"
+    assert "no such node" in terminal.run("cluster", "pause", "n9", code=1)
+    assert terminal.run("cluster", "restart", leader) == f"restarted {leader}\n"
+    follower = terminal.one_with("follower")
+    assert terminal.run("cluster", "pause", follower) == f"paused {follower}\n"
+    assert next(row["process"] for row in terminal.rows() if row["name"] == follower) == "paused"
+    assert terminal.run("cluster", "resume", follower) == f"resumed {follower}\n"
+    assert terminal.run("cluster", "stop", follower) == f"stopped {follower}\n"
+    assert "not running" in terminal.run("cluster", "kill", follower, code=1)
+    pids = terminal.pids()
+    assert "the data stays in" in terminal.run("cluster", "down")
+    wait_gone(pids)
+    assert "no cluster is running" in terminal.run("cluster", "status", code=1)
+    terminal.run("cluster", "up", "--detach")
+    assert terminal.run("get", "greeting") == "greeting\nhello\n"
+    terminal.run("cluster", "down", "--remove")
+    assert not terminal.directory.exists()
+
+
+def test_the_commands_in_messages_work_as_they_are(terminal: Terminal, tmp_path: Path) -> None:
+    elsewhere = tmp_path / "my cluster"
+    shown = terminal.run("cluster", "up", "-n", "1", "--base-port", "0", "--dir", str(elsewhere), "--detach")
+    (down,) = re.findall(r"`raftkv (.*)` stops it", shown)
+    (client,) = re.findall(r"export RAFTKV_ENDPOINTS=(\S+)", shown)
+    (member,) = json.loads(terminal.run("--endpoints", client, "member", "list", "-o", "json"))["members"]
+    peer = member["peerURLs"][0].removeprefix("http://")
+    wrong_port = terminal.run("--endpoints", peer, "put", "a", "b", code=1)
+    assert f"this port is for other nodes, clients use {client}" in wrong_port
+    terminal.run(*shlex.split(down), "--remove")
+    assert not elsewhere.exists()
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
+def test_nothing_is_left_however_the_foreground_ends(terminal: Terminal, number: signal.Signals, code: int) -> None:
+    with terminal.start("cluster", "up", "-n", "3", "--base-port", "0") as launcher:
+        try:
+            assert launcher.stdout is not None
+            for line in launcher.stdout:
+                if line.startswith("n3"):
+                    break
+            pids = terminal.pids()
+            assert len(pids) == 3
+            terminal.run("cluster", "pause", "n2")
+            launcher.send_signal(number)
+            assert launcher.wait(60) == code
+            wait_gone(pids)
+            assert launcher.stderr is not None
+            assert "Traceback" not in launcher.stderr.read()
+        finally:
+            launcher.kill()
+            launcher.communicate()
+    # The directory can be used again.
+    terminal.run("cluster", "up", "--detach")
+    terminal.run("cluster", "down", "--remove")
+
+
+def test_the_nodes_stop_in_order_when_the_terminal_is_gone(terminal: Terminal) -> None:
+    with terminal.start("cluster", "up", "-n", "1", "--base-port", "0") as launcher:
+        try:
+            assert launcher.stdout is not None
+            assert launcher.stderr is not None
+            for line in launcher.stdout:
+                if line.startswith("n1"):
+                    break
+            launcher.stdout.close()
+            launcher.stderr.close()
+            launcher.send_signal(signal.SIGHUP)
+            launcher.wait(60)
+        finally:
+            launcher.kill()
+    assert "node_stopped" in terminal.run("cluster", "logs", "n1")
+
+
+def test_a_taken_port_is_named(terminal: Terminal) -> None:
+    import socket
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+        for detach in ([], ["--detach"]):
+            error = terminal.run("cluster", "up", "-n", "1", "--base-port", str(port), *detach, code=1)
+            assert f"port {port} on 127.0.0.1 (n1, clients) is already in use" in error
+            assert error.splitlines()[-1].startswith("Error: ")
+
+
+def test_the_demo_loses_nothing_and_leaves_nothing(terminal: Terminal, tmp_path: Path) -> None:
+    (tmp_path / "tmp").mkdir()
+    terminal.environment["TMPDIR"] = str(tmp_path / "tmp")
+    shown = terminal.run("demo", "--nodes", "3", "--kills", "1")
+    assert "SIGKILL to n" in shown
+    assert "ms without a write" in shown
+    assert "acknowledged writes found" in shown
+    assert "leads" in shown
+    assert not list((tmp_path / "tmp").glob("raftkv-*/"))
+
+
+def test_the_demo_ends_clean_on_ctrl_c(terminal: Terminal, tmp_path: Path) -> None:
+    (tmp_path / "tmp").mkdir()
+    terminal.environment["TMPDIR"] = str(tmp_path / "tmp")
+    with terminal.start("demo", "--nodes", "3") as demo:
+        try:
+            assert demo.stdout is not None
+            for line in demo.stdout:
+                if line.startswith("Load:"):
+                    break
+            demo.send_signal(signal.SIGINT)
+            _, error = demo.communicate(timeout=60)
+            assert demo.returncode == 130
+            assert "all nodes were shut down" in error
+            assert "Traceback" not in error
+            assert not list((tmp_path / "tmp").glob("raftkv-*/"))
+        finally:
+            demo.kill()

@@ -1,0 +1,240 @@
+"""`raftkv` in scripts: unset variables, empty pipes, backups that go elsewhere than into a file, writes in doubt."""
+
+from __future__ import annotations
+
+import os
+import pty
+import resource
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.local import LocalCluster
+from tests.support.answer_lost import AnswerLost
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+RAFTKV = [sys.executable, "-m", "raftkv"]
+
+
+def raftkv_environment(endpoint: str) -> dict[str, str]:
+    mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
+    return {**mine, "RAFTKV_ENDPOINTS": endpoint, "RAFTKV_TIMEOUT": "60s"}
+
+
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    with LocalCluster(1) as cluster:
+        yield cluster.endpoints[0]
+
+
+def run(endpoint: str, *words: str, **how: Any) -> tuple[int, bytes, str]:
+    how.setdefault("stdin", subprocess.DEVNULL if "input" not in how else None)
+    how.setdefault("stdout", subprocess.PIPE)
+    done = subprocess.run(
+        [*RAFTKV, *words],
+        stderr=subprocess.PIPE,
+        env=raftkv_environment(endpoint),
+        timeout=100,
+        check=False,
+        **how,
+    )
+    return done.returncode, done.stdout or b"", done.stderr.decode()
+
+
+# ---- missing arguments and empty stdin ----
+
+
+def test_a_value_that_was_not_given_overwrites_nothing(endpoint: str) -> None:
+    assert run(endpoint, "put", "db", "precious") == (0, b"OK\n", "")
+    code, out, error = run(endpoint, "put", "db")
+    assert (code, out) == (2, b"")
+    assert "nothing was written. To write an empty value: raftkv put KEY ''" in error
+    assert run(endpoint, "put", "db", input=b"")[0] == 2
+    assert run(endpoint, "get", "db", "--raw") == (0, b"precious", "")
+
+
+@pytest.mark.parametrize(
+    ("words", "given", "value"),
+    [
+        ([""], b"", b""),
+        (["-"], b"", b""),
+        (["-"], b"a\n", b"a\n"),
+        ([], b"a\0\xff\n\n", b"a\0\xff\n\n"),
+    ],
+)
+def test_a_value_that_was_given_is_written(endpoint: str, words: list[str], given: bytes, value: bytes) -> None:
+    assert run(endpoint, "put", "given", "before")[0] == 0
+    assert run(endpoint, "put", "given", *words, input=given) == (0, b"OK\n", "")
+    assert run(endpoint, "get", "given", "--raw") == (0, value, "")
+
+
+def test_an_empty_transaction_and_an_empty_member_are_refused(endpoint: str) -> None:
+    code, out, error = run(endpoint, "txn")
+    assert (code, out) == (2, b"")
+    assert "stdin is empty" in error
+    assert run(endpoint, "txn", input=b"\n\n\n")[:2] == (0, b"SUCCESS\n")
+    for words in ("member remove", "member promote", "member replace", "move-leader", "member add --peer 127.0.0.1:1"):
+        code, _, error = run(endpoint, *words.split(), "")
+        assert (code, "must not be empty" in error) == (2, True), words
+
+
+def test_raw_is_one_value_and_nothing_else(endpoint: str) -> None:
+    code, out, error = run(endpoint, "get", "nope", "--raw")
+    assert (code, out, error) == (1, b"", "Error: there is no key 'nope'\n")
+    for more in (["--prefix"], ["--hex"], ["--keys-only"], ["-o", "json"], ["z"]):
+        assert run(endpoint, "get", "a", "--raw", *more)[0] == 2, more
+
+
+def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str) -> None:
+    run(endpoint, "put", "kept", "1")
+    words = [*RAFTKV, "del", "", "--prefix"]
+    for answer, left in (("n", b"1\n"), ("y", b"0\n")):
+        ours, theirs = pty.openpty()
+        with subprocess.Popen(
+            words, stdin=theirs, stdout=theirs, stderr=theirs, env=raftkv_environment(endpoint), start_new_session=True
+        ) as asking:
+            os.close(theirs)
+            shown = b""
+            while b"[y/N]" not in shown:
+                shown += os.read(ours, 1000)
+            os.write(ours, f"{answer}\n".encode())
+            assert asking.wait(60) == (0 if answer == "y" else 1)
+        os.close(ours)
+        assert run(endpoint, "get", "kept", "--count-only")[1] == left
+    run(endpoint, "put", "kept", "1")
+    assert run(endpoint, "del", "", "--prefix") == (0, b"1\n", "")  # a script is not asked
+
+
+# ---- backups ----
+
+
+@pytest.fixture
+def filled(endpoint: str) -> str:
+    """An endpoint whose backup is larger than the buffer of a pipe."""
+    for number in range(4):
+        assert run(endpoint, "put", f"large/{number}", input=os.urandom(1 << 20))[0] == 0
+    return endpoint
+
+
+def test_a_backup_goes_where_its_name_leads(filled: str, tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to("/proc/self/fd/1" if sys.platform == "linux" else "/dev/fd/1")
+    for number, name in enumerate(["-", "/dev/stdout", "/dev/fd/1", str(tmp_path / "link")]):
+        code, piped, error = run(filled, "snapshot", "save", name)
+        assert (code, error) == (0, ""), name
+        (tmp_path / f"piped{number}").write_bytes(piped)
+        with (tmp_path / f"file{number}").open("wb") as target:
+            target.write(b"before")
+            target.flush()
+            assert run(filled, "snapshot", "save", name, stdout=target)[0] == 0
+        assert (tmp_path / f"file{number}").read_bytes()[6:] == piped
+        assert run(filled, "snapshot", "status", str(tmp_path / f"piped{number}"))[0] == 0
+    assert (tmp_path / "link").is_symlink()
+    assert Path("/dev/stdout").is_symlink()
+
+
+def test_a_named_pipe_stays_one(filled: str, tmp_path: Path) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    with (
+        (tmp_path / "piped").open("wb") as target,
+        subprocess.Popen(["cat", str(tmp_path / "pipe")], stdout=target) as reader,
+    ):
+        assert run(filled, "snapshot", "save", str(tmp_path / "pipe")) == (0, b"", "")
+        assert reader.wait(60) == 0
+    assert (tmp_path / "pipe").is_fifo()
+    assert run(filled, "snapshot", "status", str(tmp_path / "piped"))[0] == 0
+
+
+def test_a_reader_that_goes_away_is_told_of(filled: str) -> None:
+    with subprocess.Popen(
+        [*RAFTKV, "snapshot", "save", "-"],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        env=raftkv_environment(filled),
+    ) as saving:
+        assert saving.stdout is not None
+        assert saving.stderr is not None
+        assert len(os.read(saving.stdout.fileno(), 100)) == 100
+        saving.stdout.close()
+        assert saving.stderr.read() == b"Error: -: the reader closed the pipe before the backup was complete\n"
+        assert saving.wait(60) == 1
+
+
+def test_an_old_backup_is_only_replaced_when_asked(filled: str, tmp_path: Path) -> None:
+    file = tmp_path / "backup"
+    file.write_text("old")
+    code, _, error = run(filled, "snapshot", "save", str(file))
+    assert (code, error) == (1, f"Error: {file}: already exists and was not overwritten (--overwrite replaces it)\n")
+    assert file.read_text() == "old"
+    assert run(filled, "snapshot", "save", str(file), "--overwrite")[0] == 0
+    assert run(filled, "snapshot", "status", str(file))[0] == 0
+    assert list(tmp_path.iterdir()) == [file]
+
+
+def test_a_full_disk_says_so_and_leaves_nothing(filled: str, tmp_path: Path) -> None:
+    def limit() -> None:
+        resource.setrlimit(resource.RLIMIT_FSIZE, (1 << 20, 1 << 20))
+
+    file = tmp_path / "backup"
+    code, _, error = run(filled, "snapshot", "save", str(file), preexec_fn=limit)
+    assert (code, error) == (1, f"Error: {file}: File too large; nothing was saved\n")
+    assert list(tmp_path.iterdir()) == []
+    if Path("/dev/full").exists():
+        assert "No space left on device" in run(filled, "snapshot", "save", "/dev/full")[2]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
+def test_an_interrupted_save_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
+    """The node accepts connections but never answers, so that the signal arrives during the call."""
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        endpoint = f"127.0.0.1:{frozen.getsockname()[1]}"
+        words = [*RAFTKV, "snapshot", "save", str(tmp_path / "backup")]
+        with subprocess.Popen(words, env=raftkv_environment(endpoint)) as saving:
+            while not list(tmp_path.iterdir()):
+                assert saving.poll() is None
+                time.sleep(0.01)
+            saving.send_signal(number)
+            assert saving.wait(60) == 128 + number
+        assert list(tmp_path.iterdir()) == []
+
+
+# ---- writes in doubt ----
+
+
+NUMBER = b"\x86\xa4\x3c"  # 987654 as protobuf writes it
+WRITES = {
+    "put doubted 1": b"doubted",
+    "del doubted": b"doubted",
+    "txn": b"doubted",
+    "put doubted 1 --guard nobody:1": b"doubted",
+    "lease grant 987654": NUMBER,
+    "compact 987654": NUMBER,
+    "member add doubted --peer 127.0.0.1:1": b"doubted",
+    "alarm disarm": b"Maintenance/Alarm",
+}
+
+
+@pytest.mark.parametrize("closed", [False, True], ids=["silent", "closed"])
+@pytest.mark.parametrize("words", list(WRITES))
+def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, words: str, closed: bool) -> None:
+    """The node gets the request, but its answer does not arrive: the connection is silent, or closed."""
+    with AnswerLost(endpoint, WRITES[words], closed=closed) as lost:
+        given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
+        code, out, error = run(lost.endpoint, *words.split(), "--timeout", "5s", **given)
+        assert lost.happened.is_set()
+        assert (code, out) == (3, b""), error
+        assert error.startswith("Error: the write was sent, but its outcome is unknown: ")
+        assert error.count("\n") == 1
+
+
+def test_what_was_not_sent_is_not_in_doubt(endpoint: str) -> None:
+    with AnswerLost(endpoint, b"", closed=True) as lost:  # not one byte comes back
+        code, _, error = run(lost.endpoint, "put", "a", "1", "--timeout", "1s")
+        assert code == 1, error

@@ -1,0 +1,72 @@
+"""Locks and sessions keep their promises under kills with mutual TLS and authentication on, while tokens end."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from raftkv.client import AsyncClient, PermissionDenied
+from raftkv.local import AsyncLocalCluster
+from tests.compat.users import PASSWORD, QUICK_HASHES
+from tests.integration.coordination.test_locks_under_kills import (
+    NAME,
+    Contenders,
+    guarded_writes,
+    kill_the_leader,
+    violations,
+    wait_until_all_agree,
+)
+from tests.integration.sdk.test_exactly_once import Writers, history
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+async def switch_on(root: AsyncClient) -> None:
+    """Switch authentication on. The certificate of `root` makes it the user root."""
+    await root.auth.add_role("web")
+    for prefix in (f"{NAME}/", "guarded", "x"):
+        await root.auth.grant_permission("web", "readwrite", prefix, prefix=True)
+    for name, password in (("root", None), ("web", PASSWORD)):
+        await root.auth.add_user(name, password)
+        await root.auth.grant_role(name, name)
+    await root.auth.enable()
+
+
+@pytest.mark.timeout(400)
+async def test_locks_exclude_and_writes_are_done_once() -> None:
+    async with (
+        AsyncLocalCluster(3, tls=True, arguments=(*QUICK_HASHES, "--auth-token-ttl", "2")) as cluster,
+        AsyncClient(cluster.endpoints, timeout=90, tls=cluster.tls) as root,
+        AsyncClient(cluster.endpoints, timeout=90, tls=cluster.tls, user="web", password=PASSWORD) as one,
+        AsyncClient(cluster.endpoints, timeout=90, tls=cluster.tls, user="web", password=PASSWORD) as two,
+    ):
+        contenders, writers = Contenders(cluster), Writers(one, each=1)
+        async with two.watch("x/", prefix=True) as watch:
+            async with asyncio.TaskGroup() as group:
+                for number in range(4):
+                    group.create_task(contenders.use_the_sdk(one if number % 2 else two, f"sdk {number}"))
+                for task in writers.tasks():
+                    group.create_task(task)
+                await contenders.have_turns()
+                await switch_on(root)
+                with pytest.raises(PermissionDenied):  # it is the user web now, not the root of its certificate
+                    await two.put("elsewhere", "")
+                for _ in range(2):
+                    await root.auth.change_password("web", PASSWORD)  # ends its tokens
+                    await kill_the_leader(cluster)
+                    await contenders.have_turns()
+                await cluster.kill("all")
+                await cluster.restart("all", timeout_s=60)
+                await contenders.have_turns()
+                contenders.stopped = True
+                writers.stop()
+            events = await history(root)
+            async with asyncio.timeout(60):
+                assert [await anext(watch) for _ in events] == events
+        assert violations(contenders.turns, await guarded_writes(root)) == []
+        await wait_until_all_agree(root)
+    puts = [event for event in events if event.kind == "put" and not event.key.startswith(b"x/mark/")]
+    assert Counter(event.key.decode() for event in puts) == writers.counts
+    assert writers.revisions.items() <= {(event.key, event.value): event.revision for event in puts}.items()

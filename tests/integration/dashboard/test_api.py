@@ -1,0 +1,166 @@
+"""`raftkv dashboard` on real clusters, through the HTTP API that its page uses. tests/browser has the page itself."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import json
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+
+from raftkv import Client, Put
+from raftkv.local import LocalCluster
+from tests.browser.browsers import serving
+from tests.support.terminal import Terminal
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@contextlib.contextmanager
+def request(url: str, path: str, body: object = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
+    page = urlsplit(url)
+    headers.setdefault("authorization", page.fragment.replace("token=", "Bearer "))
+    with contextlib.closing(http.client.HTTPConnection(page.netloc, timeout=60)) as connection:
+        connection.request("POST" if body else "GET", f"/api/{path}", json.dumps(body) if body else None, headers)
+        yield connection.getresponse()
+
+
+def answer(url: str, path: str, body: object = None, **headers: str) -> str:
+    with request(url, path, body, **headers) as response:
+        return f"{response.status} {json.load(response).get('error', '')}"
+
+
+def until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    state: dict[str, Any] = {}
+    deadline = time.monotonic() + 60
+    while not (state and condition(state)):
+        assert time.monotonic() < deadline, state
+        state |= json.loads(stream.readline())
+    return state
+
+
+def is_whole(frame: dict[str, Any]) -> bool:
+    return bool(frame["leader"]) and all(node["process"] == "up" for node in frame["nodes"])
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[LocalCluster]:
+    """With mutual TLS and users, and with one change of the leader behind it."""
+    with LocalCluster(3, tls=True) as made, Client(made.endpoints, tls=made.tls, timeout=60) as client:
+        # After a kill, the winner needs the other survivor's vote. After a handover, the old leader's vote is enough,
+        # and its record is lost in the restart.
+        (old_leader,) = made.kill("leader")
+        made.wait_leader(timeout_s=60, other_than=old_leader)
+        made.restart(old_leader)
+        for user in ("root", "guest"):
+            client.auth.add_user(user, "secret")
+            client.auth.add_role(user)
+            client.auth.grant_role(user, user)
+        client.auth.enable()
+        yield made
+
+
+def dashboard(cluster: LocalCluster, *options: str) -> contextlib.AbstractContextManager[str]:
+    terminal = Terminal(cluster.directory / "none")
+    terminal.environment |= cluster.layout.client_environment()
+    return serving(terminal, "dashboard", "--no-open", *options)
+
+
+@pytest.fixture(scope="module")
+def url(cluster: LocalCluster) -> Iterator[str]:
+    with dashboard(cluster, "--user", "root:secret") as address:
+        yield address
+
+
+def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
+    with request(url, "cluster") as stream:
+        frame = until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
+    assert any("votes for" in step["text"] for step in frame["stories"][0]["steps"]), frame["stories"]
+    texts = " ".join(step["text"] for step in frame["stories"][0]["steps"])
+    assert " follows " not in texts.partition("has a majority")[0]
+    assert time.time() - 600 < frame["leader"]["since"] < time.time()
+
+
+def test_refusals_say_why(url: str) -> None:
+    kill = {"action": "kill", "target": "n1"}
+    assert answer(url, "faults", kill, authorization="").startswith("403 Open the whole address")
+    assert answer(url, "faults", kill, origin="http://other.example").startswith("403 Requests from other pages")
+    assert answer(url, "faults", kill).startswith("400 faults work only on a cluster that")
+    assert answer(url, "faults", {"target": "n1"}) == "400 action: is missing"
+    assert answer(url, "load", {"rate": 7}).startswith("400 rate: 7 is not one of")
+    assert answer(url, "leases?cursor=-1").startswith("400 cursor:")
+    assert answer(url, "stories/999").startswith("404")
+
+
+def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, cluster: LocalCluster) -> None:
+    with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client, request(url, "keys?prefix=k") as stream:
+        until(stream, lambda listing: listing["count"] == 0)
+        client.txn().then(*(Put(f"k{number:03}", "v") for number in range(120))).commit()
+        assert until(stream, lambda listing: listing["count"] == 120)["sampled"]
+        client.delete("k000", "k110")
+        listing = until(stream, lambda listing: listing["count"] == 10)
+    assert [row["key"] for row in listing["keys"]] == [f"k{number}" for number in range(110, 120)]
+
+
+def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None:
+    with dashboard(cluster, "--user", "guest:secret") as url:
+        with request(url, "cluster") as stream:
+            assert not until(stream, is_whole)["measured"]
+        assert "permission denied" in answer(url, "keys")
+        with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as root, root.lease(60) as lease:
+            for name in ("open/door", "secret/door"):
+                root.put(f"{name}/{lease.id:x}", "owner", lease=lease.id)
+            root.auth.grant_permission("guest", "read", "open/", prefix=True)
+            with request(url, "leases") as leases, request(url, "locks") as locks:
+                assert until(leases, bool)["leases"][0]["keys"] == [f"open/door/{lease.id:x}"]
+                assert [lock["name"] for lock in until(locks, bool)["locks"]] == ["open/door"]
+                with request(url, "keys?prefix=open/") as keys:
+                    assert until(keys, bool)["count"] == 1
+                    root.auth.revoke_role("guest", "guest")
+                    assert "permission denied" in until(keys, lambda page: "error" in page)["error"]
+                until(leases, lambda page: not page["leases"][0]["keys"])
+                until(locks, lambda page: not page["locks"])
+
+
+def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalCluster) -> None:
+    with (
+        Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client,
+        client.lease(9) as lease,
+        request(url, "leases") as stream,
+    ):
+
+        def row(page: dict[str, Any]) -> dict[str, Any]:
+            """Empty while the page comes from a follower that has not applied the grant yet."""
+            return next((each for each in page["leases"] if each["id"] == f"{lease.id:x}"), {})
+
+        until(stream, row)
+        (killed_name,) = cluster.kill("leader")
+        client.put("after", "", lease=lease.id)
+        old_page = until(stream, lambda page: row(page).get("keys") and row(page)["ends"])
+        cluster.restart(killed_name)
+        until(stream, lambda page: (row(page).get("ends") or 0) > row(old_page)["ends"] + 1)
+
+
+@pytest.mark.system
+def test_etcd_is_shown_by_its_status() -> None:
+    node = (sys.executable, str(Path(__file__).parents[3] / "bench" / "etcd_node.py"))
+    with LocalCluster(1, command=node) as etcd, dashboard(etcd) as url, request(url, "cluster") as stream:
+        assert until(stream, is_whole)["nodes"][0]["role"] == "leader"
+        with Client(etcd.endpoints, timeout=60) as client, client.lease(60) as lease:
+            for view in ("keys", "locks"):
+                with request(url, view) as pages:
+                    assert until(pages, bool)["polled"]
+                    client.put(f"door/{lease.id:x}", f"seen in {view}", lease=lease.id)
+                    until(pages, lambda page, view=view: f"seen in {view}" in str(page[view]))
+
+
+def test_bad_options_end_the_command(terminal: Terminal, url: str) -> None:
+    assert "is not HOST:PORT" in terminal.run("sim", "--listen", "8000", code=2)
+    assert "in use" in terminal.run("sim", "--listen", urlsplit(url).netloc, code=1)
+    assert "no cluster" in terminal.run("dashboard", "--dir", str(terminal.directory), code=1)

@@ -1,0 +1,138 @@
+"""`raftkv chaos run` with real nodes: a correct cluster passes, and each checker finds what it is for."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv import Client
+from raftkv.local import LocalCluster
+from raftkv.local.control import ask_cluster, fetch_status
+from raftkv.testing.checkers import CHECKERS, History, check
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
+
+RAFTKV = (sys.executable, "-m", "raftkv")
+
+
+def raftkv(*words: object) -> subprocess.CompletedProcess[str]:
+    return subprocess.run([*RAFTKV, *map(str, words)], capture_output=True, text=True, check=False)
+
+
+def scenario(folder: Path, duration_s: float, *faults: str) -> list[str]:
+    """The words that run a scenario with these faults."""
+    tables = ", ".join(f"{{{each}}}" for each in faults)
+    file = folder / "mine.toml"
+    file.write_text(f'description = "<b>mine"\nnodes = 3\nclients = 6\nduration = {duration_s}\nfault = [{tables}]')
+    return ["chaos", "run", str(file), "--seed", "1", "--timeout", "30", "--report", str(folder / "report.html")]
+
+
+def checks(ended: subprocess.CompletedProcess[str], code: int) -> dict[str, Any]:
+    assert ended.returncode == code, ended.stdout + ended.stderr
+    return dict(json.loads(ended.stdout)["checks"])
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    directory = tmp_path_factory.mktemp("cluster")
+    raftkv("cluster", "up", "-n", 3, "--base-port", 0, "--detach", "--dir", directory).check_returncode()
+    yield directory
+    raftkv("cluster", "down", "--dir", directory)
+
+
+def test_a_correct_cluster_passes(tmp_path: Path) -> None:
+    words = scenario(
+        tmp_path,
+        8,
+        'do = "reset", target = "clients", amount = "1%", first = 1, lasts = 1',
+        'do = "partition", target = "minority", first = 2, lasts = 1.5',
+        'do = "kill", target = "leader", first = 4, lasts = 0.2',
+        'do = "power-cut", target = "all", first = 6, lasts = 0.2',
+    )
+    ended = raftkv(*words, "--history", tmp_path / "history")
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    page = (tmp_path / "report.html").read_text()
+    for text in ("nothing passes between", "killed n", "cut the power", "gaps without", "per second", "No violation"):
+        assert text in ended.stdout
+        assert text in page
+    assert "&lt;b&gt;mine" in page
+    again = checks(raftkv("chaos", "check", tmp_path / "history", "-o", "json"), 0)
+    assert all(again[name]["checked"] for name in CHECKERS)
+
+
+def test_a_node_that_does_not_sync_is_found(tmp_path: Path) -> None:
+    mutant = shlex.join([sys.executable, "-m", "tests.integration.local.node_without_sync"])
+    words = scenario(tmp_path, 3, 'do = "power-cut", target = "all", first = 1.5, lasts = 0.1')
+    found = checks(raftkv(*words, "--command", mutant, "-o", "json"), 1)
+    assert found["linearizable keys"]["violations"]
+    assert (tmp_path / "report-1" / "n1.log").exists()
+    assert raftkv("chaos", "check", tmp_path / "report-1" / "history.jsonl").returncode == 1
+
+
+def test_mistakes_of_clients_are_found(tmp_path: Path, directory: Path) -> None:
+    words = scenario(
+        tmp_path,
+        9,
+        'do = "partition", target = "follower", first = 2, lasts = 4',
+        'do = "reset", target = "clients", amount = "5%", first = 6, lasts = 3',
+    )
+    mistakes = [f"--mistake={each}" for each in ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")]
+    found = checks(raftkv(*words, *mistakes, "--dir", directory, "-o", "json"), 1)
+    for name, text in zip(CHECKERS[:4], ("stale", "twice", "former holder", "missed"), strict=True):
+        assert text in str(found[name]["examples"]), name
+
+
+def test_a_lease_that_a_fast_clock_ends_early_is_found() -> None:
+    history = History()
+    with LocalCluster(1) as cluster, Client(cluster.endpoints, timeout=30) as client:
+        with client.lease(15, keep_alive=False) as lease, client.watch("k", start_revision=1) as watch:
+            history.alive(lease)
+            with history.call("put", "k", "v", lease=lease.id) as call:
+                call.answer(client.put("k", "v", lease=lease.id))
+            cluster.inject("clock", "n1", "10x")
+            record = history.watch("k", 1)
+            for event in itertools.islice(watch, 2):
+                record(event)
+            cluster.heal()
+        assert check(history).violated == ("no lease ended early",)
+
+
+def test_a_hook_causes_the_faults_of_a_users_cluster(tmp_path: Path, directory: Path) -> None:
+    endpoints = ",".join(row.client for row in fetch_status(directory))
+    words = [*scenario(tmp_path, 1, 'do = "delay", target = "n2", first = 0'), "--endpoints", endpoints]
+    refused = raftkv(*words)
+    assert (refused.returncode, "--hook" in refused.stderr) == (2, True)
+    hook = shlex.join(["sh", "-c", 'echo "$@" >> "$0"', str(tmp_path / "calls")])
+    checks(raftkv(*words, "--hook", hook, "-o", "json"), 0)
+    assert (tmp_path / "calls").read_text() == "begin delay n2 0.1\nend delay n2 0.1\n"
+
+
+def test_a_fault_that_the_user_heals_does_not_cost_the_verdict(tmp_path: Path, directory: Path) -> None:
+    words = scenario(tmp_path, 2, 'do = "slow-disk", target = "n1", amount = "5ms", first = 0, lasts = 100')
+    with subprocess.Popen([*RAFTKV, *words, "--dir", directory], stdout=subprocess.PIPE, text=True) as run:
+        assert any("each sync" in line for line in run.stdout or ())
+        ask_cluster(directory, "heal")
+        run.communicate()
+    assert run.returncode == 0
+
+
+def test_an_interrupted_run_leaves_no_fault_and_no_key(tmp_path: Path, directory: Path) -> None:
+    words = scenario(tmp_path, 100, 'do = "slow-disk", target = "n1", amount = "5ms", first = 0.5, lasts = 100')
+    with Client([row.client for row in fetch_status(directory)], timeout=30) as client:
+        client.delete("raftkv-chaos/", prefix=True)
+        client.put("mine", "stays")
+        with subprocess.Popen([*RAFTKV, *words, "--dir", directory], stdout=subprocess.PIPE, text=True) as run:
+            assert any("each sync" in line for line in run.stdout or ())
+            run.send_signal(signal.SIGTERM)
+            run.communicate()
+        assert ask_cluster(directory, "faults") == []
+        assert [item.key for item in client.range("", prefix=True) if not item.lease] == [b"mine"]

@@ -1,0 +1,82 @@
+"""A node that was removed, or that lacks the cluster's state, serves no data and says so."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from tests.support.clusters import until
+from tests.support.nodes import Nodes
+
+pytestmark = pytest.mark.integration
+
+STALE_READ = {"key": "aw==", "serializable": True}
+
+
+def http(address: str, path: str, body: object = None) -> tuple[int, str]:
+    """Return the status and the text of the answer. The status is 0 if there is none."""
+    data = None if body is None else json.dumps(body).encode()
+    try:
+        with urllib.request.urlopen(f"http://{address}{path}", data, timeout=30) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+    except OSError as error:
+        return 0, str(error)
+
+
+def wait_ready(nodes: Nodes, *names: str) -> None:
+    until(lambda: all(http(nodes.client[name], "/readyz")[0] == 200 for name in names))
+
+
+def test_a_removed_node_ends_its_watches_and_fails_its_probes(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.start(name)
+        wait_ready(nodes, *nodes.names)
+        removed = nodes.client["n3"]
+        create = json.dumps({"create_request": {"key": "aw=="}}).encode()
+        with urllib.request.urlopen(f"http://{removed}/v3/watch", create, timeout=30) as watch:
+            member = json.loads(watch.readline())["result"]["header"]["member_id"]
+            assert http(removed, "/v3/cluster/member/remove", {"ID": member})[0] == 200
+            assert b"out of service: not a member" in watch.readline()
+        for path in ("/health", "/health?serializable=true", "/readyz?exclude=linearizable_read"):
+            status, text = http(removed, path)
+            assert (status, "not a member" in text) == (503, True), path
+        assert http(removed, "/v3/kv/range", STALE_READ)[0] == 503
+        for path in ("/livez", "/version", "/metrics"):
+            assert http(removed, path)[0] == 200, path
+        assert "not a member" in http(removed, "/v3/maintenance/status", {})[1]
+        with raftkv.Client([removed, nodes.client["n1"]], timeout=30) as client:
+            client.put("k", "v")
+
+
+def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -> None:
+    """It hears of the cluster, but the leader dials an address at which nothing listens."""
+    with Nodes(tmp_path, 1) as nodes, raftkv.Client(nodes.endpoints, timeout=30) as client:
+        nodes.start("n1")
+        client.put("k", "v")
+        joining = nodes.client["n2"]
+        nodes.start("n2", f"--join={nodes.client['n1']}", f"--advertise-peer={nodes.spare}")
+        until(lambda: http(joining, "/livez")[0] == 200)
+        for path, body in (("/v3/kv/range", STALE_READ), ("/health?serializable=true", None), ("/readyz", None)):
+            status, text = http(joining, path, body)
+            assert (status, "no state yet" in text) == (503, True), path
+        nodes.kill("n2")
+        client.cluster.remove("n2")
+        shutil.rmtree(tmp_path / "n2")
+        nodes.start("n2", f"--join={nodes.client['n1']}")
+        until(lambda: first_answer_has_the_key(joining), pause_s=0)
+
+
+def first_answer_has_the_key(address: str) -> bool:
+    status, text = http(address, "/v3/kv/range", STALE_READ)
+    assert status != 200 or "kvs" in text
+    return status == 200

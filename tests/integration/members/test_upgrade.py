@@ -1,0 +1,199 @@
+"""Nodes of the oldest version and of this one in one cluster, under load: on the way up and on the way back."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient, Client, InvalidRequest, RaftkvError
+from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
+from raftkv.local.supervisor import NODE_COMMAND
+from tests.support.callers import Callers
+from tests.support.nodes import PATIENT
+from tests.support.released import Release
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+WRITES_BETWEEN = 30
+
+
+async def switch(cluster: AsyncLocalCluster, callers: Callers, names: Sequence[str], command: Sequence[str]) -> None:
+    """Restart these nodes with another command, one after the other, each under load."""
+    for name in names:
+        assert await cluster.restart(name, command=command) == [name]
+        await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
+
+
+async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
+    leader = await cluster.wait_leader()
+    return [*(name for name in cluster.names if name != leader), leader]
+
+
+@pytest.fixture(params=["first_release", "last_release"])
+def release(request: pytest.FixtureRequest) -> Release:
+    return request.getfixturevalue(request.param)
+
+
+async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Release) -> None:
+    async with (
+        AsyncLocalCluster(5, command=release.command) as cluster,
+        AsyncClient(cluster.endpoints, timeout=30.0) as client,
+        Callers(client) as callers,
+    ):
+        await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
+        await switch(cluster, callers, await leader_last(cluster), NODE_COMMAND)
+
+
+async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
+    """While one node is old nothing new is switched on, so every other can go back; also when a new one led."""
+    async with (
+        AsyncLocalCluster(5, command=release.command) as cluster,
+        AsyncClient(cluster.endpoints, timeout=30.0) as client,
+        Callers(client) as callers,
+    ):
+        *others, old = await leader_last(cluster)
+        await switch(cluster, callers, others, NODE_COMMAND)
+        # The only old node hands over to a new one, and follows it for a while.
+        await cluster.restart(old)
+        assert await cluster.wait_leader() != old
+        await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
+        back = [name for name in await leader_last(cluster) if name != old]
+        await switch(cluster, callers, back, release.command)
+
+
+def hashes_at(cluster: LocalCluster, revision: int) -> set[int]:
+    """What each node has stored up to a revision."""
+    hashes = set()
+    for endpoint in cluster.endpoints:
+        with Client([endpoint], timeout=30) as client:
+            client.get("k/0")  # answered once this node has applied all that was written before
+            hashes.update(each.hash for each in client.maintenance.hash_kv(revision))
+    return hashes
+
+
+def test_the_data_of_old_nodes_opens_in_new_ones(first_release: Release, tmp_path: Path) -> None:
+    with (
+        LocalCluster(3, directory=tmp_path / "c", command=first_release.command) as cluster,
+        Client(cluster.endpoints, timeout=30) as client,
+    ):
+        written = {f"k/{number}": client.put(f"k/{number}", f"{number}").revision for number in range(200)}
+        client.put("leased", "1", lease=client.grant_lease(3600).id)
+        client.delete("k/7")
+        compacted = client.put("k/8", "again").revision
+        client.compact(compacted)
+        deleted = written.pop("k/7")
+        written["k/8"] = compacted
+        hashes = hashes_at(cluster, compacted)
+        cluster.kill("n2")  # one whose log must be replayed
+        last = client.put("last", "1").revision
+    with LocalCluster(directory=tmp_path / "c") as cluster, Client(cluster.endpoints, timeout=30) as client:
+        assert {item.key.decode(): item.mod_revision for item in client.range("k/", prefix=True)} == written
+        assert hashes_at(cluster, compacted) == hashes
+        assert len(hashes) == 1
+        leased = client.get("leased")
+        assert leased is not None
+        assert leased.lease != 0
+        assert client.get("k/7") is None
+        assert deleted < last < client.put("next", "1").revision
+
+
+def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release) -> None:
+    """An old node refuses such a grant where it applies it, and its state would differ."""
+    with (
+        LocalCluster(3, command=first_release.command) as cluster,
+        Client(cluster.endpoints, timeout=30) as client,
+    ):
+        *others, old = cluster.names
+        for name in others:
+            cluster.restart(name, command=NODE_COMMAND)
+        for endpoint in cluster.endpoints:
+            with Client([endpoint], timeout=30) as one, pytest.raises(RaftkvError, match=r"upgrade all|is negative"):
+                one.grant_lease(60, id=-255)
+        cluster.restart(old, command=NODE_COMMAND)
+        deadline = time.monotonic() + 60
+        while True:
+            try:
+                client.grant_lease(60, id=-255)
+                break
+            except InvalidRequest as error:  # until the cluster has a record of its stores
+                assert error.code == "WRONG_VERSION"  # noqa: PT017
+                assert time.monotonic() < deadline
+                time.sleep(0.1)
+        client.put("leased", "1", lease=-255)
+        last = client.put("last", "1").revision
+        assert len(hashes_at(cluster, last)) == 1
+        client.revoke_lease(-255)
+        assert client.get("leased") is None
+
+
+async def test_an_upgrade_takes_followers_first_and_hands_over(first_release: Release) -> None:
+    steps: list[UpgradeStep] = []
+    async with (
+        AsyncLocalCluster(3, command=first_release.command, arguments=PATIENT) as cluster,
+        AsyncClient(cluster.endpoints, timeout=30.0) as client,
+        Callers(client),
+    ):
+        leader = await cluster.wait_leader()
+        await cluster.upgrade(report=steps.append)
+        assert [(step.event, step.node) for step in steps] == [
+            *(("upgraded", name) for name in cluster.names if name != leader),
+            ("handed_over", leader),
+            ("upgraded", leader),
+        ]
+        assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
+
+
+# What a version may do that is no good: it is not there, ends at once, or runs and never serves.
+MISSING = ("/nowhere/python", "-m", "raftkv", "node")
+ENDS = (sys.executable, "-c", "raise SystemExit('this version is broken')")
+SILENT = (sys.executable, "-c", "import time; time.sleep(600)")
+
+
+@pytest.mark.parametrize(
+    ("command", "reason"),
+    [(MISSING, "No such file"), (ENDS, "this version is broken"), (SILENT, "not healthy .* after 3 s")],
+    ids=["missing", "ends", "silent"],
+)
+async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str], reason: str) -> None:
+    async with (
+        AsyncLocalCluster(3) as cluster,
+        AsyncClient(cluster.endpoints, timeout=30.0) as client,
+        Callers(client),
+    ):
+        with pytest.raises(UpgradeFailed, match=reason) as failure:
+            await cluster.upgrade(command, gate_s=3.0)
+        assert failure.value.node != await cluster.leader()
+        assert "all nodes are running the previous version and serving requests" in str(failure.value)
+        await cluster.wait_healthy(timeout_s=1.0)
+        assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
+
+
+async def test_nodes_that_were_upgraded_go_back_too(first_release: Release, tmp_path: Path) -> None:
+    """The second node fails, so the first, which served, returns as well."""
+    once = tmp_path / "once"
+    script = f'mkdir {once} || exec {sys.executable} -c "raise SystemExit(3)"; exec "$@"'
+    command = ("sh", "-c", script, "sh", *NODE_COMMAND)
+    steps: list[UpgradeStep] = []
+    async with (
+        AsyncLocalCluster(3, command=first_release.command) as cluster,
+        AsyncClient(cluster.endpoints, timeout=30.0) as client,
+        Callers(client),
+    ):
+        with pytest.raises(UpgradeFailed, match="exited with code 3"):
+            await cluster.upgrade(command, report=steps.append)
+        assert [step.event for step in steps] == ["upgraded", "failed", "returned", "returned"]
+        assert [step.node for step in steps[2:]] == [steps[1].node, steps[0].node]
+        await cluster.wait_healthy(timeout_s=1.0)
+
+
+async def test_a_cluster_that_lacks_a_node_is_left_alone() -> None:
+    async with AsyncLocalCluster(3) as cluster:
+        await cluster.kill("n2")
+        pids = {name: cluster.process(name).pid for name in cluster.names}
+        with pytest.raises(LocalClusterError, match="n2 is exited: an upgrade needs every node"):
+            await cluster.upgrade()
+        assert {name: cluster.process(name).pid for name in cluster.names} == pids

@@ -1,0 +1,102 @@
+"""A node that hears its leader and can't reach it says so: to load balancers, to the SDK, and in its log."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import grpc
+import pytest
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from raftkv.client import AsyncClient
+from raftkv.local import AsyncLocalCluster
+from tests.support.nodes import PATIENT
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+
+
+async def until(condition: Callable[[], object], what: str, timeout_s: float = 60) -> None:
+    try:
+        async with asyncio.timeout(timeout_s):
+            while not condition():  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(0.05)
+    except TimeoutError:
+        pytest.fail(f"not within {timeout_s} s: {what}")
+
+
+class Node:
+    """What one node says of its health, and what it logs."""
+
+    def __init__(self, local: AsyncLocalCluster, name: str) -> None:
+        self.name = name
+        self.client = local.endpoint(name)
+        self.peer = local.layout.peer(local.layout.nodes[local.names.index(name)])
+        self.said: list[int] = []
+        self._log = local.log(name)
+
+    def lines(self, event: str) -> list[dict[str, Any]]:
+        lines = [json.loads(line) for line in self._log.read_text().splitlines() if line.startswith("{")]
+        return [line for line in lines if line["event"] == event]
+
+    async def watch_health(self) -> None:
+        async with grpc.aio.insecure_channel(self.client) as channel:
+            watch = health_pb2_grpc.HealthStub(channel).Watch
+            with contextlib.suppress(grpc.aio.AioRpcError):
+                async for answer in watch(
+                    health_pb2.HealthCheckRequest(service="etcdserverpb.KV"), wait_for_ready=True
+                ):
+                    self.said.append(answer.status)
+
+
+@contextlib.asynccontextmanager
+async def cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[Node]]]:
+    async with AsyncLocalCluster(3, arguments=PATIENT) as local:
+        await local.inject("drop", "all", 0)  # the nodes move to the proxies now, which they log
+        nodes = [Node(local, name) for name in local.names]
+        watches = [asyncio.create_task(node.watch_health()) for node in nodes]
+        try:
+            yield local, nodes
+        finally:
+            for watch in watches:
+                watch.cancel()
+
+
+async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve() -> None:
+    async with cluster() as (local, nodes), AsyncClient([node.client for node in nodes], timeout=30) as client:
+        await client.put("k", "before")
+        await until(lambda: all(node.said[-1:] == [SERVING] for node in nodes), "all serve")
+        leader = nodes[local.names.index(await local.wait_leader())]
+        mute, other = (node for node in nodes if node is not leader)
+        before = len(mute.lines("peer_unreachable"))  # while the nodes were started
+
+        def lost() -> list[dict[str, Any]]:
+            return [line for line in mute.lines("peer_unreachable")[before:] if line["name"] == leader.name]
+
+        await local.inject("cut", f"{mute.name}:{leader.name}")
+        await until(lambda: mute.said[-1] == NOT_SERVING, "the node says that it can't serve")
+        assert mute.lines("health")[-1]["reasons"] == ["leader unreachable"]
+        for number in range(50):  # whichever node it asks
+            await client.put("k", str(number))
+        await until(lost, "the log names the peer")
+        first = lost()[0]
+        assert first["address"] == leader.peer
+        assert first["reason"]
+        assert other.said[-1] == leader.said[-1] == SERVING
+        await local.heal()
+        await until(lambda: mute.said[-1] == SERVING, "the node serves again")
+        async with AsyncClient([mute.client], timeout=30) as alone:
+            assert (await alone.get("k")).text == "49"  # type: ignore[union-attr]
+        await until(
+            lambda: any(
+                line["name"] == leader.name and line.get("since") == first["since"]
+                for line in mute.lines("peer_connected")
+            ),
+            "the log says that the peer is reached again, and since when it was not",
+        )

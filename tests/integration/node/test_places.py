@@ -1,0 +1,159 @@
+"""The places of cluster/ with real processes: nodes find each other by names that resolve late, join and rejoin.
+
+Each node runs the command that its place would run, in a network where it has a loopback address for itself.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.integration.node import health_probe
+from tests.integration.node.network import Network
+from tests.support import places
+from tests.support.places import Start
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]
+
+READY_S = 30.0
+READINESS = places.container()["readinessProbe"]["grpc"]["service"]
+
+
+class Node:
+    """A node of a place: the start that the place makes, on an address of its own."""
+
+    def __init__(self, network: Network, start: Start, number: int, folder: Path) -> None:
+        self._network = network
+        self._start = start
+        self._address = f"127.0.1.{number + 1}"
+        self.endpoint = f"{self._address}:2379"
+        self.data = folder / f"data{number}"
+        self.log = folder / f"node{number}.log"
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        """As the place does, but for where the data is and which of the machine's addresses it has."""
+        own = {"DATA_DIR": str(self.data), "LISTEN_CLIENT": self.endpoint, "LISTEN_PEER": f"{self._address}:2380"}
+        environment = {**self._start.environment, **{f"RAFTKV_{name}": value for name, value in own.items()}}
+        command = tuple("raftkv" if Path(word).name == "raftkv" else word for word in self._start.command)
+        self._process = self._network.start(command, environment, self.log)
+
+    def publish(self) -> None:
+        """Let the names resolve under which others look for it."""
+        for name in {self._advertised("ADVERTISE_CLIENT"), self._advertised("ADVERTISE_PEER")}:
+            self._network.publish(name.rpartition(":")[0], self._address)
+
+    def kill(self) -> None:
+        assert self._process is not None
+        self._process.kill()
+        self._process.wait()
+
+    def serves(self, service: str, within_s: float = 0.0) -> bool:
+        """Ask as the kubelet does."""
+        probe = (sys.executable, health_probe.__file__, self.endpoint, service, str(within_s))
+        return self._network.run(*probe).returncode == 0
+
+    def _advertised(self, which: str) -> str:
+        """From the environment, or from the command as `--advertise-client`."""
+        variable, option = f"RAFTKV_{which}", f"--{which.lower().replace('_', '-')}"
+        if variable in self._start.environment:
+            return self._start.environment[variable]
+        return self._start.command[self._start.command.index(option) + 1]
+
+
+@pytest.fixture
+def network(tmp_path: Path) -> Iterator[Network]:
+    with Network(tmp_path) as network:
+        yield network
+
+
+def nodes_of(starts: list[Start], network: Network, folder: Path) -> list[Node]:
+    return [Node(network, start, number, folder) for number, start in enumerate(starts)]
+
+
+def start_before_names(nodes: list[Node]) -> None:
+    """One after the other; the name of each resolves only when the next one runs already."""
+    for before, node in zip([None, *nodes], nodes, strict=False):
+        node.start()
+        assert node.serves("", READY_S), node.log.read_text()  # or the kubelet would start it again
+        if before is not None:
+            before.publish()
+    nodes[-1].publish()
+
+
+def raftkv(network: Network, node: Node, *words: str) -> str:
+    ran = network.run("raftkv", "--endpoints", node.endpoint, "--timeout", "20s", *words)
+    assert ran.returncode == 0, ran.stderr + node.log.read_text()
+    return ran.stdout
+
+
+def members(network: Network, node: Node) -> list[dict[str, Any]]:
+    return json.loads(raftkv(network, node, "member", "list", "-o", "json"))["members"]  # type: ignore[no-any-return]
+
+
+def replace_disk(network: Network, old: Node, ordinal: int) -> None:
+    old.kill()
+    shutil.rmtree(old.data)
+    node = Node(network, places.pod(ordinal), ordinal, old.data.parent)
+    node.start()
+    assert node.serves(READINESS, READY_S), node.log.read_text()
+    assert raftkv(network, node, "get", "greeting") == "greeting\nhello\n"
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0)], ids=["upwards", "downwards"])
+def test_pods_start_in_any_order_before_their_names_resolve(
+    order: tuple[int, ...], network: Network, tmp_path: Path
+) -> None:
+    pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
+    first = pods[order[0]]
+    first.start()
+    assert first.serves("", READY_S), first.log.read_text()
+    assert not first.serves(READINESS)
+    first.kill()  # a pod may be moved before it ever had company
+    start_before_names([pods[ordinal] for ordinal in order])
+    for pod in pods:
+        assert pod.serves(READINESS, READY_S), pod.log.read_text()
+    raftkv(network, pods[0], "put", "greeting", "hello")
+    assert raftkv(network, pods[2], "get", "greeting") == "greeting\nhello\n"
+
+
+@pytest.mark.parametrize("place", ["compose", "systemd"])
+def test_the_nodes_of_other_places_find_each_other(place: str, network: Network, tmp_path: Path) -> None:
+    starts = {
+        "compose": [places.service(name, first_start=True) for name in ("n1", "n2", "n3")],
+        "systemd": [places.machine(number, first_start=True) for number in (1, 2, 3)],
+    }
+    nodes = nodes_of(starts[place], network, tmp_path)
+    start_before_names(nodes)
+    raftkv(network, nodes[0], "put", "greeting", "hello")
+    assert raftkv(network, nodes[2], "get", "greeting") == "greeting\nhello\n"
+
+
+def test_a_pod_whose_disk_was_replaced_rejoins(network: Network, tmp_path: Path) -> None:
+    pods = nodes_of([places.pod(ordinal, first_start=True) for ordinal in range(3)], network, tmp_path)
+    start_before_names(pods)
+    raftkv(network, pods[0], "put", "greeting", "hello")
+    replace_disk(network, pods[1], 1)
+    assert len(members(network, pods[0])) == 3
+
+
+def test_a_set_of_three_pods_grows_to_five(network: Network, tmp_path: Path) -> None:
+    pods = nodes_of([places.pod(ordinal, first_start=ordinal < 3) for ordinal in range(5)], network, tmp_path)
+    start_before_names(pods[:3])
+    raftkv(network, pods[0], "put", "greeting", "hello")
+    network.publish("raftkv-client", pods[0].endpoint.rpartition(":")[0])  # the Service: a pod that is ready
+
+    start_before_names(pods[3:])
+    for pod in pods[3:]:
+        assert pod.serves(READINESS, READY_S), pod.log.read_text()
+        assert raftkv(network, pod, "get", "greeting") == "greeting\nhello\n"
+    assert sorted(each["name"] for each in members(network, pods[0])) == [f"raftkv-{ordinal}" for ordinal in range(5)]
+    replace_disk(network, pods[4], 4)
+    assert len(members(network, pods[0])) == 5

@@ -1,0 +1,69 @@
+"""What a node reports through NOTIFY_SOCKET. The tests stand in for systemd with a socket of their own."""
+
+import os
+import secrets
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from raftkv import Client
+from tests.support.nodes import Nodes
+
+
+@pytest.fixture
+def manager():
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.settimeout(30)
+        yield listener
+
+
+def received_until(manager, last):
+    messages = [manager.recv(4096).decode()]
+    while messages[-1] != last:
+        messages.append(manager.recv(4096).decode())
+    return messages
+
+
+def test_a_node_is_ready_only_when_its_cluster_is(manager, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # the whole path may be too long for a socket
+    manager.bind("notify")
+    with Nodes(tmp_path, 2) as nodes:
+        monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+        nodes.start("n1")
+        monkeypatch.delenv("NOTIFY_SOCKET")
+        assert "READY=1" not in received_until(manager, "STATUS=not serving: no leader")
+        nodes.start("n2")
+        assert "STATUS=serving" in received_until(manager, "READY=1")
+        with Client(nodes.client["n1"]) as client:
+            client.put("key", "value")
+        nodes.kill("n2")
+        nodes.stop("n1")
+        assert "READY=1" not in received_until(manager, "STOPPING=1")
+
+        # After a restart, the node's addresses are already published.
+        monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+        nodes.start("n1")
+        messages = received_until(manager, "STATUS=not serving: no leader")
+        nodes.stop("n1")
+        assert "READY=1" not in messages + received_until(manager, "STOPPING=1")
+
+
+def run(address, then=""):
+    program = f"from raftkv.server.process.systemd import Systemd; systemd = Systemd(); systemd.on_stopping(); {then}"
+    environment = {**os.environ, "NOTIFY_SOCKET": address}
+    return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
+
+
+def test_an_abstract_socket_is_reached_and_hidden_from_children(manager):
+    name = secrets.token_hex(8)
+    manager.bind("\0" + name)
+    environment_of_child = run("@" + name, "import os; os.system('env')").stdout
+    assert manager.recv(4096) == b"STOPPING=1"
+    assert "PATH=" in environment_of_child
+    assert "NOTIFY_SOCKET" not in environment_of_child
+
+
+def test_a_missing_socket_is_reported_once(tmp_path):
+    assert run(str(tmp_path / "gone"), "systemd.on_stopping()").stdout.count("systemd_unreachable") == 1

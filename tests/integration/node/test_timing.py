@@ -1,0 +1,98 @@
+"""Slow disks and firewalls are no reason for another leader; a better disk is one. Real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+
+import pytest
+
+from bench.proxies import proxied_cluster
+from raftkv import AsyncClient
+from raftkv.local import AsyncLocalCluster
+from raftkv.local.process import NodeProcess
+from tests.support.nodes import PATIENT
+
+pytestmark = pytest.mark.integration
+
+WRITE_S = 1.0
+"""Far longer than the election timeout."""
+
+
+def events(cluster: AsyncLocalCluster, name: str) -> list[tuple[str, str]]:
+    lines = cluster.log(name).read_text().splitlines()
+    facts = [json.loads(line) for line in lines if line.startswith("{")]
+    return [(fact["event"], str(fact.get("detail", ""))) for fact in facts]
+
+
+async def until(holds: Callable[[], object], what: str, seconds: float = 60.0) -> None:
+    try:
+        async with asyncio.timeout(seconds):
+            while not holds():  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(0.02)
+    except TimeoutError:
+        raise AssertionError(f"not within {seconds} s: {what}") from None
+
+
+@pytest.mark.timeout(240)
+async def test_a_cluster_on_slow_disks_takes_writes_and_elects() -> None:
+    async with (
+        AsyncLocalCluster(3) as cluster,
+        AsyncClient(cluster.endpoints, timeout=60) as client,
+    ):
+        await client.put("before", "1")
+        await cluster.inject("slow-disk", "all", WRITE_S)
+        for number in range(8):
+            await client.put("k", str(number))
+        left = ("stepped_down", "disk stalled")
+        assert not [name for name in cluster.names if left in events(cluster, name)]
+        (gone,) = await cluster.kill("leader")
+        await client.put("k", "after")
+        assert await cluster.wait_leader(timeout_s=60) != gone
+        item = await client.get("k")
+        assert item is not None
+        assert item.text == "after"
+
+
+@pytest.mark.timeout(240)
+async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
+    async with (
+        AsyncLocalCluster(3) as cluster,
+        AsyncClient(cluster.endpoints, timeout=60) as client,
+    ):
+        leader = await cluster.wait_leader()
+        await cluster.inject("slow-disk", leader, 3)
+
+        async def write() -> None:
+            while True:
+                await client.put("k", "v")
+
+        writing = asyncio.create_task(write())
+        await until(lambda: ("stepped_down", "disk stalled") in events(cluster, leader), "the leader makes room")
+        assert await cluster.wait_leader(timeout_s=60, other_than=leader)
+        writing.cancel()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="who dials is found in /proc")
+async def test_a_firewall_that_refuses_connections_deposes_nobody() -> None:
+    """One short reset, and what is refused then looks like a process that is gone. The others still hear the leader."""
+    async with (
+        proxied_cluster("raftkv", 3, PATIENT) as (cluster, proxies),
+        AsyncClient(cluster.endpoints, timeout=30) as client,
+    ):
+        await client.put("before", "1")
+        leader = await cluster.wait_leader()
+        misled, other = (name for name in cluster.names if name != leader)
+        process: NodeProcess = cluster.process(leader)
+        proxies.refuse(leader)
+        for _ in range(10):
+            proxies.reset(misled, leader)
+            await asyncio.sleep(0.2)
+        await until(lambda: "leader_suspected" in dict(events(cluster, misled)), "one node is misled")
+        await client.put("after", "1")
+        assert process.alive
+        assert "leader_suspected" not in dict(events(cluster, other))
+        await proxies.admit(leader)
+        await cluster.wait_healthy()

@@ -1,0 +1,289 @@
+"""The caches, with a real watch."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Client, Closed, ConfigError, QuotaExceeded, RequestTooLarge, Unavailable
+from raftkv.local import LocalCluster
+from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
+from raftkv.recipes.blocking import cache as blocking
+from raftkv.recipes.caches import base_cache
+from raftkv.recipes.caches.cache import Cache
+from raftkv.recipes.caches.key_cache import KeyCache
+from raftkv.recipes.resilience.deadlines import TimeIsUp
+from tests.integration.coordination.test_on_etcd import until
+from tests.integration.recipes.guarding.conftest import StartWorker, eventually, kill, only_raftkv
+from tests.integration.recipes.workflows.faults import is_closed_after_a_fork
+from tests.unit.client.twins import check_twins
+
+pytestmark = pytest.mark.integration
+
+
+class Source:
+    """A table whose answers can be held back, and which can be down."""
+
+    def __init__(self, **rows: object) -> None:
+        self.rows = rows
+        self.loads = self.stores = 0
+        self.down = False
+        self.answers = asyncio.Event()
+        self.answers.set()
+
+    async def load(self, key: str) -> object:
+        self.loads += 1
+        value = self.rows.get(key)
+        await self.answers.wait()
+        if self.down:
+            raise OSError("down")
+        return value
+
+    async def store(self, key: str, value: object) -> None:
+        if self.down:
+            raise OSError("down")
+        self.stores += 1
+        self.rows[key] = value
+        await self.answers.wait()
+
+    def cache(self, client: AsyncClient, **options: Any) -> Cache[object]:
+        return Cache(client, "rows", self.load, store=self.store, **options)
+
+
+@pytest.fixture(autouse=True)
+def now(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The caches' clock stands still unless a test moves it, so no time to live can hide a lost change."""
+    now = [0.0]
+    monkeypatch.setattr(base_cache, "monotonic", lambda: now[0])
+    return now
+
+
+async def test_one_load_serves_all_callers_even_if_the_first_leaves(client: AsyncClient) -> None:
+    source = Source(k=1)
+    source.answers.clear()
+    async with source.cache(client) as cache:
+        first, *others = [asyncio.create_task(cache.get("k")) for _ in range(100)]
+        await until(lambda: source.loads)
+        first.cancel()
+        source.answers.set()
+        assert await asyncio.gather(*others) == [1] * 99
+        assert (await cache.get(b"k"), source.loads) == (1, 1)
+    with pytest.raises(Closed):
+        await cache.get("k")
+
+
+async def test_a_slow_load_does_not_bring_back_an_old_value(client: AsyncClient, other: AsyncClient) -> None:
+    source = Source(k="old")
+    async with source.cache(client) as cache, source.cache(other) as writer:
+        await cache.get("sign")
+        source.answers.clear()
+        slow = asyncio.create_task(cache.get("k"))
+        await until(lambda: source.loads == 2)
+        async with writer.changing("k"):
+            source.rows["k"] = "new"
+        await writer.invalidate("sign")
+        await until(lambda: not cache.stats().items)
+        source.answers.set()
+        assert (await slow, await cache.get("k")) == ("old", "new")
+        source.rows["k"] = "newer"
+        await writer.invalidate_all()
+        await eventually(lambda: cache.get("k"), "newer")
+
+
+async def test_misses_are_remembered_and_expire_at_different_times(client: AsyncClient, now: list[float]) -> None:
+    source = Source()
+    async with source.cache(client, miss_ttl=10, jitter=0.2) as cache:
+        for now[0], fewest, most in ((0, 200, 200), (7.9, 200, 200), (9, 240, 360), (10, 400, 400)):
+            assert [await cache.get(str(key)) for key in range(200)] == [None] * 200
+            assert fewest <= source.loads <= most
+
+
+@pytest.mark.parametrize("limit", [{"max_items": 9}, {"max_bytes": 100_000}])
+async def test_memory_is_bounded_and_a_busy_key_stays(client: AsyncClient, limit: dict[str, int]) -> None:
+    source = Source(**{str(key): {"nested": ["x" * 10_000]} for key in range(100)})
+    async with source.cache(client, **limit) as cache:
+        for key in source.rows:
+            await cache.get(key)
+            await cache.get("0")
+        assert (cache.stats().items, cache.stats().evictions, source.loads) == (9, 91, 100)
+
+
+async def test_stale_answers_only_if_asked_for_and_only_for_so_long(client: AsyncClient, now: list[float]) -> None:
+    source = Source(k=1, changed=1)
+    async with source.cache(client, stale_ttl=100) as cache, source.cache(client) as strict:
+        assert await cache.get("k") == await cache.get("changed") == await strict.get("k")
+        source.down, now[0] = True, 61
+        assert [await cache.get("k") for _ in range(50)] == [1] * 50
+        assert (source.loads, cache.stats().stale_answers) == (4, 50)
+        await cache.invalidate("changed")
+        for now[0], asked, key in ((61, strict, "k"), (61, cache, "changed"), (161, cache, "k")):
+            with pytest.raises(OSError, match="down"):
+                await asked.get(key)
+        source.down, source.rows["k"], now[0] = False, 2, 162
+        assert await cache.get("k") == 2
+
+
+async def test_a_load_that_hangs_does_not_block_its_key(client: AsyncClient) -> None:
+    source = Source(k=1)
+    source.answers.clear()
+    async with source.cache(client, load_timeout=0.01) as cache:
+        with pytest.raises(TimeIsUp):
+            await cache.get("k")
+        source.answers.set()
+        assert await cache.get("k") == 1
+
+
+async def test_writes_behind_are_merged_bounded_and_not_lost(client: AsyncClient) -> None:
+    source = Source()
+    async with source.cache(client, write_behind=3600, max_items=2) as cache:
+        for number in range(50):
+            await cache.put("a", number)
+            assert await cache.get("a") == number
+        source.answers.clear()
+        flush = asyncio.create_task(cache.flush())
+        await until(lambda: source.stores)
+        await cache.put("a", "during the write")
+        source.answers.set()
+        await flush
+        source.down = True
+        await cache.put("b", 1)
+        with pytest.raises(OSError, match="down"):
+            await cache.put("c", 1)
+        source.down = False
+    assert (source.rows, source.stores) == ({"a": "during the write", "b": 1}, 3)
+
+
+async def test_a_full_quota_only_delays_a_write_behind(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refuse(*_: object, **__: object) -> None:
+        raise QuotaExceeded("full")
+
+    source = Source()
+    async with source.cache(client, write_behind=3600) as cache:
+        await cache.put("k", 1)
+        with monkeypatch.context() as patch:
+            patch.setattr(client, "put", refuse)
+            with pytest.raises(QuotaExceeded):
+                await cache.flush()
+    assert source.rows == {"k": 1}
+
+
+async def test_a_plain_function_is_a_source_too(client: AsyncClient) -> None:
+    rows: dict[str, int] = {}
+    async with Cache(client, "rows", rows.get, store=rows.__setitem__, write_behind=3600) as cache:
+        await cache.put("k", 1)
+        await cache.flush()
+        assert (await cache.get("k"), cache.stats().pending_writes) == (1, 0)
+
+
+async def test_keys_follow_any_writer_without_another_load(client: AsyncClient, other: AsyncClient) -> None:
+    async with KeyCache(client, "c/", write_behind=0.01) as cache:
+        assert await cache.get(b"c/\xff") is None
+        await other.put(b"c/\xff", "")
+        await eventually(lambda: cache.get(b"c/\xff"), b"")
+        await other.delete("c/", prefix=True)
+        await eventually(lambda: cache.get(b"c/\xff"), None)
+        assert cache.stats().loads == 1
+        await cache.put("c/large", b"x" * 1_700_000)
+        await cache.put("c/k", "v")
+        await until(lambda: not cache.stats().pending_writes)
+        assert [item.key for item in await other.range("c/", prefix=True)] == [b"c/k"]
+        with pytest.raises(RequestTooLarge):
+            await cache.flush()
+        with pytest.raises(ConfigError, match="prefix"):
+            await cache.get("elsewhere")
+        await client.close()
+        await until(lambda: not cache.stats().items)
+        with pytest.raises(Closed):
+            await cache.get("c/k")
+
+
+def test_threads(blocking_client: Client) -> None:
+    check_twins(blocking.Cache, Cache)
+    check_twins(blocking.KeyCache, KeyCache)
+    rows = {"k": 1}
+    make = partial(blocking.Cache, blocking_client, "rows", rows.get, store=rows.__setitem__)
+    with make() as cache, make(write_behind=3600) as behind, ThreadPoolExecutor(8) as threads:
+        assert set(threads.map(cache.get, ["k"] * 500)) == {1}
+        assert cache.stats().loads == 1
+        cache.put("k", 2)
+        behind.put("later", 3)
+        assert (cache.get("k"), rows) == (2, {"k": 2})
+    assert rows["later"] == 3
+    with blocking.KeyCache(blocking_client, "c/") as keys:
+        keys.put("c/k", "v")
+        assert keys.get("c/k") == b"v"
+        assert is_closed_after_a_fork(lambda: keys.get("c/k"))
+        keys.delete("c/k")
+        assert keys.get("c/k") is None
+
+
+@only_raftkv
+@pytest.mark.slow
+async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: AsyncClient) -> None:
+    source = Source(k="old")
+    async with (
+        Proxy.in_front_of(other.endpoints) as ways,
+        AsyncClient([way.address for way in ways], namespace=other.namespace, timeout=0.3) as client,
+        source.cache(client) as cache,
+        source.cache(other) as writer,
+    ):
+        await cache.get("k")
+        for way in ways:
+            way.link.set(Conditions(is_cut=True))
+        with pytest.raises(Unavailable):
+            await cache.put("k", "unannounced")
+        assert source.stores == 0
+        await writer.put("k", "new")
+        await other.compact((await other.put("later", "")).revision)
+        assert await cache.get("k") == "old"
+        for way in ways:
+            way.link.set(Conditions(reset=1.0))  # the events that wait in the old connections are lost
+            way.link = ProxiedLink()
+        await eventually(lambda: cache.get("k"), "new")
+
+
+@only_raftkv
+@pytest.mark.slow
+async def test_caches_agree_with_their_source_after_writers_and_nodes_were_killed(
+    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
+) -> None:
+    chance, stop, source = random.Random(1), asyncio.Event(), Source()
+
+    async def read_file(key: str) -> str:
+        return (tmp_path / key).read_text()
+
+    async def churn(cache: Any, own: str) -> None:
+        while not stop.is_set():
+            value = chance.randbytes(4)
+            await cache.put(own, value)
+            assert await cache.get(own) == value
+            await cache.put("c/common", value)
+            await cache.get("c/common")
+
+    (tmp_path / "k").write_text("old")
+    async with (
+        Cache(client, "files", read_file) as files,
+        source.cache(client) as a,
+        source.cache(other) as b,
+        KeyCache(client, "c/") as c,
+        KeyCache(other, "c/") as d,
+    ):
+        assert await files.get("k") == "old"
+        (await start_worker("write_source")).kill()  # after its change, before its announcement
+        async with asyncio.TaskGroup() as group:
+            for number, cache in enumerate((a, b, c, d)):
+                group.create_task(churn(cache, f"c/{number}"))
+            for target in ("follower", "leader"):
+                name = await kill(raftkv_cluster, target)
+                await asyncio.to_thread(raftkv_cluster.restart, name)
+            stop.set()
+        await eventually(lambda: files.get("k"), "new")
+        (stored,) = await client.range("c/common")
+        for cache, value in zip((a, b, c, d), [source.rows["c/common"]] * 2 + [stored.value] * 2, strict=True):
+            await eventually(partial(cache.get, "c/common"), value)

@@ -1,0 +1,205 @@
+"""Rate limits, bulkheads and shared breakers."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, BreakerConfig, BreakerState, Client, ConfigError, DeadlineExceeded, Overloaded
+from raftkv.local import LocalCluster
+from raftkv.local.faults.proxy import Conditions, Proxy
+from raftkv.recipes.blocking import limits as blocking
+from raftkv.recipes.coordination.bulkhead import Bulkhead
+from raftkv.recipes.resilience import rate_limit
+from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
+from raftkv.recipes.resilience.rate_limit import RateLimit
+from raftkv.recipes.resilience.shared_breaker import share_breaker
+from tests.integration.coordination.test_on_etcd import until
+from tests.integration.recipes.guarding.conftest import StartWorker, eventually, kill, only_raftkv
+from tests.integration.recipes.guarding.worker import BURST, RATE
+from tests.integration.recipes.workflows.faults import is_closed_after_a_fork
+from tests.unit.client.twins import check_twins
+
+pytestmark = pytest.mark.integration
+
+
+def daily(client: AsyncClient, rate: int = 20) -> RateLimit:
+    return RateLimit(client, "api", rate, per=86_400, timeout=30)
+
+
+def test_threads_have_the_same_calls() -> None:
+    check_twins(blocking.RateLimit, RateLimit)
+    check_twins(blocking.Bulkhead, Bulkhead)
+
+
+async def test_a_small_limit_is_exact(client: AsyncClient, other: AsyncClient) -> None:
+    limits = [daily(each) for each in (client, other) * 3]
+    assert sum(await asyncio.gather(*(limit.allow(2) for limit in limits * 4))) == 10
+    assert not await daily(client).allow()
+    with pytest.raises(DeadlineExceeded, match="'api'"):
+        await limits[0].acquire(timeout=0.05)
+    assert not await limits[0].allow()
+    assert 4000 < limits[0].retry_after() <= 4321
+
+
+async def test_wrong_numbers_are_refused(client: AsyncClient) -> None:
+    assert await daily(client).allow()
+    for cost in (0, -1, 21, 1.5, True):
+        with pytest.raises(ConfigError, match=r"cost: .* from 1 to 20"):
+            await daily(client).allow(cost)
+    changed = daily(client, 30)
+    with pytest.raises(ConfigError, match="burst of 20"):
+        await changed.allow()
+    await client.put("api/.rate-limit/bucket", "[]")
+    with pytest.raises(ConfigError, match="not a token bucket"):
+        await changed.allow()
+    await client.delete("api/", prefix=True)
+    assert await changed.allow(30)
+
+
+async def test_most_decisions_need_no_call_and_the_rest_of_a_batch_goes_back(client: AsyncClient) -> None:
+    async def batches() -> object:
+        return (await client.range("api/", prefix=True)).items[0].json()["batches"]
+
+    limit = RateLimit(client, "api", 100_000, timeout=30)
+    assert all([await limit.allow() for _ in range(20_000)])
+    assert client.stats().calls < 2_000
+    await eventually(batches, {})
+
+
+@only_raftkv
+async def test_slow_exchanges_do_not_keep_batches_small(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    now, put = 0.0, client.put
+
+    async def slow_put(*args: Any, **kwargs: Any) -> object:
+        nonlocal now
+        now += 0.5
+        return await put(*args, **kwargs)
+
+    monkeypatch.setattr(client, "put", slow_put)
+    monkeypatch.setattr(rate_limit, "clock", SimpleNamespace(now=lambda: now, RATE_ERROR=0))
+    limit = RateLimit(client, "api", 100_000, timeout=30)
+    assert all([await limit.allow() for _ in range(1000)])
+    assert client.stats().calls < 10
+
+
+@only_raftkv
+def test_a_forked_child_does_not_spend_the_batch(blocking_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rate_limit, "clock", SimpleNamespace(now=lambda: 0.0, RATE_ERROR=0))
+    limit = blocking.RateLimit(blocking_client, "api", 100_000, timeout=30)
+    assert all(limit.allow() for _ in range(3))
+    assert is_closed_after_a_fork(limit.allow)
+
+
+async def test_a_wrong_clock_refills_once_and_stops_nothing(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    right, quick = daily(client), RateLimit(client, "quick", 20)
+    monkeypatch.setattr(rate_limit, "time", SimpleNamespace(time=lambda: time.time() + 1e6))
+    assert sum([await limit.allow() for limit in (right, daily(client)) * 30]) == 21
+    await RateLimit(client, "quick", 20).acquire(20)
+    await quick.acquire(2, timeout=30)
+
+
+@pytest.mark.parametrize("fail_open", [False, True])
+@only_raftkv
+async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
+    assert await daily(other).allow(20 if fail_open else 1)
+    async with (
+        Proxy.in_front_of(other.endpoints[:1]) as (way,),
+        AsyncClient(way.address, namespace=other.namespace) as client,
+    ):
+        way.link.set(Conditions(is_cut=True))
+        limit = RateLimit(client, "api", 20, per=86_400, timeout=0.3, fail_open=fail_open)
+        assert {await limit.allow() for _ in range(2000)} == {fail_open}
+        way.link.set(Conditions())
+        await eventually(limit.allow, not fail_open)
+
+
+@only_raftkv
+@pytest.mark.slow
+async def test_the_rate_holds_while_workers_and_nodes_are_killed(
+    raftkv_cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
+) -> None:
+    def spent() -> list[tuple[float, ...]]:
+        lines = [line for path in tmp_path.glob("*.spent") for line in path.read_text().split("\n")[:-1]]
+        return sorted((tuple(map(float, line.split())) for line in lines), key=lambda call: call[1])
+
+    workers = await asyncio.gather(*(start_worker("spend") for _ in range(3)))
+    for target in ("leader", "follower"):
+        name = await kill(raftkv_cluster, target)
+        workers.pop().kill()
+        enough = len(spent()) + 2 * BURST
+        await until(lambda: len(spent()) > enough)  # noqa: B023 - it is called at once
+        await asyncio.to_thread(raftkv_cluster.restart, name)
+    calls = spent()
+    for start, _ in calls:
+        ends = [end for began, end in calls if began >= start]
+        assert all(count <= math.ceil(BURST + RATE * (end - start)) for count, end in enumerate(ends, 1))
+
+
+async def test_the_backlog_of_one_service_does_not_hold_up_another(client: AsyncClient, other: AsyncClient) -> None:
+    async def count(prefix: str) -> int:
+        return (await client.range(prefix, prefix=True)).count
+
+    async def report() -> None:
+        async with reports.permit():
+            await done.wait()
+
+    reports = Bulkhead(client, "db", 3, service="reports", share=2, max_waiting=4)
+    web = Bulkhead(other, "db", 3, service="web", share=3)
+    done = asyncio.Event()
+    async with asyncio.TaskGroup() as group:
+        for _ in range(6):
+            group.create_task(report())
+        await eventually(lambda: count("db/.bulkhead/reports/place/"), 6)
+        await eventually(lambda: count("db/.semaphore/place/"), 2)
+        with pytest.raises(Overloaded, match="max_waiting is 4"):
+            await reports.permit().acquire()
+        async with web.permit(timeout=30) as permit:
+            await other.put("k", "v", guards=[permit.guard()])
+            assert [holder.text for holder in await web.holders()] == ["reports", "reports", "web"]
+            with pytest.raises(DeadlineExceeded):
+                await web.permit(timeout=0.3).acquire()
+        done.set()
+    with pytest.raises(ConfigError, match=r"^share"):
+        await Bulkhead(other, "db", 3, service="web", share=2).permit().acquire()
+    await eventually(lambda: count("db/"), 3)  # only the numbers are left
+
+
+async def test_a_breaker_opens_everywhere_without_an_echo(client: AsyncClient, other: AsyncClient) -> None:
+    async with share_breaker(other, CircuitBreaker("pay")) as theirs:
+        async with share_breaker(client, CircuitBreaker("pay")) as ours:
+            await asyncio.to_thread(ours.trip)
+            await until(lambda: theirs.state is BreakerState.OPEN)
+        async with share_breaker(client, CircuitBreaker("pay")) as latecomer:
+            await until(lambda: latecomer.state is BreakerState.OPEN)
+        assert [item.version for item in await client.range("pay/", prefix=True)] == [1]
+        await client.delete("pay/", prefix=True)
+        await until(lambda: theirs.state is BreakerState.HALF_OPEN)
+
+
+@only_raftkv
+@pytest.mark.slow
+async def test_killed_workers_leave_no_permit_taken_and_no_breaker_open(
+    client: AsyncClient, raftkv_cluster: LocalCluster, start_worker: StartWorker
+) -> None:
+    states: list[BreakerState] = []
+    async with share_breaker(client, CircuitBreaker("pay", BreakerConfig(reset_s=3600))) as breaker:
+        breaker.on_change(states.append)
+        name = await kill(raftkv_cluster, "follower")
+        workers = await asyncio.gather(start_worker("hold_permit"), start_worker("open_breaker"))
+        waiter = asyncio.create_task(Bulkhead(client, "db", 2, service="web", share=1).permit(timeout=60).acquire())
+        await until(lambda: states)
+        await asyncio.to_thread(raftkv_cluster.restart, name)
+        for worker in workers:
+            worker.kill()
+        await kill(raftkv_cluster, "leader")
+        await (await waiter).release()
+        await until(lambda: states == [BreakerState.OPEN, BreakerState.HALF_OPEN])

@@ -1,0 +1,141 @@
+"""Reads with `max_staleness` or `min_revision`, and a service that degrades to them."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+
+import pytest
+
+from raftkv import Client, ConfigError, FutureRevision, Retry, Unavailable
+from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.methods import RANGE
+from raftkv.local import LocalCluster
+from raftkv.recipes.resilience.deadlines import time_left
+from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.safe_mode import SafeMode
+from tests.support.released import Release
+
+pytestmark = pytest.mark.integration
+
+
+def test_bounded_reads_see_what_they_must(blocking_client: Client) -> None:
+    own = blocking_client.with_options(consistency="read-your-writes")
+    for number in range(30):
+        written = own.put("k", str(number)).revision
+        assert own.revision >= written
+        assert own.get("k").mod_revision == written
+        assert blocking_client.range("k", max_staleness=0.05).age <= 0.05
+        assert 0 <= blocking_client.get("k", min_revision=written, max_staleness=0.05).age <= 0.05
+    assert blocking_client.get("k").age is None
+    assert blocking_client.get("k") == own.get("k")
+    written = own.put("k2", "").revision
+    first, second = blocking_client.scan("k", page_size=1, min_revision=written, max_staleness=5)
+    assert 0 <= first.age == second.age <= 5
+    assert own.range("k", serializable=False).age == 0
+    assert own.range("k", serializable=True).age == math.inf
+    assert own.get("k", max_staleness=1e308) is not None
+    with pytest.raises(FutureRevision, match="min_revision"):
+        own.get("k", min_revision=2**62)
+    for wrong in ({"max_staleness": 0}, {"min_revision": -1}, {"serializable": True, "max_staleness": 1}):
+        with pytest.raises(ConfigError, match=next(iter(wrong))):
+            own.get("k", **wrong)
+
+
+@pytest.mark.slow
+def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+    """A leader is paused and replaced. When it wakes, it still takes itself for the leader, and no other node lives."""
+    cluster, client = raftkv_cluster, raftkv_client.with_options(timeout=30)
+    client.put("k", "old")
+    name = cluster.wait_leader()
+    others = [each for each in cluster.names if each != name]
+    with Client(cluster.endpoint(name), namespace=client.namespace, timeout=30) as direct:
+        direct.get("k", max_staleness=1e-6)
+        cluster.pause(name)
+        cluster.wait_leader(other_than=name, timeout_s=30)
+        written = client.put("k", "new").revision
+        acknowledged = time.monotonic()
+        for each in others:
+            cluster.kill(each)
+        cluster.resume(name)
+        began = time.monotonic()
+        found = direct.range("k", max_staleness=3600)
+        assert found.age >= began - acknowledged
+        with pytest.raises(Unavailable):
+            direct.get("k", max_staleness=began - acknowledged, timeout=0.3)
+        cluster.restart(name, wait=False)  # now it does not know its age
+        direct.get("k", serializable=True)
+        with pytest.raises(Unavailable):
+            direct.get("k", max_staleness=3600, timeout=0.3)
+        cluster.restart(others[0], wait=False)
+        assert direct.get("k", min_revision=written).text == "new"
+
+
+@pytest.mark.slow
+def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+    client = raftkv_client.with_options(timeout=30)
+    client.put("k", "old")
+    client.put("k2", "old")
+    asked = client.call(RANGE, RangeRequest(key=b"k", max_staleness_us=1), RoutingPurpose.STALE_READ).header.member_id
+    name = next(member.name for member in client.cluster.members() if member.id == asked)
+    raftkv_cluster.inject("partition", name)
+    try:
+        client.put("k", "new")
+        acknowledged = time.monotonic()
+        assert client.with_options(consistency="read-your-writes").get("k").text == "new"
+        with Client(raftkv_cluster.endpoint(name), namespace=client.namespace, timeout=30) as direct:
+            missed_s = time.monotonic() - acknowledged
+            found = direct.range("", prefix=True, max_staleness=3600)
+            assert (found.items[0].text, found.age >= missed_s) == ("old", True)
+            items = [*found, direct.get("k", max_staleness=3600), *direct.scan("k", page_size=1, max_staleness=3600)]
+            assert [(item.text, item.age >= missed_s) for item in items] == [("old", True)] * 5
+            with pytest.raises(Unavailable):
+                direct.get("k", min_revision=client.revision, timeout=0.3)
+    finally:
+        raftkv_cluster.heal()
+
+
+@pytest.mark.slow
+def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
+    client, mode = raftkv_client, SafeMode("prices", healthy=0.3, probe_every=0.1, on=Unavailable)
+
+    @mode.fallback(lambda: client.range("k", max_staleness=3600, timeout=30).age)
+    def age() -> float:
+        return client.range("k", timeout=0.3).age
+
+    @retry(Retry(), idempotent=True, timeout=60, attempt_timeout=1)
+    def write() -> None:
+        client.with_options(retry=None).put("k", "v", timeout=time_left())
+
+    for endpoint in client.endpoints:
+        with Client(endpoint, timeout=30) as direct:
+            direct.get("k", max_staleness=1e-6)  # a node that has just started does not know its age yet
+    leader = raftkv_cluster.wait_leader()
+    dead = [leader, next(name for name in raftkv_cluster.names if name != leader)]
+    for name in dead:
+        raftkv_cluster.kill(name)
+    assert all(age() > 0 for _ in range(5))
+    assert mode.active
+    for name in dead:
+        raftkv_cluster.restart(name, wait=False)
+    write()
+    end = time.monotonic() + 60
+    while mode.active:
+        age()
+        assert time.monotonic() < end
+
+
+@pytest.mark.slow
+def test_older_nodes_answer_linearizably_or_not_at_all(
+    raftkv_cluster_factory: Callable[..., LocalCluster], first_release: Release
+) -> None:
+    cluster = raftkv_cluster_factory(nodes=2, command=first_release.command)
+    with Client(cluster.endpoints, consistency="serializable", timeout=30) as client:
+        written = client.put("k", "v").revision
+        found = client.range("k", max_staleness=3600)
+        assert (found.revision, found.age) == (written, 0)
+        cluster.kill("leader")
+        with pytest.raises(Unavailable):
+            client.get("k", max_staleness=3600, timeout=0.5)

@@ -1,0 +1,88 @@
+"""Every example is run as it stands there, twice against one cluster."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv import recipes
+from raftkv.local import LocalCluster
+from raftkv.recipes import blocking
+
+pytestmark = pytest.mark.integration
+
+ROOT = Path(__file__).resolve().parents[3]
+EXAMPLES = ROOT / "examples"
+ON_A_CLUSTER = {
+    "semaphore": "7 workers are done; at most 3 were inside at a time",
+    "read_write_lock": "20 reads, none of them saw half an edition",
+    "barrier": "worker 2 found schema 2",
+    "double_barrier": "3 parties, 2 rounds: 6 turns",
+    "work_queue": "12 jobs done, 12 results, 0 left",
+    "priority_queue": "password reset, first invoice, second invoice, newsletter",
+    "counter": "7 of 10 buyers got a seat, 0 are left",
+    "leader_task": "9 ticks, each once",
+    "scheduled_task": "6 times, each once",
+    "service_registry": "billing: nobody",
+    "follow_config": "the program works with {'uploads': 7}",
+    "once": "5 calls, 1 run, 1 answer",
+    "saga": "1 of 3 trips booked, 9 of 10 seats left",
+    "event_log": "balance 10 at version 4; it was 70 at version 2",
+    "ids": "200000 ids of 2 workers, all different",
+    "cache": "the shop sells tea for 5 EUR",
+    "rate_limit": "36 mails took more than half a second",
+    "bulkhead": "connected: reports, reports, shop",
+    "retry_and_breaker": "second worker: the breaker 'examples/payments' is open",
+    "safe_mode": "back to normal, just for you: oolong",
+}
+BY_ITSELF = {"stock", "orders"}  # workflows/test_orders.py runs the second
+
+
+def run(name: str, *arguments: str, timeout_s: float = 100, **variables: str) -> str:
+    """Run to the end, must succeed; what it printed."""
+    done = subprocess.run(
+        [sys.executable, "-W", "error", str(EXAMPLES / f"{name}.py"), *arguments],
+        env={**os.environ, **variables},
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "Warning" not in done.stderr  # gRPC has its own words for connections that were stopped
+    assert "Traceback" not in done.stderr
+    return done.stdout
+
+
+def test_every_example_is_meant_here() -> None:
+    assert {path.stem for path in EXAMPLES.glob("*.py")} == set(ON_A_CLUSTER) | BY_ITSELF
+
+
+def test_the_page_has_every_recipe_and_every_example() -> None:
+    page = (ROOT / "docs" / "build" / "recipes.md").read_text()
+    twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
+    table = page[page.index("| Task |") :].split("\n\n")[0]
+    assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)
+    assert {path.name for path in EXAMPLES.glob("*.py")} == set(re.findall(r"`examples/(\w+\.py)", page))
+
+
+@pytest.mark.parametrize("name", ON_A_CLUSTER)
+def test_example(name: str, raftkv_cluster: LocalCluster) -> None:
+    for _ in range(2):
+        out = run(name, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
+        assert out.splitlines()[-1] == ON_A_CLUSTER[name]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_the_stock_is_exact_while_nodes_and_sellers_die() -> None:
+    out = run("stock", "--sellers", "6", "--stock", "100", "--kills", "3", timeout_s=280)
+    assert out.splitlines()[-1] == "stock 100, left 0, receipts 100, each once: exact"
+    assert out.count("holds the lock: True") == 2
+    assert out.count("was killed, is back") == 3

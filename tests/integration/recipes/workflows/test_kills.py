@@ -1,0 +1,73 @@
+"""Once, sagas, event logs and ids in worker processes, while the leader, a follower and workers are killed."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.local import LocalCluster
+from raftkv.recipes import EventLog, LogEvent, Saga
+from tests.integration.recipes.test_node_failures import until
+from tests.integration.recipes.workflows.faults import running
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClient) -> None:
+    lines: list[list[int]] = []
+    followed: list[LogEvent] = []
+    log = EventLog(client, "log")
+
+    async def read(worker: asyncio.subprocess.Process) -> None:
+        async for line in worker.stdout:
+            lines.append(json.loads(line))  # noqa: PERF401 - others read the list meanwhile
+
+    async def subscribe() -> None:
+        async for event in log.subscribe():
+            followed.append(event)  # noqa: PERF401
+
+    async def progress() -> int:
+        goal = max(lines, default=[0])[0] + 5
+        await until(lambda: max(lines, default=[0])[0] >= goal)
+        return goal
+
+    command = sys.executable, Path(__file__).with_name("worker.py"), ",".join(cluster.endpoints), client.namespace
+    workers = [await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE) for _ in range(3)]
+    readers = asyncio.gather(*map(read, workers))
+    try:
+        async with asyncio.timeout(240), running(subscribe()):
+            await until(lambda: sum(line[0] == 3 for line in lines) == len(workers))
+            workers[0].kill()
+            workers[1].send_signal(signal.SIGSTOP)
+            (node,) = await asyncio.to_thread(cluster.kill, "leader")
+            await progress()
+            await asyncio.to_thread(cluster.restart, node)
+            workers[2].kill()
+            workers[1].send_signal(signal.SIGCONT)
+            leader = await asyncio.to_thread(cluster.wait_leader)
+            await asyncio.to_thread(cluster.kill, min(set(cluster.names) - {leader}))
+            count = await progress()
+            events = [event async for event in log.read()]
+            await until(lambda: len(followed) >= len(events))
+    finally:
+        for worker in workers:
+            if worker.returncode is None:
+                worker.kill()
+            await worker.wait()
+        await readers
+
+    answers = {int(item.key[8:]): (int(item.text), item.version) async for item in client.scan("answers/")}
+    assert all(answers[number] == (answer, 1) for number, answer, _ in lines)
+    ids = [line[2] for line in lines] + [answer for answer, _ in answers.values()]
+    assert len(set(ids)) == len(ids)
+    statuses = {state.data: state.status async for state in Saga(client, "saga").states()}
+    assert all(statuses[n] == ("compensated" if n % 2 else "completed") for n in range(count))
+    expected = [f"{verb} {n}" for n in range(count) for verb in ("do", "undo")[: 1 + n % 2]]
+    assert [event.data for event in events][: len(expected)] == expected
+    assert followed[: len(events)] == events

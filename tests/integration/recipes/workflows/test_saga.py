@@ -1,0 +1,225 @@
+"""`Saga`: what is done and undone after each kind of failure, takeovers, and the list for people."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, DeadlineExceeded, Key, Put
+from raftkv.recipes import NeedsPerson, Saga, Step, StepAttempt, StepRefused, TimeIsUp, blocking, deadline, time_left
+from raftkv.recipes.workflows.saga.execution import TAKEOVERS_MAX
+from tests.integration.recipes.workflows.faults import expire_owners, lose_answers, running
+
+pytestmark = pytest.mark.integration
+
+
+class Script:
+    """The steps a, b and c, with the compensations A, B and C. Each first raises, or waits for, what it was given."""
+
+    def __init__(self, **faults: list[Exception | asyncio.Event]) -> None:
+        self.faults = faults
+        self.calls: list[tuple[str, str]] = []
+        self.waiting: asyncio.Queue[str] = asyncio.Queue()
+
+    def function(self, name: str) -> Any:
+        async def call(step: StepAttempt) -> str:
+            self.calls.append((name, step.id))
+            step.write(Put(f"effect/{step.saga_id}/{name}", name))
+            if self.faults.get(name):
+                if isinstance(fault := self.faults[name].pop(0), Exception):
+                    raise fault
+                self.waiting.put_nowait(name)
+                await fault.wait()
+            return name + "".join(step.results)
+
+        return call
+
+    def saga(self, client: AsyncClient, names: str = "abc", *, external: bool = False, undo: bool = True) -> Saga:
+        options = {"attempts": 2, "pause": 0.001, "external": external}
+        steps = [Step(self.function(n), self.function(n.upper()) if undo else None, name=n, **options) for n in names]
+        return Saga(client, "s", steps)
+
+
+async def effects(client: AsyncClient) -> str:
+    """The committed functions in their order, each as often as it was committed."""
+    return "".join(item.text * item.version for item in await client.range("effect/", prefix=True, sort="create"))
+
+
+@pytest.mark.parametrize(
+    ("faults", "options", "status", "committed"),
+    [
+        ({"b": [OSError()]}, {}, "completed", "abc"),
+        ({"a": [StepRefused()]}, {}, "compensated", ""),
+        ({"c": [StepRefused()], "B": [OSError()]}, {"external": True}, "compensated", "abBA"),
+        ({"c": [OSError()] * 2}, {}, "compensated", "abBA"),
+        ({"c": [OSError()] * 2}, {"undo": False}, "compensated", "ab"),
+        ({"c": [OSError()] * 2}, {"external": True}, "compensated", "abCBA"),
+        ({"c": [OSError()] * 2}, {"external": True, "undo": False}, "stuck", "ab"),
+        ({"c": [StepRefused()], "A": [OSError()] * 2}, {}, "stuck", "abB"),
+    ],
+)
+async def test_what_follows_a_failure(
+    client: AsyncClient, faults: Any, options: Any, status: str, committed: str
+) -> None:
+    saga = Script(**{name: list(each) for name, each in faults.items()}).saga(client, **options)
+    state = await saga.run("x/ü", {"n": 1})
+    assert state == await saga.run("x/ü") == await saga.state("x/ü") == await saga.wait("x/ü")
+    assert (state.status, state.data, await effects(client)) == (status, {"n": 1}, committed)
+    assert await saga.stuck() == ((state,) if status == "stuck" else ())
+    assert not await client.range("s/.saga/work/open/", prefix=True)
+
+
+@pytest.mark.parametrize("where", ["b", "B"])
+async def test_another_worker_carries_on_and_the_first_ones_writes_are_refused(
+    client: AsyncClient, other: AsyncClient, where: str
+) -> None:
+    go = asyncio.Event()
+    script = Script(c=[StepRefused("no")], **{where: [go]})
+    first = asyncio.create_task(script.saga(client).run(1))
+    await script.waiting.get()
+    async with running(script.saga(other).work()):
+        await expire_owners(other)
+        state = await Saga(other, "s").wait(1)
+    go.set()
+    assert await first == state
+    assert (await effects(client), state.error, state.results) == ("abBA", "no", {"a": "a", "b": "ba"})
+    assert [entry.step for entry in state.history if entry.event == "resumed"] == ["b"]
+    assert (len(script.calls), len(set(script.calls)), len({id for _, id in script.calls})) == (6, 5, 5)
+
+
+async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:
+    lose_answers(client)
+    saga = (script := Script()).saga(client, "a")
+    assert [await saga.start(1), await saga.start(1)] == [True, False]
+    assert (await saga.run(1)).status == "completed"
+    assert (await effects(client), len(script.calls)) == ("a", 1)
+
+
+@pytest.mark.parametrize(("decision", "committed"), [("retry", "abc"), ("done", "ac"), ("compensate", "aA")])
+async def test_a_person_decides(client: AsyncClient, decision: Any, committed: str) -> None:
+    script, desk = Script(b=[NeedsPerson("fraud?")]), Saga(client, "s")
+    async with running(script.saga(client).work()):
+        await script.saga(client).run(1)
+        (state,) = await desk.stuck()
+        assert (state.step, state.history[-1].detail, state.action_id) == ("b", "fraud?", script.calls[-1][1])
+        await desk.resolve(1, decision, note="asked")
+        assert f"{decision}: asked" in [entry.detail for entry in (await desk.wait(1)).history]
+    assert (await effects(client), await desk.stuck()) == (committed, ())
+    with pytest.raises(ConditionFailed, match="no stuck saga"):
+        await desk.resolve(1, decision)
+
+
+async def test_a_step_at_which_every_worker_dies_goes_to_a_person(client: AsyncClient) -> None:
+    script = Script(a=[asyncio.Event()] * TAKEOVERS_MAX)
+    for _ in range(TAKEOVERS_MAX):
+        async with running(script.saga(client).run(1)):
+            await script.waiting.get()
+    assert "workers have died" in (await script.saga(client).run(1)).history[-1].detail
+
+
+async def test_what_cannot_be_stored_goes_to_a_person(client: AsyncClient) -> None:
+    for id, action in enumerate((lambda _: {1}, lambda step: step.write(Put("k"), Put("k")))):
+        state = await Saga(client, "s", [Step(action, name="a")]).run(id)
+        assert "cannot be stored" in state.history[-1].detail
+
+
+async def test_a_saga_keeps_its_steps_when_the_code_changes(client: AsyncClient) -> None:
+    old, new = Script().saga(client, "ac"), Script().saga(client, "abc")
+    await old.start(1)
+    await new.run(1)
+    await new.start(2)
+    with pytest.raises(ConfigError, match="lacks: b"):
+        await old.run(2)
+    async with running(old.work()):
+        with pytest.raises(DeadlineExceeded):
+            await old.wait(2, timeout=0.1)
+        await new.run(2)
+    assert await effects(client) == "acabc"
+
+
+async def test_a_step_runs_again_when_what_it_read_has_changed(client: AsyncClient, other: AsyncClient) -> None:
+    async def count(step: StepAttempt) -> None:
+        item = await client.get("n")
+        step.require(Key("n").mod_revision == item.mod_revision)
+        step.write(Put("n", str(int(item.text) + 1)))
+
+    await client.put("n", "0")
+    one, two = (Saga(each, "s", [Step(count, attempts=1)], keep=100) for each in (client, other))
+    await asyncio.gather(*map(one.start, range(12)))
+    async with running(one.work(concurrency=3)), running(two.work()) as working:
+        await asyncio.gather(*map(one.wait, range(12)))
+        await other.close()
+        await working
+    assert (await client.get("n")).text == "12"
+    assert [state.status async for state in one.states()] == ["completed"] * 12
+    assert (await client.get("s/.saga/states/0")).lease
+
+
+async def test_cancellations_inside_a_step_do_not_end_the_worker(client: AsyncClient) -> None:
+    async def fail() -> None:
+        raise OSError
+
+    async def action(step: StepAttempt) -> None:
+        if step.data:
+            raise asyncio.CancelledError
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(fail())
+
+    saga = Saga(client, "s", [Step(action, attempts=2, pause=0.001)])
+    async with running(saga.work(concurrency=1)):
+        for id in range(2):
+            await saga.start(id, id)
+            assert (await saga.wait(id, timeout=30)).status == "compensated"
+
+
+def test_threads_finish_their_step_when_they_are_stopped(threaded: Client) -> None:
+    entered, go = threading.Event(), threading.Event()
+    errors = [StopIteration(), KeyboardInterrupt()]
+
+    def first(step: StepAttempt) -> str:
+        entered.set()
+        go.wait(60)
+        return threading.current_thread().name
+
+    def second(step: StepAttempt) -> int:
+        if errors:
+            raise errors.pop()
+        return threading.get_ident()
+
+    saga = blocking.Saga(threaded, "s", [Step(first), Step(second, pause=0.001)])
+    with ThreadPoolExecutor() as threads:
+        working = threads.submit(saga.work)
+        saga.start(1)
+        entered.wait(60)
+        saga.stop()
+        saga.state(1)
+        go.set()
+        working.result()
+    with pytest.raises(KeyboardInterrupt):
+        saga.run(1)
+    assert saga.run(1).results == {"first": "raftkv-saga_0", "second": threading.get_ident()}
+
+
+def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(threaded: Client) -> None:
+    limit = deadline(3600)
+
+    def use_up_the_time(_: StepAttempt) -> None:
+        limit.end = 0
+
+    def call(_: StepAttempt) -> None:
+        time_left()
+
+    saga = blocking.Saga(threaded, "s", [Step(use_up_the_time, call, attempts=1), Step(call, attempts=1)])
+    with pytest.raises(TimeIsUp), limit:
+        saga.run(1)
+    assert saga.run(1).status == "completed"
+
+
+def test_a_compensation_that_nothing_awaits_does_not_count_as_done(threaded: Client) -> None:
+    step = Step(lambda _: 1 / 0, lambda _: asyncio.sleep(0), name="a", external=True, attempts=1)
+    state = blocking.Saga(threaded, "s", [step]).run(1)
+    assert (state.status, "returned a coroutine" in state.history[-1].detail) == ("stuck", True)

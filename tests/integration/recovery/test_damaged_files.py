@@ -1,0 +1,114 @@
+"""Damaged and missing files of real nodes. Where a message names a way out, the test takes it."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from tests.support.nodes import Nodes
+from tests.unit.storage.stores import flip, place
+
+pytestmark = pytest.mark.integration
+
+
+def run(*arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "raftkv", *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+
+def check_serves(nodes: Nodes, value: str, before: bytes | None) -> None:
+    with raftkv.Client(nodes.endpoints, timeout=30) as client:
+        found = client.get("k")
+        assert (found and found.value) == before
+        client.put("k", value)
+
+
+def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
+    data = tmp_path / "n1"
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1")
+        check_serves(nodes, "1", None)
+        nodes.stop("n1")
+        flip(data / "store", 12)
+        nodes.start("n1")
+        check_serves(nodes, "2", b"1")
+        assert "store_repaired" in nodes.log("n1")
+        nodes.stop("n1")
+
+        for name in ("store", "store.spare"):
+            flip(data / name, 12)
+        nodes.start("n1")
+        assert nodes.processes["n1"].wait(30) == 1
+        assert "rebuild the cluster with `raftkv recover`" in nodes.log("n1")
+        assert run("recover", data.rename(tmp_path / "old"), "--data-dir", data).returncode == 0
+        nodes.start("n1")
+        check_serves(nodes, "3", b"2")
+
+
+def test_a_damaged_snapshot_file_is_written_anew(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 1) as nodes, raftkv.Client(nodes.endpoints, timeout=30) as client:
+        nodes.start("n1")
+        client.put("k", "precious")
+        # A write in the background makes the node write a new file anyway.
+        for _ in range(20):
+            list(client.maintenance.snapshot())
+            (spooled,) = (tmp_path / "n1" / "snapshots").iterdir()
+            flip(spooled, place(spooled, b"precious"))
+            list(client.maintenance.snapshot())  # which the client verifies
+            if "snapshot_damaged" in nodes.log("n1"):
+                break
+        nodes.wait_logged("n1", "snapshot_damaged")
+
+
+def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:
+    backup = tmp_path / "backup"
+    backup.write_text("last night's")
+    save = ("snapshot", "save", backup, "--overwrite", "--endpoints")
+    with Nodes(tmp_path, 2) as nodes:
+        nodes.start("n1")
+        nodes.wait_logged("n1", "node_started")
+        refused = run(*save, nodes.client["n1"])
+        assert refused.returncode == 1
+        assert "no data yet; save the backup from another node" in refused.stderr
+        assert backup.read_text() == "last night's"
+        nodes.start("n2")
+        with raftkv.Client([nodes.client["n2"]], timeout=30) as client:
+            client.put("k", "v")
+        assert run(*save, nodes.client["n2"]).returncode == 0
+    assert run("snapshot", "status", backup).returncode == 0
+
+
+def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
+    link, disk, old, backup = (tmp_path / name for name in ("n1", "disk", "old", "backup"))
+    link.symlink_to(disk / "raftkv")
+
+    def follow_advice(message: str) -> None:
+        advice = re.search(r"is a link to (\S+), which cannot be found; mount its disk; .* create the dir", message)
+        assert advice, message
+        assert not disk.exists()
+        Path(advice[1]).mkdir(parents=True)
+
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1")
+        assert nodes.processes["n1"].wait(30) == 1  # so that a service manager tries again
+        follow_advice(nodes.log("n1"))
+        nodes.start("n1")
+        check_serves(nodes, "v", None)
+        with raftkv.Client(nodes.endpoints, timeout=30) as client:
+            client.maintenance.save_snapshot(backup)
+        nodes.stop("n1")
+        shutil.copytree(link, old)
+        members = f"--initial-cluster=n1={nodes.peer['n1']}"
+        for command in (("recover", old), ("snapshot", "restore", backup, "--name=n1", members)):
+            shutil.rmtree(disk)
+            follow_advice(run(*command, "--data-dir", link).stderr)
+            assert run(*command, "--data-dir", link).returncode == 0
+            nodes.start("n1")
+            check_serves(nodes, "w", b"v")
+            nodes.stop("n1")

@@ -1,0 +1,247 @@
+"""Restores, second bootstraps and rollbacks beside surviving data. Each test follows the advice in the node's log."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv.storage.set_aside import mark
+from tests.support.clusters import until
+from tests.support.nodes import Nodes
+from tests.support.operated import Site, lose_a_write, roll_back_volume, snapshot_volume
+from tests.support.released import Release
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+
+def test_a_node_restored_after_an_outage_does_not_set_the_others_back(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n1", "k", "new")
+    site.down()
+    site.restore("n1", backup)
+    site.up("n1")
+    site.up("n2")
+    site.advice("n1", "other_history", "start the members that are down")
+    site.up("n3")
+    assert site.get("n2", "k") == b"new"
+    site.assert_serves_nothing("n1")
+    site.follow_replace_advice("n1", at="n2")
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+    assert site.term("n2") < 1000
+    assert any((site.directory / "n1").glob("preserved-*"))
+    assert not site.call("n2", "maintenance/alarm").get("alarms"), "the restored directory never took a write"
+
+
+def test_with_rejoin_a_node_restored_beside_its_cluster_joins_it(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n1", "k", "new")
+    site.down("n3")
+    site.restore("n3", backup)
+    site.up("n3", flags=("--rejoin",))
+    site.wait_logged("n3", "replica_set_aside")
+    site.wait_healthy(*site.names)
+    assert (site.get("n3", "k"), site.term("n1") < 1000) == (b"new", True)
+
+
+def test_nodes_restored_from_different_backups_form_no_cluster(site: Site) -> None:
+    older = site.save("n1", "older")
+    site.put("n1", "k", "new")
+    newer = site.save("n1", "newer")
+    site.down()
+    site.restore("n1", older)
+    site.restore("n2", newer)
+    site.up("n1", "n2")
+    for name in ("n1", "n2"):
+        site.advice(name, "other_history", "`raftkv snapshot restore` of one backup")
+        site.assert_serves_nothing(name)
+    site.down()
+    for name in site.names:
+        site.restore(name, newer)
+    site.up(*site.names)
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+
+
+def test_two_restored_nodes_beside_a_running_one_wait_for_a_choice(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n3", "k", "new")
+    site.down("n1", "n2")
+    for name in ("n1", "n2"):
+        site.restore(name, backup)
+    site.up("n1", "n2")
+    for name in site.names:
+        site.advice(name, "other_history", "the same data, with `raftkv recover`")
+    site.follow_recover_advice("n3")
+    site.wait_healthy(*site.names)
+    assert site.get("n1", "k") == b"new"
+
+
+def test_a_forgotten_node_keeps_its_data_and_does_not_stop_the_restored_cluster(site: Site) -> None:
+    backup = site.save("n1", "backup")
+    site.put("n3", "k", "after the backup")
+    site.down()
+    for name in ("n1", "n2"):
+        site.restore(name, backup)
+    site.up("n1", "n2")
+    site.put("n1", "restored", "yes")
+    site.up("n3", flags=("--rejoin",))  # which must not make it give up the earlier history
+    site.assert_serves_nothing("n3")
+    assert site.get("n1", "k") == b"old"
+    assert not any((site.directory / "n3").glob("preserved-*"))
+    site.follow_replace_advice("n3", at="n1")
+    site.wait_healthy(*site.names)
+    assert "after the backup" in site.lost_writes("n1")
+
+
+def test_a_surviving_majority_wins_against_a_second_bootstrap(site: Site) -> None:
+    """n3 and n4 survive as two of the voters n2, n3 and n4. The founders n1 and n2 have lost their disks."""
+    site.up("n4", flags=("--join", site.client["n1"]))
+    site.wait_healthy(*site.names, "n4")
+    site.run("n2", "member", "remove", "n1")
+    site.put("n3", "k", "acknowledged")
+    site.get("n4", "k")
+    site.down()
+    for name in ("n1", "n2"):
+        shutil.rmtree(site.directory / name)
+    site.up("n1", "n2")
+    site.put("n1", "second", "bootstrap")
+    site.up("n3", "n4")
+    assert site.get("n3", "k") == b"acknowledged"
+    for name in ("n1", "n2"):
+        site.assert_serves_nothing(name)
+    site.down()
+    site.up("n1", "n2")
+    site.assert_serves_nothing("n1")  # also without the winner in sight
+    site.up("n3", "n4")
+    site.follow_replace_advice("n2", at="n3")
+    site.wait_healthy("n2", "n3", "n4")
+    assert site.get("n2", "k") == b"acknowledged"
+    assert "bootstrap" in site.lost_writes("n3")
+
+
+def test_a_node_that_was_away_elects_a_member_that_it_has_not_heard_of(site: Site) -> None:
+    site.down("n3")
+    site.up("n4", flags=("--join", site.client["n2"]))
+    until(lambda: any(each.get("name") == "n4" and "isLearner" not in each for each in site.members("n2")))
+    site.run("n2", "member", "remove", "n1")
+    site.put("n4", "k", "new")
+    site.down("n1", "n2")
+    site.up("n3")
+    assert site.get("n3", "k") == b"new"
+    assert not site.events("n4", "not_a_member")
+
+
+def test_two_rescued_directories_get_advice_that_needs_no_leader(site: Site) -> None:
+    site.get("n2", "k")
+    site.down()
+    for name in ("n1", "n2"):
+        shutil.copytree(shutil.move(site.directory / name, site.directory / f"dying-{name}"), site.directory / name)
+    site.up("n1", "n2")
+    site.advice("n1", "store_not_on_record", "run `raftkv recover` on the data directories that are left")
+    site.follow_recover_advice("n1", "n2")
+    site.wait_healthy(*site.names)
+    assert site.get("n3", "k") == b"old"
+
+
+def test_a_running_node_tells_a_rolled_back_one(site: Site) -> None:
+    snapshot_volume(site, "n2")
+    site.wait_healthy(*site.names)
+    for leader in ("n2", "n1"):  # whoever leads, n1 sees n2 in a later term
+        until(lambda: site.call("n1", "maintenance/status").get("leader"))
+        site.run("n1", "move-leader", leader, f"--endpoints={','.join(site.endpoints)}")
+        site.put("n2", "k", "new")
+    site.down("n2")
+    roll_back_volume(site, "n2")
+    site.up("n2")
+    advice = site.advice("n2", "store_not_on_record", "member replace")
+    assert site.events("n2", "store_lost")
+    assert not site.events("n2", "store_copied")
+    site.run("n1", *shlex.split(advice.split("`")[1])[1:])
+    site.wait_healthy(*site.names)
+
+
+@pytest.mark.parametrize(("elections", "writes"), [(1, 0), (1, 150), (6, 0)])
+def test_a_rollback_that_nobody_could_notice_raises_the_alarm(site: Site, elections: int, writes: int) -> None:
+    """After one election the term of the lost write is used again; after more, n1 returns with the highest term."""
+    revision = lose_a_write(site, elections)
+    with raftkv.Client(site.client["n3"], timeout=30) as client:
+        for number in range(writes):
+            client.put(f"other{number}", "")
+    if writes:  # a restart empties the leader's cache of entries
+        until(lambda: site.events("n2", "compacted") and site.events("n3", "compacted"))
+        site.down()
+        site.up("n2", "n3")
+        site.put("n3", "other", "")
+    site.up("n1")
+    assert "acknowledged" in site.lost_writes("n3")
+    assert f" to {revision};" in site.run("n3", "alarm", "list")
+    site.wait_healthy(*site.names)
+    assert (site.get("n1", "k"), site.get("n1", "later")) == (b"old", b"acknowledged too")
+    assert "LOST_WRITES" in site.run("n3", "alarm", "disarm")
+
+
+def test_so_does_a_removed_node_that_has_the_lost_write(site: Site) -> None:
+    lose_a_write(site, elections=1)
+    site.run("n3", "member", "remove", "n1")
+    site.up("n1")
+    until(lambda: site.call("n3", "maintenance/alarm").get("alarms"))
+    site.advice("n1", "not_a_member", "except for any preserved-*")
+    (preserved,) = (site.directory / "n1").glob("preserved-*")
+    site.down("n1")
+    for path in set((site.directory / "n1").iterdir()) - {preserved}:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    site.up("n1", flags=("--join", site.client["n3"]))
+    site.wait_healthy(*site.names)
+    assert "acknowledged" in site.run("n3", "lost-writes", str(preserved), "--from-revision=1")
+
+
+def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Site) -> None:
+    cluster_id = int(site.call("n1", "maintenance/status")["header"]["cluster_id"])
+    ids = {each["name"]: f"{int(each['ID']):x}" for each in site.members("n1")}
+    members = {ids[name]: (name, site.peer[name]) for name in ids}
+    site.down()
+    for name in ("n1", "n2"):
+        facts = {"term": 1, "index": 1, "cluster": f"{cluster_id:x}", "node": ids[name], "members": members}
+        mark(site.directory / name, facts)
+    site.up("n1", "n2")
+    site.down()
+    site.up("n1", "n2")
+    for name in ("n1", "n2"):
+        until(lambda name=name: "no state yet" in str(site.call(name, "maintenance/status").get("errors")))
+        assert not site.events(name, "pre_campaign")
+
+
+def test_a_node_joins_under_a_leader_of_the_last_release(site: Site, last_release: Release) -> None:
+    site.down("n2")
+    site.command = last_release.command
+    site.up("n2")
+    site.get("n2", "k")
+    site.run("n1", "move-leader", "n2", f"--endpoints={','.join(site.endpoints)}")
+    site.command = Nodes.command
+    site.up("n4", flags=("--join", site.client["n2"]))
+    site.wait_healthy(*site.names, "n4")
+    assert not any((site.directory / "n4").glob("preserved-*"))
+
+
+def test_a_restored_node_leaves_nodes_of_the_last_release_alone(tmp_path: Path, last_release: Release) -> None:
+    with Site(tmp_path) as site:
+        site.command = last_release.command
+        site.up(*site.names)
+        site.wait_healthy(*site.names)
+        site.put("n1", "k", "old")
+        backup = site.save("n1", "backup")
+        site.put("n2", "k", "new")
+        site.get("n3", "k")
+        site.down()
+        site.restore("n1", backup)
+        site.command = Nodes.command
+        site.up("n1")
+        site.command = last_release.command
+        site.up("n2", "n3")
+        assert (site.get("n2", "k"), site.term("n2") < 1000) == (b"new", True)
+        site.assert_serves_nothing("n1")

@@ -1,0 +1,123 @@
+"""A member had committed writes that its cluster lacks: the alarm names them, and they can be applied again."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import urllib.request
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import grpc
+import pytest
+
+import raftkv
+from raftkv._pb.kv_pb2 import PutRequest
+from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmResponse
+from raftkv.local import LocalCluster
+from raftkv.server.settings.config import address_of
+from raftkv.state.commands import CommandKind
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LogStore
+from raftkv.storage.set_aside import mark, unreported
+from raftkv.storage.watermark import Watermark
+from tests.integration.members.test_changes import command, ours, until
+from tests.integration.members.test_lost_disks import Factory, data_of, facts
+from tests.unit.server.recovery.test_recover import entry, files
+
+pytestmark = pytest.mark.integration
+
+ODD_KEY, ODD_VALUE = b"-k \"'$x\\", b"\0\xff\nEND\n`ls`"
+LARGEST = b"x" * (1536 * 1024 - 10)  # with its key, it fills a put request
+
+
+def lose(cluster: LocalCluster, client: raftkv.Client, puts: dict[bytes, bytes]) -> None:
+    """Stop n3, give it committed entries of its own that it has not applied yet, and mark it as the node would."""
+    members = {member.name: member for member in client.cluster.members()}
+    with raftkv.Client(cluster.endpoint("n3"), timeout=30) as third:
+        third.get("caught up")
+    cluster.stop("n3")
+    data = data_of(cluster, "n3")
+    cluster_id, node_id = Watermark.owner(data / "log.watermark")
+    with closing(LogStore.open(data / "log", Identity(cluster_id, node_id, "n3"), create=False)) as log:
+        for key, value in puts.items():
+            index, term = log.last_index() + 1, log.hard_state.term
+            put = entry(index, term, (CommandKind.PUT, PutRequest(key=key, value=value)))
+            log.append(replace(log.hard_state, commit=index - 1), [put])
+    known = {f"{each.id:x}": (name, address_of(each.peer_urls[0])) for name, each in members.items()}
+    ids = {"cluster": f"{cluster_id:x}", "node": f"{node_id:x}", "members": known}
+    mark(data, {"cause": "lost-writes", "committed": True, "term": term, "index": index, **ids})
+
+
+def losses(client: raftkv.Client) -> list[raftkv.LostWrites]:
+    return [loss for alarm in client.maintenance.alarms() for loss in alarm.lost_writes]
+
+
+def http(endpoint: str, path: str, body: bytes | None = None) -> str:
+    with urllib.request.urlopen(f"http://{endpoint}{path}", body, timeout=30) as response:
+        return response.read().decode()
+
+
+def check_only_our_tools_see_it(endpoint: str) -> None:
+    """Since etcd 3.5, `etcdctl endpoint health` fails if the list has any alarm."""
+    with grpc.insecure_channel(endpoint) as channel:
+        alarm = channel.unary_unary(
+            "/etcdserverpb.Maintenance/Alarm", AlarmRequest.SerializeToString, AlarmResponse.FromString
+        )
+        for action in (AlarmRequest.GET, AlarmRequest.DEACTIVATE):
+            assert not alarm(AlarmRequest(action=action), timeout=30).alarms
+    for words in ("alarm list", "alarm disarm", "endpoint health") if shutil.which("etcdctl") else ():
+        assert command(["etcdctl"], endpoint, *words.split())[0] == 0
+    assert json.loads(http(endpoint, "/v3/maintenance/alarm", b"{}"))["alarms"][0]["alarm"] == "LOST_WRITES"
+    assert 'raftkv_alarm{alarm="LOST_WRITES"} 1' in http(endpoint, "/metrics")
+    assert "alarm:LOST_WRITES" in ours(endpoint, "status")[1]
+    for probe in ("/health", "/readyz", "/livez"):
+        http(endpoint, probe)
+
+
+@pytest.mark.timeout(200)
+def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_factory: Factory) -> None:
+    cluster = raftkv_cluster_factory(nodes=3)
+    endpoint, data = cluster.endpoint("n1"), data_of(cluster, "n3")
+    with raftkv.Client(endpoint, timeout=30) as client:
+        common = client.put("common", "1").revision
+        lose(cluster, client, {b"lost": LARGEST, ODD_KEY: ODD_VALUE})
+        client.put("same number", "1")
+        cluster.restart("n3", wait=False)
+        until(lambda: losses(client), "the alarm is raised")
+        (first,) = losses(client)
+        assert (first.first_revision, first.last_revision, first.exact) == (common + 1, common + 2, True)
+        assert "writes_preserved" in [each["event"] for each in facts(cluster, "n3")]
+        check_only_our_tools_see_it(endpoint)
+
+        # The way out, as the alarm states it, while the node runs.
+        until(lambda: not unreported(data), "the node knows that it has reported")
+        before = files(Path(first.directory))
+        listed = ours(endpoint, "alarm", "list")[1]
+        assert f"revisions {common + 1} to {common + 2}; on n3" in listed
+        code, script, _ = ours(endpoint, *shlex.split(listed.split("`")[1])[1:])
+        assert (code, files(Path(first.directory))) == (0, before)
+        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        subprocess.run(["sh"], input=script.encode(), env={"PATH": path, "RAFTKV_ENDPOINTS": endpoint}, check=True)
+        assert [client.get(key).value for key in (b"lost", ODD_KEY)] == [LARGEST, ODD_VALUE]
+
+        # A second loss, of which nothing can be read, does not hide the first.
+        lose(cluster, client, {b"unreadable": b""})
+        for name in ("log", *(state.name for state in data.glob("state-*"))):
+            (data / name / "CURRENT").write_text("damaged")
+        cluster.restart("n3", wait=False)
+        until(lambda: len(losses(client)) == 2 and not unreported(data), "the second loss is reported")
+        assert [(loss.first_revision, loss.exact) for loss in losses(client) if loss != first] == [(0, False)]
+
+        # The node crashed before it could note its report, and the alarm is cleared meanwhile.
+        cluster.stop("n3")
+        (Path(first.directory) / "reported").unlink()
+        assert "LOST_WRITES" in ours(endpoint, "alarm", "disarm")[1]
+        cluster.restart("n3", wait=False)
+        until(lambda: not unreported(data), "the report is repeated")
+        assert client.maintenance.alarms() == ()

@@ -1,0 +1,124 @@
+"""A follower that was away for long, among real processes: it gets what it lacks, and keeps nothing that it does not
+need."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftkv
+from raftkv.local import LocalCluster
+from raftkv.local.ports import reserve_free
+from tests.integration.members.test_changes import node, votes
+
+pytestmark = pytest.mark.integration
+
+
+def facts(cluster: LocalCluster, name: str, event: str) -> list[dict[str, Any]]:
+    lines = [json.loads(line) for line in cluster.log(name).read_text().splitlines() if line.startswith("{")]
+    return [line for line in lines if line["event"] == event]
+
+
+def until(holds: Callable[[], object], what: str) -> None:
+    end = time.monotonic() + 30
+    while not holds():
+        assert time.monotonic() < end, f"not within 30 s: {what}"
+        time.sleep(0.02)
+
+
+def test_a_follower_that_has_most_of_the_state_gets_the_rest(
+    raftkv_cluster_factory: Callable[..., LocalCluster],
+) -> None:
+    cluster = raftkv_cluster_factory(nodes=3, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5"))
+    with raftkv.Client(cluster.endpoints, timeout=20) as client:
+        for number in range(60):
+            client.put(f"large{number}", f"{number:05}" * 4000)
+        cluster.wait_healthy()
+        leader = cluster.wait_leader()
+        late = next(name for name in cluster.names if name != leader)
+        with raftkv.Client([cluster.endpoint(late)], timeout=20) as own:
+            assert own.get("large59") is not None  # it has applied all of them
+        cluster.kill(late)
+        for number in range(60):
+            client.put(f"small{number}", "x")
+        for name in cluster.names:  # their caches of recent entries would still have what the log has not
+            if name != late:
+                cluster.restart(name)
+        cluster.wait_leader()
+        client.put("after", "2")
+    cluster.restart(late)
+    until(lambda: facts(cluster, late, "snapshot_installed"), "the snapshot is installed")
+    until(lambda: any(facts(cluster, name, "snapshot_sent") for name in cluster.names), "its sender knows")
+    (sent,) = [fact for name in cluster.names for fact in facts(cluster, name, "snapshot_sent")]
+    assert sent["bytes"] > 1_000_000
+    assert sent["sent_bytes"] < sent["bytes"] / 5
+    data = cluster.directory / late / "data"
+    until(lambda: len(list(data.glob("state-*"))) == 1, "the state that was replaced is gone")
+    with raftkv.Client([cluster.endpoint(late)], timeout=20) as own:
+        assert own.range("large", prefix=True, count_only=True).count == 60
+        assert own.range("small", prefix=True, count_only=True).count == 60
+
+
+def disk_bytes(directory: Path) -> int:
+    """The space of all files, while the node creates and deletes some."""
+    total = 0
+    for folder, _, names in os.walk(directory):  # unlike `rglob`, it skips a folder that was just deleted
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                total += Path(folder, name).stat().st_blocks * 512
+    return total
+
+
+@contextlib.contextmanager
+def writing(client: raftkv.Client, value_bytes: int) -> Iterator[None]:
+    """Somebody puts one value after the other meanwhile."""
+    ended = threading.Event()
+
+    def put() -> None:
+        for number in range(1_000_000):
+            if ended.is_set():
+                return
+            client.put(f"meanwhile{number % 100}", random.randbytes(value_bytes))
+
+    writer = threading.Thread(target=put)
+    writer.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        writer.join()
+
+
+def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
+    raftkv_cluster_factory: Callable[..., LocalCluster], tmp_path: Path
+) -> None:
+    """Though the log is cut many times meanwhile, and with no more on its disk than twice the state."""
+    cluster = raftkv_cluster_factory(nodes=3, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5"))
+    reserved = reserve_free(2)
+    client_port, peer_port = reserved.ports
+    most = 0
+    with raftkv.Client(cluster.endpoints, timeout=60) as client:
+        for number in range(800):
+            client.put(f"large{number}", random.randbytes(50_000))
+        with writing(client, 2000), node("n4", tmp_path, peer_port, client_port, cluster.endpoints[0]):
+            end = time.monotonic() + 90
+            while not votes(client, "n4"):
+                assert time.monotonic() < end, "the new node does not vote"
+                most = max(most, disk_bytes(tmp_path / "n4"))
+                time.sleep(0.02)
+            with raftkv.Client([f"127.0.0.1:{client_port}"], timeout=60) as own:
+                assert own.range("large", prefix=True, count_only=True).count == 800
+    reserved.release()
+    (sent,) = [fact for name in cluster.names for fact in facts(cluster, name, "snapshot_sending")]
+    assert sent["bytes"] > 40_000_000
+    assert most < 2 * sent["bytes"]
+    assert len([fact for name in cluster.names for fact in facts(cluster, name, "compacted")]) > 5

@@ -1,0 +1,114 @@
+"""The manual's advice on copied and lost disks, each row followed until the cluster is healthy."""
+
+from __future__ import annotations
+
+import shlex
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv.state.commands import JUMP_SIZE
+from tests.integration.members.test_changes import command
+from tests.integration.recovery.test_replica_differs import forget_key
+from tests.support.clusters import until
+from tests.support.operated import Site, lose_a_write
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+
+BUMP = 1_000_000_000
+
+
+def test_a_directory_moves_to_another_disk(site: Site) -> None:
+    site.down("n2")
+    shutil.copytree(shutil.move(site.directory / "n2", site.directory / "old disk"), site.directory / "n2")
+    site.up("n2")
+    advice = site.advice("n2", "store_not_on_record", "member replace")
+    site.run("n1", *shlex.split(advice.split("`")[1])[1:])
+    site.wait_healthy(*site.names)
+    site.down("n1")
+    assert site.put("n2", "k", "needs the vote of n2") < JUMP_SIZE
+
+
+def test_copies_that_would_repeat_numbers_are_recovered_from(site: Site) -> None:
+    """Each round uses the same copies, so it must go beyond the numbers of all rounds before."""
+    site.down()
+    copies = [shutil.copytree(site.directory / name, site.directory / f"copy-{name}") for name in site.names]
+    for name, copy in zip(site.names, copies, strict=True):
+        shutil.rmtree(site.directory / name)
+        shutil.copytree(copy, site.directory / name)
+    site.up(*site.names)
+    last = site.put("n1", "k", "gone with the next round")
+    for options in ((), (f"--bump-revision={2 * BUMP}",)):
+        site.recover_from(copies, *options)
+        site.wait_healthy(*site.names)
+        assert site.get("n2", "k") == b"old"
+        revision = site.put("n1", "k", "gone with the next round")
+        assert revision > last + JUMP_SIZE
+        last = revision
+
+
+def test_a_cluster_is_recovered_from_preserved_data(site: Site) -> None:
+    lose_a_write(site, elections=1)
+    site.up("n1")
+    until(lambda: site.call("n3", "maintenance/alarm").get("alarms"), 60)
+    site.down()
+    old = Path(shutil.move(site.directory / "n1", site.directory / "old"))
+    (preserved,) = old.glob("preserved-*")
+    assert str(preserved) in site.run("n1", "recover", str(old), f"--data-dir={site.directory / 'unused'}")
+    site.recover_from([preserved])
+    site.wait_healthy(*site.names)
+    assert (site.get("n2", "k"), site.get("n2", "later")) == (b"acknowledged", None)
+
+
+def test_three_replicas_that_disagree_are_recovered_from_the_correct_one(site: Site) -> None:
+    site.put("n1", "other", "old")
+    for name, key in (("n2", "k"), ("n3", "other")):
+        site.get(name, key)
+        site.down(name)
+        forget_key(site.directory / name, key.encode())
+        site.up(name)
+    site.run("n1", "move-leader", "n1", f"--endpoints={','.join(site.endpoints)}")
+    site.run("n1", "del", "k", "p")  # which has another effect on each node
+    site.advice("n1", "replicas_disagree", "run `raftkv recover` on the correct one")
+    site.follow_recover_advice("n1")
+    site.wait_healthy(*site.names)
+    assert [site.get(name, key) for name in site.names for key in ("k", "other")] == [None] * 6
+
+
+RESTORE_ON_A_NEW_DISK = """
+set -e
+disk=$1 size=$2 kept=$3; shift 3
+mount -t tmpfs -o "size=$size" tmpfs "$disk"
+"$@" || { ls -A "$disk"; exit 1; }
+cp -a "$disk/." "$kept"
+"""
+
+
+@pytest.mark.system
+def test_a_restore_refuses_a_mount_point_and_a_full_disk(tmp_path: Path) -> None:
+    disk = tmp_path / "disk"
+    disk.mkdir()
+
+    def restore(name: str, size: str, target: Path) -> tuple[int, str, str]:
+        """The disk ends with the command's namespace, so its content is kept in `tmp_path`."""
+        shell = ["unshare", "--map-root-user", "--mount", "sh", "-c", RESTORE_ON_A_NEW_DISK, "sh"]
+        tool = [*shell, str(disk), size, str(tmp_path), sys.executable, "-m", "raftkv"]
+        settings = (f"--name={name}", f"--data-dir={target}", f"--initial-cluster={site.initial_cluster}")
+        return command(tool, site.spare, "snapshot", "restore", str(backup), *settings)
+
+    with Site(tmp_path) as site:
+        site.up(*site.names)
+        site.put("n1", "k", "v" * 1_000_000)
+        backup = site.save("n1", "backup")
+        site.down()
+        for size, target, words in (("400m", disk, "a directory inside it"), ("512k", disk / "n1", "No space")):
+            code, left_behind, error = restore("n1", size, target)
+            assert (code, left_behind, words in error) == (1, "", True), error
+        for name in site.names:
+            shutil.rmtree(tmp_path / name)
+            assert restore(name, "400m", disk / name)[0] == 0
+        site.up(*site.names)
+        site.wait_healthy(*site.names)
+        assert site.get("n3", "k") == b"v" * 1_000_000

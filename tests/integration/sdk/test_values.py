@@ -1,0 +1,148 @@
+"""What users of Redis try first: keys that expire, JSON, many keys at once, and locks as decorators."""
+
+import asyncio
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import date, timedelta
+
+import pydantic
+import pytest
+
+from raftkv import ConditionFailed, ConfigError, Json, Key, Put, Unavailable, recipes
+from raftkv.recipes import blocking
+from tests.support.clusters import until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def client(raftkv_client):
+    return raftkv_client.with_options(timeout=30)
+
+
+def test_a_key_lives_for_its_ttl_and_overwriting_it_piles_up_no_leases(client):
+    began = time.monotonic()
+    client.put("short", "v", ttl=timedelta(seconds=1))
+    leases = {client.put("long", "v", ttl=3600, prev=True).previous for _ in range(20)} - {None}
+    assert len({item.lease for item in leases}) == 1
+    client.revoke_lease(client.get("long").lease)
+    client.put_json("long", [1], ttl=3600, if_absent=True)
+    assert 3600 <= client.lease_info(client.get("long").lease).granted_s <= 3672
+    with pytest.raises(ConditionFailed):
+        client.put("long", "v", ttl=3600, if_absent=True)
+    with pytest.raises(ConfigError, match="ttl"):
+        client.put("long", "v", ttl=5, lease=7)
+    until(lambda: client.get("short") is None)
+    assert time.monotonic() - began >= 1
+
+
+def test_the_command_line_has_a_ttl_too(client):
+    command = [sys.executable, "-m", "raftkv", f"--endpoints={client.endpoints[0]}", "--timeout=30"]
+    subprocess.run([*command, "put", f"{client.namespace.decode()}k", "v", "--ttl=5m"], check=True, capture_output=True)
+    assert client.lease_info(client.get("k").lease).granted_s == 300
+    refused = subprocess.run([*command, "txn"], input=b"\nput k v --ttl 5\n\n\n", check=False, capture_output=True)
+    assert b"not --ttl" in refused.stderr
+
+
+def test_a_lease_stands_for_its_id(client):
+    with client.lease(30) as lease:
+        client.put("a", "", lease=lease)
+        assert client.txn().when(Key("a").version >= 1, Key("a").value <= "").then(Put("b", lease=lease)).commit()
+        assert [item.lease for item in client.get_many(["a", "b"])] == [lease.id] * 2
+
+
+async def test_many_keys_are_read_at_one_revision(raftkv_async_client):
+    client = raftkv_async_client.with_options(timeout=30)
+
+    async def write():
+        for number in range(10**9):
+            await client.txn().then(Put("first", str(number)), Put("last", str(number))).commit()
+
+    await client.txn().then(Put("first", ""), Put("last", "")).commit()
+    writer = asyncio.create_task(write())
+    for _ in range(10):
+        first, *missing, last = await client.get_many(["first", *map(str, range(300)), "last"])
+        assert (first.key_text, first.text, missing) == ("first", last.text, [None] * 300)
+    writer.cancel()
+    await asyncio.wait([writer])
+    assert await client.get_many([]) == ()
+    with pytest.raises(TypeError, match="collection"):
+        await client.get_many("first")
+
+
+class Customer(pydantic.BaseModel, strict=True):
+    full_name: str = pydantic.Field(alias="fullName", min_length=1)
+    since: date
+
+
+@dataclass
+class Order:
+    customer: Customer
+    tags: set[str]
+
+
+def test_typed_values_in_follow_and_once(client):
+    order = Order(Customer(fullName="Ada", since=date(2026, 1, 2)), {"a", "b", "c"})
+    client.put_json("orders/1", order)
+    states = blocking.follow(client, "orders/")
+    assert next(states).decode(Json(Order)) == {"orders/1": order}
+    client.put("orders/1", client.get("orders/1").text.replace("Ada", ""))
+    with pytest.raises(ValueError, match="fullName"):
+        next(states).decode(Json(Order))
+    states.close()
+
+    @blocking.once(client, key="id", fingerprint="order", codec=Json(Customer))
+    def place(id, order):
+        return order.customer
+
+    assert place(1, order) == place(1, Order(order.customer, {"c", "b", "a"})) == order.customer
+    with pytest.raises(ConditionFailed, match="another request"):
+        place(1, Order(order.customer, set()))
+
+
+async def test_a_lock_decorates_an_async_function(raftkv_async_client):
+    client, inside = raftkv_async_client.with_options(timeout=30), []
+    for lock in (client.lock("l"), recipes.Semaphore(client, "s", 1).permit()):
+
+        @lock
+        async def work(number):
+            inside.append(number)
+            await client.get("k")
+            assert inside == [number]
+            return inside.pop()
+
+        assert await asyncio.gather(*map(work, range(4))) == [0, 1, 2, 3]
+        with pytest.raises(ConfigError, match="async def"):
+            lock(print)
+    with pytest.raises(TypeError, match="would not get the item"):
+        recipes.Queue(client, "q").take()(work)
+
+
+def test_a_lock_decorates_a_function_of_threads(client):
+    inside = []
+
+    @client.lock("l")
+    def work(number):
+        inside.append(number)
+        assert client.lock("l").holder()
+        assert inside == [number]
+        return inside.pop()
+
+    with ThreadPoolExecutor(4) as threads:
+        assert list(threads.map(work, range(4))) == [0, 1, 2, 3]
+    with pytest.raises(ConfigError, match="plain function"):
+        client.lock("l")(asyncio.sleep)
+
+
+async def test_a_short_timeout_of_one_put_does_not_fail_another_with_the_same_ttl(raftkv_async_client, raftkv_cluster):
+    client = raftkv_async_client
+    await client.connect(timeout=30)
+    raftkv_cluster.pause("all")
+    hasty, patient = (asyncio.create_task(client.put("k", "v", ttl=60, timeout=each)) for each in (0.1, 60))
+    with pytest.raises(Unavailable):
+        await hasty
+    raftkv_cluster.resume("all")
+    await patient

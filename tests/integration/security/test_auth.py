@@ -1,0 +1,142 @@
+"""Users, tokens and quotas through the life of a cluster: snapshots, failover, new members, restore, old versions."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import shutil
+from pathlib import Path
+
+import grpc
+import pytest
+
+from raftkv import AsyncClient
+from raftkv._pb import kv_pb2, session_pb2
+from raftkv.local import AsyncLocalCluster
+from raftkv.local.supervisor import NODE_COMMAND
+from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, password_of, under
+from tests.integration.members.test_joining import Spare
+from tests.integration.recovery.test_restore import raftkv, restore
+from tests.support import released
+from tests.support.clusters import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+ARGUMENTS = ("--bcrypt-cost=4", "--snapshot-entries=10", "--snapshot-catchup-entries=0", "--rejoin")
+ROOT = f"--user=root:{password_of('root')}"
+
+
+def connect(endpoint: str) -> grpc.aio.Channel:
+    # Without this option, a channel would inherit the pause after a failed connection from an earlier one.
+    return grpc.aio.insecure_channel(endpoint, [("grpc.use_local_subchannel_pool", 1)])
+
+
+async def check_restricted(endpoint: str, token: str) -> None:
+    async with connect(endpoint) as channel:
+        app = Login(channel, token)
+        assert await app.outcome("Put", key=b"app/k") == OK
+        assert "max_keys" in await app.outcome("Put", key=b"app/more")
+        assert await app.outcome("Range", key=b"other", serializable=True) == DENIED
+        assert await Login(channel).outcome("Range", key=b"app/k", serializable=True) == NO_USER
+
+
+async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Path) -> None:
+    async def read_to_the_end(call: grpc.aio.UnaryStreamCall) -> str:
+        try:
+            async for _ in call:
+                pass
+        except grpc.aio.AioRpcError as error:
+            return error.details()
+        return OK
+
+    async with (
+        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        connect(cluster.endpoint("n1")) as channel,
+    ):
+        follow = channel.unary_stream("/raftkv.v1.Activity/Follow")
+        anonymous = follow(b"", timeout=30)
+        await anext(aiter(anonymous))
+        root = await Login(channel).enable()
+        assert await read_to_the_end(anonymous) == NO_USER
+        await root("UserAdd", name="admin", password=password_of("admin"), options={})
+        await root("UserGrantRole", user="admin", role="root")
+        call = follow(b"", timeout=30, metadata=[("token", (await root.log_in("admin")).token)])
+        await anext(aiter(call))
+        await root("UserDelete", name="admin")
+        assert await read_to_the_end(call) == BAD_TOKEN
+
+
+async def test_a_session_from_before_authentication_belongs_to_nobody(tmp_path: Path) -> None:
+    async with (
+        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        connect(cluster.endpoint("n1")) as channel,
+        AsyncClient(cluster.endpoints) as bank,
+    ):
+        await bank.put("bank/pin", "4711")
+        await bank.put("bank/pin", "4712", prev=True)
+        root = await Login(channel).enable()
+        await root.add_user("shop", under(b"shop/"))
+        put = kv_pb2.PutRequest(key=b"shop/a").SerializeToString()
+        guesses = [
+            {"id": index, "method": "SESSION_METHOD_PUT", "payload": put, "session": index << 20, "seq": 2}
+            for index in range(1, 20)
+        ]
+        call = channel.stream_stream("/raftkv.v1.Session/Stream")(
+            iter([session_pb2.SessionRequests(requests=guesses).SerializeToString()]),
+            metadata=[("token", (await root.log_in("shop")).token)],
+        )
+        responses = [each async for raw in call for each in session_pb2.SessionResponses.FromString(raw).responses]
+        assert [each.error.reason for each in responses] == ["SESSION_EXPIRED"] * 19
+
+
+async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) -> None:
+    async with AsyncLocalCluster(3, directory=tmp_path / "old", arguments=ARGUMENTS) as cluster:
+        first = await cluster.wait_leader()
+        other = next(name for name in cluster.names if name != first)
+        async with connect(cluster.endpoint(first)) as channel:
+            root = await Login(channel).enable()
+            await root.add_user("app", under(b"app/"))
+            await root("QuotaSet", prefix=b"app/", max_keys=1)
+            token = (await root.log_in("app")).token
+            await check_restricted(cluster.endpoint(other), token)
+            for _ in range(50):
+                await root("Put", key=b"other")
+
+        await cluster.kill(first)
+        await cluster.wait_leader(other_than=first, timeout_s=30)
+        await check_restricted(cluster.endpoint(other), token)
+        shutil.rmtree(cluster.layout.data(first))
+        await cluster.restart(first)
+        for event in ("snapshot_installed", '"store_on_record"', "rejoining"):
+            await asyncio.to_thread(until, lambda event=event: event in cluster.log(first).read_text())
+        await check_restricted(cluster.endpoint(first), token)
+
+        spare, endpoint = Spare(tmp_path), cluster.endpoint(other)
+        assert "root must add this node" in await asyncio.to_thread(spare.refusal, "n4", "--join", endpoint)
+        await raftkv("member", "add", "n4", "--peer", spare.peer, "--endpoints", endpoint, ROOT)
+        with spare.running("n4", "--join", endpoint):
+            await asyncio.to_thread(until, lambda: '"serving":true' in (tmp_path / "n4.log").read_text())
+            await check_restricted(spare.client, token)
+        await raftkv("snapshot", "save", tmp_path / "backup", "--endpoints", endpoint, ROOT)
+        logs = "".join(cluster.log(name).read_text() for name in cluster.names)
+        assert token not in logs
+        assert "secret of" not in logs
+        layout = dataclasses.replace(cluster.layout, directory=tmp_path / "new", nodes=cluster.layout.nodes[:1])
+
+    await restore(tmp_path / "backup", layout)
+    async with AsyncLocalCluster(directory=layout.directory) as cluster, connect(cluster.endpoints[0]) as channel:
+        assert await Login(channel, token).outcome("Range", key=b"app/k") == BAD_TOKEN
+        await check_restricted(cluster.endpoints[0], (await Login(channel).log_in("app")).token)
+
+
+async def test_an_old_version_delays_the_first_user_and_cannot_return(tmp_path: Path) -> None:
+    old = released.unpack(released.FIRST, tmp_path / "code").command
+    async with AsyncLocalCluster(2, directory=tmp_path / "cluster", command=old) as cluster:
+        await cluster.restart("n1", command=NODE_COMMAND)
+        async with connect(cluster.endpoint("n1")) as channel:
+            assert "older version" in await Login(channel).outcome("RoleAdd", name="r")
+        await cluster.restart("n2", command=NODE_COMMAND)
+        async with connect(cluster.endpoint("n2")) as channel:
+            await Login(channel).enable()
+        await cluster.restart("n2", command=old, wait=False)
+        await asyncio.to_thread(until, lambda: "format" in cluster.log("n2").read_text())

@@ -1,0 +1,44 @@
+"""The way back in after root's password is lost, with the commands of docs/operate/auth.md."""
+
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from tests.support.clusters import until
+from tests.support.nodes import Nodes
+
+pytestmark = [pytest.mark.integration, pytest.mark.system]  # it needs openssl
+
+
+def test_one_restarted_node_sets_a_new_password_for_the_cluster(tmp_path, monkeypatch):
+    page = (Path(__file__).parents[3] / "docs" / "operate" / "auth.md").read_text()
+    section = page.partition("## If root's password is lost")[2].partition("\n## ")[0]
+    create, restart, set_password = re.findall(r"\$ (.*)", section)
+    monkeypatch.chdir(tmp_path)
+    with Nodes(tmp_path, 2) as nodes:
+        for name in nodes.names:
+            nodes.start(name)
+        with raftkv.Client(nodes.endpoints, timeout=60) as client:
+            client.put("kept", "value")
+            client.auth.add_user("root", "forgotten")
+            client.auth.grant_role("root", "root")
+            client.auth.enable()
+
+        subprocess.run(shlex.split(create), check=True, capture_output=True)
+        nodes.stop("n1")
+        nodes.start("n1", *restart.partition("n1.toml")[2].split())
+        until(lambda: nodes.log("n1").count("node_started") == 2)
+        command = [sys.executable, "-m", *set_password.replace("127.0.0.1:2379", nodes.client["n1"]).split()]
+        until(lambda: subprocess.run([*command, "--interactive=false"], input=b"new\n", check=False).returncode == 0)
+
+        with raftkv.Client(nodes.client["n2"], user="root", password="new", timeout=60) as root:
+            assert root.get("kept").value == b"value"
+        nodes.stop("n1")
+        nodes.start("n1")
+        with raftkv.Client(nodes.client["n1"], user="root", password="new", timeout=60) as root:
+            root.put("kept", "changed")

@@ -1,0 +1,115 @@
+"""`recover`: its report, and the command in it that starts the new node."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.node.command import command as node
+from raftkv.state.restoring import BUMP_MIN
+from raftkv.storage.set_aside import mark, set_aside
+from tests.unit.cli.admin.test_restore import run
+from tests.unit.server.recovery.test_recover import CLUSTER, history, newest_entry, survivor
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    return survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50)
+
+
+def sections(text: str) -> dict[str, list[str]]:
+    """The indented lines, by the heading above them."""
+    found: dict[str, list[str]] = {}
+    for line in filter(None, text.splitlines()):
+        if line.startswith("  "):
+            found[next(reversed(found))].append(line.strip())
+        else:
+            found[line] = []
+    return found
+
+
+def test_it_says_what_was_found_and_what_comes_next(tmp_path: Path, old: Path) -> None:
+    done = run("recover", old, "--data-dir", tmp_path / "new")
+    assert (done.returncode, done.stderr) == (0, "")
+    head, missing, made, coming = sections(done.stdout).items()
+    assert head[0] == f"Found in {old}, which was not changed:"
+    facts = {line[:17].strip(): line[17:] for line in head[1]}
+    assert facts["node"] == "n3, of a cluster of 3"
+    assert (facts["revision"], facts["keys"], facts["last log entry"]) == ("56", "55", "index 60, term 1")
+    assert facts["uncommitted"].startswith("10 of the log entries, as far as this node knew; they are kept")
+    assert missing[0] == "What may be missing:"
+    assert "acknowledged after this node received its last log entry" in missing[1][0]
+    assert f"node n3, the only node of a new cluster, at revision {BUMP_MIN + 56}." in made[0]
+    assert [line.split()[0] for line in made[1]] == ["leases", "locks", "sessions", "watches", "clients"]
+    program, name, *arguments = shlex.split(coming[1][-1])
+    assert (program, name) == ("raftkv", "node")
+    parsed = node.make_context("node", arguments).params
+    assert (parsed["name"], parsed["data_dir"]) == ("n3", tmp_path / "new")
+    assert (parsed["initial_cluster"], parsed["listen_peer"]) == (f"n3={CLUSTER['n3']}", CLUSTER["n3"])
+    assert parsed["listen_client"] == "127.0.0.1:9"
+
+
+def test_several_nodes_and_several_directories(tmp_path: Path, old: Path) -> None:
+    shorter = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
+    members = ",".join(f"{name}={address}" for name, address in CLUSTER.items())
+    options = ("--initial-cluster", members, "--name", "n2", "--data-dir", tmp_path / "new")
+    shown = run("recover", shorter, old, *options, "--initial-cluster-token", "another one").stdout
+    assert shown.startswith(f"Found in {old}, ")
+    assert f"{shorter} of node n1, whose log is no newer: index 20, term 1" in shown
+    assert f"{shorter} does not count towards a majority" in shown  # this cluster has no record of its stores
+    assert "node n2, one of the 3 nodes of a new cluster" in shown
+    assert "Run this command for n1, n3 too" in shown
+    assert "--initial-cluster-token 'another one'" in shown
+    assert "clients    must be restarted" in shown
+    same = run("recover", old, *options[:-1], tmp_path / "same").stdout
+    assert "clients    find the new cluster automatically" in same
+
+
+def test_preserved_data_is_named_and_both_ways_out_work(tmp_path: Path, old: Path) -> None:
+    mark(old, {"cause": "lost-writes", "committed": True})
+    preserved, _ = set_aside(old)
+    survivor(old, "n3", [], applied=0, commit=0)
+    assert f"earlier data in {preserved}" in run("recover", old, "--data-dir", tmp_path / "new").stderr
+    survivor(old, "n3", history("n3", 20), applied=10, commit=10)
+    shown = run("recover", old, "--data-dir", tmp_path / "new").stdout
+    export, again = (shlex.split(text)[1:] for text in shown.split("`")[1:4:2])
+    assert 'put -- "k060"' in run(*export, "--from-revision", "1").stdout
+    assert f"at revision {BUMP_MIN + 56}." in run(*again[:-1], tmp_path / "other").stdout
+
+
+def test_damage_is_one_line_and_exit_code_1(tmp_path: Path, old: Path) -> None:
+    newest_entry(old)
+    done = run("recover", old, "--data-dir", tmp_path / "new")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.startswith(f"Error: {old}/log")
+    assert done.stderr.count("\n") == 1
+    assert list(tmp_path.iterdir()) == [old]
+    named = run("recover", old, "--data-dir", tmp_path / "new", "--salvage")
+    assert named.returncode == 2
+    assert "--name: is required" in named.stderr
+    salvaged = run("recover", old, "--data-dir", tmp_path / "new", "--salvage", "--name", "n3")
+    assert f"Unreadable data: {old}/log" in salvaged.stdout
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (["--bump-revision", "5"], f"--bump-revision: 5 must be from {BUMP_MIN} to"),
+        (["--initial-cluster", "n1"], "--initial-cluster: 'n1' must be NAME=host:port"),
+        (["--initial-cluster", "n1=127.0.0.1:1", "--name", "n3"], "--name: 'n3' is not in --initial-cluster: n1"),
+        (["--initial-cluster", "n1=127.0.0.1:1"], "--name: 'n3' is not in --initial-cluster: n1"),
+    ],
+)
+def test_bad_usage_names_the_flag(tmp_path: Path, old: Path, words: list[str], text: str) -> None:
+    done = run("recover", old, "--data-dir", tmp_path / "new", *words)
+    assert done.returncode == 2
+    assert text in done.stderr
+    assert list(tmp_path.iterdir()) == [old]
+
+
+def test_an_argument_that_is_missing_is_named(tmp_path: Path, old: Path) -> None:
+    assert "Missing argument 'OLD_DIR" in run("recover", "--data-dir", tmp_path / "new").stderr
+    assert "Missing option '--data-dir'" in run("recover", old).stderr
+    assert f"Directory '{tmp_path / 'x'}' does not exist" in run("recover", tmp_path / "x", "--data-dir", "y").stderr

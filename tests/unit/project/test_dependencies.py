@@ -1,0 +1,36 @@
+"""pyproject.toml declares what the package imports, each with a lower bound."""
+
+import re
+import sys
+import tomllib
+from importlib.metadata import packages_distributions
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+REQUIREMENTS = [
+    *PROJECT["dependencies"],
+    *(line for name in ("server", "otel") for line in PROJECT["optional-dependencies"][name]),
+]
+SHARED_NAMES = {
+    "google": "protobuf",
+    "opentelemetry": "opentelemetry-api",
+    "plyvel": "plyvel",
+    "plyvel_next": "plyvel-next",
+}
+FOR_THE_USER = {"opentelemetry-sdk", "opentelemetry-instrumentation-grpc"}  # docs/operate/monitoring.md uses them
+
+
+def imported_modules():
+    for path in (ROOT / "raftkv").rglob("*.py"):
+        for match in re.finditer(
+            rb"(?m)^ *(?:from (\w[\w.]*) import [\w(*]|import ([\w.]+)(?: as \w+)?(?:  #.*)?$)", path.read_bytes()
+        ):
+            yield (match[1] or match[2]).decode()
+
+
+def test_exactly_what_is_imported_is_declared():
+    names = {module.partition(".")[0] for module in imported_modules()} - {"raftkv", "pytest", *sys.stdlib_module_names}
+    distributions = packages_distributions()
+    imported = {(SHARED_NAMES.get(name) or distributions[name][0]).lower().replace("_", "-") for name in names}
+    assert imported | FOR_THE_USER == {re.match(r"([\w-]+)>=", line)[1] for line in REQUIREMENTS}

@@ -1,0 +1,329 @@
+"""Streams between nodes: what is sent on them, and what the log says of them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Coroutine
+from typing import Any, cast
+
+import grpc
+import pytest
+from structlog.testing import capture_logs
+
+from raftkv._pb.raft_pb2 import PeerBatch
+from raftkv.raft.messages import Append, Heartbeat
+from raftkv.raft.types import Entry, EntryKind
+from raftkv.replica.admission.gate import Caller
+from raftkv.replica.admission.greeting import Greeting, Refusal
+from raftkv.rpc import connection
+from raftkv.rpc.call import Call, CallStatus
+from raftkv.rpc.connection import Connection
+from raftkv.rpc.server import Handler, Server
+from raftkv.server.peers import codec, link_log, links
+from raftkv.server.peers.incoming import IncomingStreams
+from raftkv.server.peers.links import Link, Peers
+from tests.support.ports import own_port
+
+
+def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
+    streams, stream = IncomingStreams(), cast("Any", FakeCall())
+    assert not streams.is_receiving_message(2)
+    caller = Caller(2, Greeting())
+    streams.opened(caller, stream)
+    assert not streams.is_receiving_message(2), "nothing is known of what came before"
+    assert not streams.is_receiving_message(2)
+    stream.socket_read_count += 1
+    assert streams.is_receiving_message(2)
+    stream.socket_read_count += 1
+    streams.received(2, 10)
+    assert not streams.is_receiving_message(2), "that was heard anyway"
+    stream.socket_read_count += 1
+    streams.closed(caller)
+    assert not streams.is_receiving_message(2)
+
+
+def test_a_stream_that_arrives_late_does_not_hide_the_one_in_use() -> None:
+    streams, in_use, late = IncomingStreams(), Caller(2, Greeting()), Caller(2, Greeting())
+    calls = {in_use: FakeCall(), late: FakeCall()}
+    for caller, call in calls.items():
+        streams.opened(caller, cast("Any", call))
+    streams.cancel(late)
+    streams.closed(late)
+    assert [call.cancelled for call in calls.values()] == [False, True]
+    assert streams.is_open(2)
+
+
+class FakeCall:
+    """A stream that accepts everything, or is blocked."""
+
+    def __init__(self) -> None:
+        self.sent: list[bytes] = []
+        self.blocked = False
+        self.cancelled = False
+        self.socket_read_count = 0
+
+    def send(self, message: bytes) -> None:
+        self.sent.append(message)
+
+    def cancel(self) -> None:
+        self.cancelled = True
+
+
+class Named:
+    """A handler that knows names, and ignores all reports."""
+
+    def name_of(self, peer: int) -> str:
+        return f"n{peer}"
+
+    def on_connected(self, peer: int) -> None:
+        pass
+
+    def on_stream_lost(self, peer: int) -> None:
+        pass
+
+    def on_refused(self, peer: int, refusal: Refusal) -> None:
+        pass
+
+
+def linked(peer: int) -> tuple[Link, FakeCall]:
+    link, call = Link(peer, ["127.0.0.1:1"], lambda: (), cast("Any", Named())), FakeCall()
+    link._call = cast("Any", call)
+    return link, call
+
+
+async def test_what_followers_in_step_get_is_encoded_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded = []
+    to_batch = codec.to_batch
+
+    def noting(messages: Any) -> Any:
+        encoded.append(list(messages))
+        return to_batch(messages)
+
+    monkeypatch.setattr(codec, "to_batch", noting)
+    append = Append(3, 6, 3, (Entry(7, 3, EntryKind.NORMAL, b"x"),), 6)
+    (first, second, behind) = (linked(peer) for peer in (2, 3, 4))
+    for link, _ in (first, second):
+        link.send(append)
+    behind[0].send(Heartbeat(3, 5, 1))
+    behind[0].send(append)
+    shared: dict[tuple[int, ...], bytes] = {}
+    for link, _ in (first, second, behind):
+        link.flush(shared)
+    assert len(encoded) == 2
+    assert first[1].sent == second[1].sent
+    assert len(first[1].sent) == 1
+    received = codec.from_batch(PeerBatch.FromString(behind[1].sent[0]))
+    assert received == [Heartbeat(3, 5, 1), append]
+
+
+async def test_what_gathers_while_a_peer_does_not_read_leaves_as_one_message() -> None:
+    link, call = linked(2)
+    call.blocked = True
+    for token in (1, 2, 3):
+        link.send(Heartbeat(3, 5, token))
+        link.flush({})
+    assert call.sent == []
+    call.blocked = False
+    link.flush({})
+    assert len(call.sent) == 1
+
+
+async def test_a_peer_that_never_reads_has_its_stream_reset(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "OUTBOX_BYTES_MAX", 100)
+    link, call = linked(2)
+    call.blocked = True
+    for token in range(10):
+        link.send(Heartbeat(3, 5, token))
+        link.flush({})
+    assert call.cancelled
+    link.send(Heartbeat(3, 5, 11))
+    call.blocked = False
+    link.flush({})
+    assert call.sent == []
+
+
+async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer has two addresses. One does not resolve, and on the other a server starts after a while."""
+    monkeypatch.setattr(link_log, "UNREACHABLE_GRACE_S", 0.2)
+    address = f"127.0.0.1:{own_port()}"
+
+    async def take(call: Call) -> None:
+        call.send_response_headers()
+        await call.read()
+
+    with capture_logs() as lines:
+        link = Link(0xAB, [address, "not-there.invalid:2380"], lambda: (), cast("Any", Named()))
+        running = asyncio.create_task(link.run())
+        async with asyncio.timeout(30):
+            while len(lines) < 2:  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(0.01)
+            await asyncio.sleep(1)  # some more tries
+            server = Server({links.STREAM_PATH: take})
+            await server.bind(address)
+            await server.start()
+            while len(lines) < 3:  # noqa: ASYNC110 - as above
+                await asyncio.sleep(0.01)
+        running.cancel()
+        await asyncio.wait([running])
+        server.close()
+    told = {line["address"]: (line["event"], line["peer"], line["name"], line["reason"]) for line in lines[:2]}
+    assert told[address] == ("peer_unreachable", "ab", "n171", "connection refused")
+    assert told["not-there.invalid:2380"][3].startswith("name not found")
+    assert (lines[2]["event"], lines[2]["after"]) == ("peer_connected", "peer_unreachable")
+    assert lines[2]["since"] == lines[0]["since"]
+    assert lines[2]["count"] > 3
+
+
+async def refuse(call: Call) -> None:
+    raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "this is node 5, not 2")
+
+
+async def drop(call: Call) -> None:
+    call.cancel()
+
+
+async def accept(call: Call) -> None:
+    call.send_response_headers()
+    await call.read()
+
+
+@contextlib.asynccontextmanager
+async def serving(handler: Handler) -> AsyncIterator[str]:
+    """Serve the streams of peers; gives the address."""
+    server = Server({links.STREAM_PATH: handler})
+    try:
+        port = await server.bind("127.0.0.1:0")
+        await server.start()
+        yield f"127.0.0.1:{port}"
+    finally:
+        server.close()
+
+
+async def until_connected(link: Link) -> None:
+    """Run the link until its stream is open."""
+    running = asyncio.create_task(link.run())
+    try:
+        async with asyncio.timeout(10):
+            while not link.is_connected:  # noqa: ASYNC110 - there is no event to wait for
+                await asyncio.sleep(0.01)
+    finally:
+        running.cancel()
+        await asyncio.wait([running])
+
+
+@pytest.mark.parametrize("fail", [refuse, drop])
+async def test_after_an_address_that_ends_the_stream_the_next_one_is_tried(fail: Handler) -> None:
+    """Another program may listen at one of the peer's addresses, or a proxy without a node behind it."""
+    async with serving(fail) as wrong, serving(accept) as right:
+        link = Link(2, [wrong, right], lambda: (), cast("Any", Named()))
+        await until_connected(link)
+    assert link.addresses == [right, wrong]
+
+
+async def test_each_refusal_is_reported_also_after_the_peer_has_accepted_a_stream() -> None:
+    """A new member may be refused by a peer that lags, then accepted, and refused again once it is removed."""
+    events: list[str] = []
+    accepted, refused_again = asyncio.Event(), asyncio.Event()
+
+    class Reports(Named):
+        def on_connected(self, peer: int) -> None:
+            events.append("accepted")
+            accepted.set()
+
+        def on_refused(self, peer: int, refusal: Refusal) -> None:
+            events.append(refusal.reason)
+            if accepted.is_set():
+                refused_again.set()
+
+    async def serve(call: Call) -> None:
+        if events != ["node 1 is no member"]:
+            raise CallStatus(grpc.StatusCode.FAILED_PRECONDITION, "node 1 is no member")
+        call.send_response_headers()
+        await accepted.wait()
+        call.cancel()
+
+    async with serving(serve) as address:
+        running = asyncio.create_task(Link(2, [address], lambda: (), cast("Any", Reports())).run())
+        try:
+            async with asyncio.timeout(10):
+                await refused_again.wait()
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+    assert events[:3] == ["node 1 is no member", "accepted", "node 1 is no member"]
+
+
+async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The leader tells it of the commit of its removal after the membership has changed."""
+    monkeypatch.setattr(links, "CLOSE_AFTER_REMOVAL_S", 0.1)
+    received, ended = asyncio.Event(), asyncio.Event()
+
+    async def take(call: Call) -> None:
+        call.send_response_headers()
+        try:
+            await call.read()
+            received.set()
+            await call.read()
+        finally:
+            ended.set()
+
+    class Host(Named):
+        def greeting(self, peer: int, *, with_snapshot: bool) -> Greeting:
+            return Greeting()
+
+    async with serving(take) as address, asyncio.timeout(10):
+        peers = Peers(1, 7, cast("Any", Host()))
+        tasks: list[asyncio.Task[None]] = []
+
+        def spawn(coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+            tasks.append(asyncio.create_task(coroutine, name=name))
+            return tasks[-1]
+
+        peers.update(spawn, {2: [address]})
+        while not peers.is_connected(2):  # noqa: ASYNC110 - there is no event to wait for
+            await asyncio.sleep(0.01)
+        peers.update(spawn, {})
+        peers.update(spawn, {2: [address]})  # the member is there again, and is removed once more
+        peers.update(spawn, {})
+        peers.send(2, Heartbeat(3, 5, 1))
+        peers.flush()
+        await received.wait()
+        await ended.wait()
+        await asyncio.wait(tasks)
+    assert len(tasks) == 1
+    assert not peers.has_link(2)
+
+
+@pytest.mark.parametrize("works", [False, True])
+async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(works: bool) -> None:
+    dialled = []
+
+    async def dial(at: str, timeout_s: float) -> Connection:
+        dialled.append(at)
+        if len(dialled) == 1:
+            link.prefer(["new:1"])
+            if not works:
+                raise ConnectionRefusedError
+        return await connection.dial(address, timeout_s)
+
+    link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", Named()), dial)
+    async with serving(accept) as address:
+        await until_connected(link)
+    if works:
+        assert (dialled, link.addresses) == (["old:1"], ["old:1", "new:1", "older:1"])
+    else:
+        assert (dialled, link.addresses) == (["old:1", "new:1"], ["new:1", "older:1", "old:1"])
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        (OSError(113, "Connect call failed ('10.0.0.1', 1)"), "no route to host"),
+        (TimeoutError("timed out after 1 s"), "timed out after 1 s"),
+        (TimeoutError(), "timed out"),
+        (OSError("'..' is not a valid host name"), "'..' is not a valid host name"),
+    ],
+)
+def test_errors_have_plain_reasons(fault: OSError, reason: str) -> None:
+    assert link_log.describe_connection_error(fault) == reason

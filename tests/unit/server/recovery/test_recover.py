@@ -1,0 +1,490 @@
+"""What is left of a lost cluster becomes the first node of a new one: with all entries, and the old files untouched."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, NoReturn
+
+import pytest
+
+from raftkv._pb.kv_pb2 import PutRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest
+from raftkv._pb.state_pb2 import MemberAttributes, SessionOpen
+from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import ConfigError
+from raftkv.server.recovery import survivors as server_surviving
+from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
+from raftkv.server.settings.config import NodeConfig, founding_conf
+from raftkv.state.commands import Command, CommandKind, Group, decode_batch, encode_batch
+from raftkv.state.machine import StateMachine
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
+from raftkv.state.store import MemoryStore
+from raftkv.storage import restoring
+from raftkv.storage.leveldb.engine import Engine
+from raftkv.storage.log import keys
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.log.store import LOG_OPTIONS
+from raftkv.storage.surviving import lock_survivor
+from tests.unit.storage.stores import cut, flip, newest_log_file, place
+
+CLUSTER = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
+TOKEN = "raftkv-cluster"
+ROOT = Path(__file__).parents[4]
+
+
+@contextmanager
+def started(data_dir: Path, name: str, members: dict[str, str] | None = None) -> Iterator[NodeStorage]:
+    """As `raftkv node` opens it."""
+    cluster = CLUSTER if members is None else members
+    node = NodeConfig(name=name, data_dir=data_dir, listen_peer=cluster[name], initial_cluster=cluster)
+    with closing(NodeStorage(node)) as storage, closing(storage.log):
+        yield storage
+
+
+def entry(index: int, term: int, *requests: tuple[CommandKind, Any]) -> Entry:
+    commands = tuple(Command(seq, kind, r.SerializeToString()) for seq, (kind, r) in enumerate(requests))
+    return Entry(index, term, EntryKind.NORMAL, encode_batch([Group(1, 1, commands)]) if requests else b"")
+
+
+def put(index: int, term: int = 1) -> Entry:
+    return entry(index, term, (CommandKind.PUT, PutRequest(key=b"k%03d" % index, value=b"%d" % index + bytes(300))))
+
+
+def history(name: str, last: int, term: int = 1) -> list[Entry]:
+    """A leader's first entry, the node's published attributes, a session, a lease, a member change, and puts."""
+    published = MemberAttributes(
+        id=7, name=name, peer_urls=[f"http://{CLUSTER[name]}"], client_urls=["http://127.0.0.1:9"]
+    )
+    begin = [
+        entry(1, 1),
+        entry(2, 1, (CommandKind.MEMBER_ATTR, published)),
+        entry(
+            3, 1, (CommandKind.SESSION_OPEN, SessionOpen()), (CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=9))
+        ),
+        Entry(4, 1, EntryKind.CONF_CHANGE, b"not a batch of commands"),
+        Entry(5, 1, EntryKind.NORMAL, b"malformed, as every node finds"),
+    ]
+    return begin + [put(index, term) for index in range(6, last + 1)]
+
+
+def survivor(
+    data_dir: Path, name: str, entries: Sequence[Entry], *, applied: int, commit: int, cut_at: int = 0
+) -> Path:
+    """The data directory of a node that had applied `applied` entries and knew that `commit` were committed."""
+    with started(data_dir, name) as storage:
+        for each in entries:
+            storage.log.append(HardState(each.term, 0, min(commit, each.index - 1)), [each])
+        for each in entries[:applied]:
+            groups = decode_batch(each.data) if each.kind is EntryKind.NORMAL and each.index != 5 else []
+            storage.machine.apply(each.index, each.term, groups)
+        if cut_at:
+            storage.state.sync()
+            storage.log.compact(SnapshotMeta(cut_at, entries[cut_at - 1].term, storage.log.snapshot().conf))
+    return data_dir
+
+
+@pytest.fixture
+def old(tmp_path: Path) -> Path:
+    return survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50)
+
+
+def config(data_dir: Path, **settings: Any) -> RecoverConfig:
+    return RecoverConfig(data_dir=data_dir, **({"initial_cluster": {}, "initial_cluster_token": TOKEN} | settings))
+
+
+def expected(entries: Sequence[Entry]) -> StateMachine:
+    """The expected state: all entries applied, then renewed, without the code that reads data directories."""
+    machine = StateMachine(MemoryStore())
+    for each in entries:
+        machine.apply(each.index, each.term, decode_batch(each.data) if each.index not in (4, 5) else [])
+    convert_for_new_cluster(machine.store, BUMP_MIN)
+    return StateMachine(machine.store)
+
+
+def files(directory: Path) -> dict[Path, tuple[str, int]]:
+    return {
+        path: (hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "", path.stat().st_mtime_ns)
+        for path in [directory, *directory.rglob("*")]
+    }
+
+
+def dump_of(data_dir: Path, name: str, members: dict[str, str]) -> list[bytes]:
+    with started(data_dir, name, members) as storage:
+        hard_state, conf = storage.log.initial_state()
+        machine = storage.machine
+        assert (hard_state.term, hard_state.commit) == (machine.applied_term, machine.applied_index)
+        assert storage.log.last_index() == machine.applied_index
+        assert conf == founding_conf(members, TOKEN)
+        assert storage.repaired == []
+        return list(machine.dump())
+
+
+def test_all_entries_are_there_and_the_old_directory_is_as_it_was(tmp_path: Path, old: Path) -> None:
+    before = files(old)
+    told = recover([old], config(tmp_path / "new"))
+    assert files(old) == before
+    assert sorted(path.name for path in (tmp_path / "new").iterdir()) == ["log", "log.watermark", "state-1"]
+    machine = expected(history("n3", 60))
+    assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(machine.dump())
+    found = told.old_cluster
+    assert (found.name, found.keys, found.last_index, found.last_term) == ("n3", 55, 60, 1)
+    assert (found.uncommitted, found.leases, found.sessions, found.alarms) == (10, 1, 1, 0)
+    assert (found.cluster_size, found.has_majority, found.others, found.damage, found.notes) == (3, False, [], [], [])
+    newest = max(mtime for path, (_, mtime) in before.items() if path.suffix in (".log", ".watermark"))
+    assert found.last_written_at == pytest.approx(newest / 1e9)
+    assert told.restored.revision == found.revision + BUMP_MIN == machine.revision
+
+
+def test_it_is_private_and_belongs_to_the_node_s_user(tmp_path: Path, old: Path) -> None:
+    """Operators run this command as root, but nodes run as another user."""
+    user = 12345 if os.geteuid() == 0 else os.geteuid()
+    os.chown(old, user, -1)
+    recover([old], config(tmp_path / "new"))
+    made = [tmp_path / "new", *(tmp_path / "new").rglob("*")]
+    assert {path.stat().st_uid for path in made} == {user}
+    assert made[0].stat().st_mode & 0o777 == 0o700
+
+
+def test_nodes_of_one_cluster_begin_alike(tmp_path: Path, old: Path) -> None:
+    members = {"a": "127.0.0.1:7", "b": "127.0.0.1:8", "c": "127.0.0.1:9"}
+    dumps = []
+    for name in members:
+        recover([old], config(tmp_path / name, name=name, initial_cluster=members))
+        dumps.append(dump_of(tmp_path / name, name, members))
+    assert dumps[0] == dumps[1] == dumps[2] == list(expected(history("n3", 60)).dump())
+
+
+def test_a_compacted_log_is_applied_on_top_of_its_state(tmp_path: Path) -> None:
+    old = survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50, cut_at=30)
+    recover([old], config(tmp_path / "new"))
+    assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
+
+
+def test_the_furthest_is_taken_by_term_before_index(tmp_path: Path) -> None:
+    """Its entries come from a later leader, which had everything committed before. The longer log may never have been
+    committed."""
+    long = survivor(tmp_path / "n1", "n1", history("n1", 60), applied=10, commit=10)
+    later = survivor(tmp_path / "n2", "n2", [*history("n2", 20), put(21, 2)], applied=10, commit=10)
+    longer = survivor(tmp_path / "n3", "n3", [*history("n3", 20), put(21, 2), put(22, 2)], applied=10, commit=10)
+    for number, order in enumerate(([long, later, longer], [longer, long, later])):
+        found = recover(order, config(tmp_path / f"new-{number}")).old_cluster
+        assert (found.path, found.name, found.last_index, found.last_term) == (longer, "n3", 22, 2)
+        assert {(other.name, other.last_term, other.last_index) for other in found.others} == {
+            ("n1", 1, 60),
+            ("n2", 2, 21),
+        }
+
+
+def refused(directories: Sequence[Path], wanted: RecoverConfig) -> str:
+    """The error text. Nothing may be left behind or changed."""
+    around = wanted.data_dir.parent
+    before = files(around)
+    before.pop(around)  # its time: something was made in it and taken away
+    with pytest.raises(RestoreFailed) as caught:
+        recover(directories, wanted)
+    after = files(around)
+    after.pop(around)
+    assert after == before
+    text = str(caught.value)
+    assert ".restoring-" not in text, "it speaks of the old files, not of copies"
+    return text
+
+
+def test_directories_of_two_clusters_are_refused(tmp_path: Path, old: Path) -> None:
+    members = {"x": "127.0.0.1:5"}
+    with started(tmp_path / "x", "x", members):
+        pass
+    text = refused([old, tmp_path / "x"], config(tmp_path / "new"))
+    assert text.startswith(f"{tmp_path / 'x'}: belongs to cluster ")
+    assert text.endswith("specify directories from a single cluster")
+
+
+@pytest.mark.parametrize("wrong", ["empty", "parent", "log", "other database"])
+def test_what_is_no_data_directory_is_refused(tmp_path: Path, old: Path, wrong: str) -> None:
+    path = {"empty": tmp_path / "empty", "parent": tmp_path, "log": old / "log"}.get(wrong, tmp_path / "other")
+    path.mkdir(exist_ok=True)
+    wanted = config(tmp_path.with_name(f"{tmp_path.name}-new") / "data")
+    wanted.data_dir.parent.mkdir()
+    if wrong == "other database":
+        shutil.copytree(old / "state-1", path / "log")
+        assert "a LevelDB, but not a raftkv log" in refused([path], wanted)
+    else:
+        assert "is not a node's data directory: it contains no log" in refused([path], wanted)
+
+
+def test_a_node_that_never_had_anything_is_refused(tmp_path: Path) -> None:
+    with started(tmp_path / "old", "n3"):
+        pass
+    assert "never had any log entries; there is nothing to recover" in refused(
+        [tmp_path / "old"], config(tmp_path / "new")
+    )
+
+
+def test_a_directory_in_use_is_refused_and_cannot_be_used_meanwhile(tmp_path: Path, old: Path) -> None:
+    script = """
+import sys
+from pathlib import Path
+from tests.unit.server.recovery.test_recover import started
+try:
+    with started(Path(sys.argv[1]), "n3"):
+        print("started", flush=True)
+        sys.stdin.read()
+except Exception as error:
+    print(error)
+"""
+    command = [sys.executable, "-c", script, str(old)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=ROOT) as node:
+        assert node.stdout is not None
+        assert node.stdout.readline() == "started\n"
+        with pytest.raises(RestoreFailed, match=r"old: a node is running on it; stop that node first"):
+            recover([old], config(tmp_path / "new"))
+        node.communicate("")
+    assert not (tmp_path / "new").exists()
+    with lock_survivor(old):
+        done = subprocess.run(command, input="", capture_output=True, text=True, cwd=ROOT, timeout=60, check=True)
+        assert "open in another process" in done.stdout
+
+
+def test_the_new_directory_must_be_new_and_elsewhere(tmp_path: Path, old: Path) -> None:
+    (tmp_path / "full").mkdir()
+    (tmp_path / "full" / "x").touch()
+    assert "is not empty (x); nothing was changed" in refused([old], config(tmp_path / "full"))
+    for place_ in (old, old / "new", old / "a" / "b"):
+        with pytest.raises(RestoreFailed, match="surviving directories, which must remain unchanged"):
+            recover([old], config(place_))
+    assert not (old / "a").exists()
+
+
+def test_too_little_space_is_said_before_anything_is_copied(
+    tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    usage = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=5_000_000))
+    assert "5 MB are free on this disk, but 67 MB are needed; choose a --data-dir" in refused(
+        [old], config(tmp_path / "new")
+    )
+
+
+@pytest.mark.parametrize("limit", [10, 3_000, 20_000])
+def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, old: Path, limit: int) -> None:
+    """Real writes fail, of copies and of LevelDB. That must not look like damage of the old files."""
+    script = """
+import resource, sys
+from pathlib import Path
+from raftkv.server.recovery.restore import RestoreFailed, recover
+from tests.unit.server.recovery.test_recover import config
+resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]), resource.RLIM_INFINITY))
+try:
+    recover([Path(sys.argv[1])], config(Path(sys.argv[2])))
+except RestoreFailed as error:
+    print(error)
+"""
+    command = [sys.executable, "-c", script, str(old), str(tmp_path / "new"), str(limit)]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=ROOT, timeout=60, check=True)
+    assert "File too large" in done.stdout
+    assert "--salvage" not in done.stdout
+    assert list(tmp_path.iterdir()) == [old]
+
+
+@pytest.mark.parametrize("step", ["gather", "create_log", "_sync_all"])
+def test_nothing_is_left_of_what_was_interrupted(
+    tmp_path: Path, old: Path, monkeypatch: pytest.MonkeyPatch, step: str
+) -> None:
+    def interrupt(*_: object, **__: object) -> NoReturn:
+        raise KeyboardInterrupt
+
+    where = {"gather": server_surviving, "create_log": sys.modules[recover.__module__]}.get(step, restoring)
+    monkeypatch.setattr(where, "_replay" if step == "gather" else step, interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        recover([old], config(tmp_path / "a" / "new"))
+    assert list(tmp_path.iterdir()) == [old]
+
+
+# --- damage
+
+
+def newest_entry(old: Path) -> None:
+    file = newest_log_file(old / "log")
+    flip(file, place(file, b"30" + bytes(300)) + 100)
+
+
+def lost_end(old: Path) -> None:
+    cut(newest_log_file(old / "log"), 3000)
+
+
+def no_watermark(old: Path) -> None:
+    (old / "log.watermark").unlink()
+
+
+@pytest.mark.parametrize(
+    ("damage", "fault", "last"),
+    [
+        (newest_entry, "checksum mismatch", 40),  # the log is refused as a whole: the state alone
+        (lost_end, "the newest part of the log is lost", 53),
+        (no_watermark, "cannot be verified as complete", 60),
+    ],
+)
+def test_damage_is_refused_with_what_is_left_and_salvage_goes_on_with_that(
+    tmp_path: Path, old: Path, damage: Callable[[Path], None], fault: str, last: int
+) -> None:
+    damage(old)
+    text = refused([old], config(tmp_path / "new", name="n3"))
+    assert text.startswith(f"{old}/log")
+    assert fault in text
+    assert f"The readable data ends with log entry {last}: revision " in text
+    assert "use --salvage to continue with this one" in text
+    told = recover([old], config(tmp_path / "new", name="n3", salvage=True))
+    assert len(told.old_cluster.damage) == 1
+    assert fault in told.old_cluster.damage[0]
+    assert told.old_cluster.last_index == last
+    assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", last)).dump())
+
+
+def test_without_a_log_it_asks_for_the_name(tmp_path: Path, old: Path) -> None:
+    newest_entry(old)
+    with pytest.raises(ConfigError, match=r"name: is required because .* the members were: n3"):
+        recover([old], config(tmp_path / "new", salvage=True))
+    with pytest.raises(ConfigError, match=r"initial_cluster: is required: .* no peer address for 'n9'; .* were: n3"):
+        recover([old], config(tmp_path / "new", salvage=True, name="n9"))
+    assert list(tmp_path.iterdir()) == [old]
+
+
+@pytest.mark.parametrize("damage", [newest_entry, lost_end, no_watermark])
+def test_a_damaged_log_cannot_be_compared(tmp_path: Path, old: Path, damage: Callable[[Path], None]) -> None:
+    """The other logs may lack the same entries."""
+    other = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
+    damage(old)
+    for order in ([old, other], [other, old]):
+        text = refused(order, config(tmp_path / "new", salvage=True))
+        assert text.startswith(f"{old}: cannot be compared with the others: {old}/log")
+        assert text.endswith("recover from it alone to see how much data it has, then from the others without it")
+
+
+def damaged_state(old: Path) -> None:
+    file = newest_log_file(old / "state-1")
+    flip(file, place(file, b"30" + bytes(300)) + 100)
+
+
+def missing_table(old: Path) -> None:
+    (old / "state-1" / "CURRENT").unlink()
+
+
+def missing_state(old: Path) -> None:
+    shutil.rmtree(old / "state-1")
+
+
+@pytest.mark.parametrize("damage", [missing_table, missing_state])
+def test_a_damaged_state_is_made_anew_from_a_log_that_has_everything(
+    tmp_path: Path, old: Path, damage: Callable[[Path], None]
+) -> None:
+    damage(old)
+    told = recover([old], config(tmp_path / "new"))
+    assert told.old_cluster.damage == []
+    assert str(old / "state-1") in told.old_cluster.notes[0]
+    assert "it was rebuilt from the log" in told.old_cluster.notes[0]
+    assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
+
+
+def test_a_torn_end_of_the_state_is_replayed(tmp_path: Path, old: Path) -> None:
+    """A power failure does that, and the log has what is missing."""
+    damaged_state(old)
+    told = recover([old], config(tmp_path / "new"))
+    assert told.old_cluster.last_index == 60
+    assert dump_of(tmp_path / "new", "n3", {"n3": CLUSTER["n3"]}) == list(expected(history("n3", 60)).dump())
+
+
+@pytest.mark.parametrize("damage", [damaged_state, missing_table, missing_state])
+def test_a_damaged_state_without_its_entries_is_refused(tmp_path: Path, damage: Callable[[Path], None]) -> None:
+    old = survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50, cut_at=35)
+    damage(old)
+    text = refused([old], config(tmp_path / "new"))
+    assert text.startswith(f"{old}/state-1")
+
+
+def test_a_table_that_is_damaged_is_found(tmp_path: Path) -> None:
+    """Even if applying the entries does not read it: every record is read before the command succeeds."""
+    old = survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50, cut_at=35)
+    with started(old, "n3") as storage:
+        storage.state.compact()
+    table = max((old / "state-1").glob("*.ldb"), key=lambda file: file.stat().st_size)
+    flip(table, place(table, b"20" + bytes(300)) + 100)
+    assert refused([old], config(tmp_path / "new")).startswith(f"{old}/state-1")
+
+
+def test_log_and_state_both_damaged(tmp_path: Path, old: Path) -> None:
+    newest_entry(old)
+    missing_table(old)
+    text = refused([old], config(tmp_path / "new", salvage=True))
+    assert f"{old}/log" in text
+    assert f"{old}/state-1" in text
+    assert text.endswith("or a backup with `raftkv snapshot restore`")
+
+
+def test_a_log_of_another_format_is_named(tmp_path: Path, old: Path) -> None:
+    with closing(Engine.open(old / "log", LOG_OPTIONS, create=False)) as engine:
+        batch = engine.batch(sync=True)
+        batch.put(keys.KEY_IDENTITY, keys.encode_identity(Identity(1, 2, "n3", format_version=99)))
+        engine.write(batch, sync=True)
+    text = refused([old], config(tmp_path / "new", salvage=True))
+    assert text.startswith(f"{old}/log: written in format 99; ")
+    assert text.endswith("; run the raftkv version that wrote it, or a later one")
+
+
+def test_a_majority_is_one_only_if_the_members_are_certain(tmp_path: Path) -> None:
+    """Otherwise acknowledged writes may exist only on other nodes."""
+    entries, records = history("n1", 20), []
+    one, two, changed = (
+        survivor(tmp_path / name, name, entries, applied=applied, commit=10)
+        for name, applied in (("n1", 10), ("n2", 10), ("n3", 3))  # n3 does not know yet what 4 has changed
+    )
+    for name in CLUSTER:
+        with started(tmp_path / name, name) as storage:
+            records.append(StoreRecord(storage.identity.node_id, storage.store.id, 10))
+    conf = ConfState(founding_conf(CLUSTER, TOKEN).voters, stores=tuple(sorted(records)))
+    for name in CLUSTER:
+        with started(tmp_path / name, name) as storage:
+            assert not list(storage.apply([], conf, must_pause=bool))
+    copy = shutil.copytree(two, tmp_path / "copy")
+    with started(emptied := tmp_path / "emptied", "n2"):
+        pass
+    n3 = {"name": "n3", "initial_cluster": {"n3": CLUSTER["n3"]}}
+    for number, given in enumerate(([one, two], [one, one], [changed, one], [one, copy], [one, emptied])):
+        found = recover(given, config(tmp_path / f"new-{number}", **n3)).old_cluster
+        assert found.has_majority == (given == [one, two])
+        assert found.not_on_record == [path for path in given if path in (copy, emptied)]
+    for name, facts in (("a", '{"committed": false}'), ("b", '{"committed": true}'), ("c", "damaged")):
+        (two / f"preserved-{name}").mkdir()
+        (two / f"preserved-{name}" / "differs").write_text(facts)
+        (two / f"preserved-{name}" / "reported").touch()
+    found = recover([one, two], config(tmp_path / "new", **n3)).old_cluster
+    assert (found.has_majority, found.preserved) == (False, [two / "preserved-b", two / "preserved-c"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "field"),
+    [
+        ({"name": "n4", "initial_cluster": CLUSTER}, "name"),
+        ({"initial_cluster_token": ""}, "initial_cluster_token"),
+        ({"bump_revision": 5}, "bump_revision"),
+    ],
+)
+def test_wrong_settings_are_named_before_anything_is_read(tmp_path: Path, settings: dict[str, Any], field: str) -> None:
+    with pytest.raises(ConfigError) as caught:
+        config(tmp_path / "new", **settings)
+    assert caught.value.field == field
+
+
+def test_it_can_be_recovered_from_what_was_recovered(tmp_path: Path, old: Path) -> None:
+    first: Recovered = recover([old], config(tmp_path / "1"))
+    second = recover([tmp_path / "1"], config(tmp_path / "2", name="n3", initial_cluster={"n3": CLUSTER["n3"]}))
+    assert second.old_cluster.revision == first.restored.revision
+    assert second.restored.revision == first.restored.revision + BUMP_MIN
+    assert second.config.conf.voters == (second.restored.node_id,)

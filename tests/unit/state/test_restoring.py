@@ -1,0 +1,288 @@
+"""Turning a backup into a new cluster: no number that the old cluster used after the backup is ever used again."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv._pb.kv_pb2 import Compare, Guard, PutRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
+from raftkv._pb.state_pb2 import (
+    LeaseCheckpoints,
+    LeaseRemaining,
+    MemberAttributes,
+    SessionOpen,
+    SessionOpened,
+)
+from raftkv.state.keys import (
+    CONF_KEY,
+    MEMBER_END,
+    MEMBER_PREFIX,
+    RECORD_PREFIX,
+    SESSION_DATA_END,
+    SESSION_DATA_PREFIX,
+    STATE_KEY,
+    StateHeader,
+)
+from raftkv.state.leases import LeaseRecord
+from raftkv.state.machine import StateMachine
+from raftkv.state.mvcc import Reader
+from raftkv.state.restoring import (
+    BUMP_MAX,
+    BUMP_MIN,
+    BumpOverflow,
+    convert_for_new_cluster,
+    read_state_header,
+    summarize,
+)
+from raftkv.state.results import Refusal, RefusalCode, Refused
+from raftkv.state.store import MemoryStore, StateDamaged
+from tests.unit.state.driver import KINDS, Driver, SessionCall, attachments, op, stored_leases
+from tests.unit.state.ops import Chooser, Ops
+
+
+def restored(kv: Driver, bump: int = BUMP_MIN) -> Driver:
+    """A new cluster that begins with the current state of the old one, which can continue."""
+    assert isinstance(kv.store, MemoryStore)
+    store = kv.store.copy()
+    convert_for_new_cluster(store, bump)
+    new = Driver(store)
+    new.term = new.machine.applied_term + 1
+    return new
+
+
+def opened(kv: Driver) -> int:
+    answer = kv.call(SessionOpen())
+    assert isinstance(answer, SessionOpened)
+    return answer.session
+
+
+def call_of(session: int, seq: int, request: Any) -> SessionCall:
+    return SessionCall(session=session, seq=seq, kind=KINDS[type(request)], payload=request.SerializeToString())
+
+
+def refusal(result: Any) -> RefusalCode | None:
+    return result.code if isinstance(result, Refusal) else None
+
+
+def acquire(kv: Driver, lock: bytes = b"lock", **fields: Any) -> int:
+    token: int = kv.put(lock, **fields).header.revision
+    return token
+
+
+def test_keys_are_as_they_were_and_the_numbers_jump() -> None:
+    old = Driver()
+    old.put(b"a", b"1")
+    old.put(b"a", b"2")
+    old.put(b"gone")
+    old.delete(b"gone")
+    new = restored(old)
+    assert list(new.range(b"\0", b"\0").kvs) == list(old.range(b"\0", b"\0").kvs)
+    before, after = read_state_header(old.store), read_state_header(new.store)
+    for field in ("revision", "applied_index", "applied_term"):
+        assert getattr(after, field) == getattr(before, field) + BUMP_MIN, field
+    put = new.put(b"a", b"3", prev_kv=True)
+    assert put.header.revision == before.revision + BUMP_MIN + 1
+    assert (put.prev_kv.value, put.prev_kv.version) == (b"2", 2)
+
+
+def test_everything_before_counts_as_compacted() -> None:
+    """S5, W3: a client that resumes from an old revision is told, whether the revision was in the backup or is lost."""
+    old = Driver()
+    first = acquire(old, b"a")
+    new = restored(old)
+    lost = acquire(old, b"b")
+    begin = new.machine.revision
+    for revision in (1, first, lost, begin - 1):
+        with pytest.raises(Refused) as caught:
+            new.machine.changes(revision, 10)
+        assert caught.value.refusal == Refusal(RefusalCode.COMPACTED, begin, begin)
+        assert refusal(new.range(b"a", revision=revision)) is RefusalCode.COMPACTED
+    assert [kv.key for kv in new.range(b"\0", b"\0", revision=begin).kvs] == [b"a"]
+    assert list(new.machine.changes(begin, 10)) == []
+    new.put(b"c")
+    assert [revision for revision, _ in new.machine.changes(begin, 10)] == [begin + 1]
+
+
+def test_a_lock_in_the_backup_is_held_by_its_token_and_every_later_token_is_greater() -> None:
+    """L1, L7 across a restore: writes of a holder that got its lock after the backup are refused, in any order."""
+    old = Driver()
+    old.call(LeaseGrantRequest(ID=1, TTL=5))
+    held = acquire(old, lease=1)
+    new = restored(old)
+    for _ in range(100):
+        old.delete(b"lock")
+        lost = acquire(old)
+
+    def write(kv: Driver, token: int) -> RefusalCode | None:
+        return refusal(kv.put(b"x", guards=[Guard(key=b"lock", token=token)]))
+
+    assert write(new, held) is None
+    assert write(new, lost) is RefusalCode.GUARD_FAILED
+    new.call(LeaseRevokeRequest(ID=1))
+    later = acquire(new)
+    assert held < lost < later
+    assert [write(new, token) for token in (held, lost)] == [RefusalCode.GUARD_FAILED] * 2
+    assert write(new, later) is None
+    # The compare that etcd's own recipes use.
+    mine = Compare(key=b"lock", target=Compare.CREATE, result=Compare.EQUAL, create_revision=lost)
+    assert not new.txn([mine], [PutRequest(key=b"x")]).succeeded
+
+
+def test_sessions_are_gone_and_their_ids_never_come_again() -> None:
+    """X3: neither sessions from the backup nor later ones are known, and none is mistaken for a new one."""
+    old = Driver()
+    in_backup = opened(old)
+    assert not isinstance(old.call(call_of(in_backup, 1, PutRequest(key=b"a", value=b"1"))), Refusal)
+    new, other = restored(old), restored(old)
+    lost = [opened(old) for _ in range(50)]
+    assert opened(other) > max(lost)
+    assert new.machine.sessions == {}
+    assert list(new.store.iterate(SESSION_DATA_PREFIX, SESSION_DATA_END)) == []
+    for session in (in_backup, *lost):
+        for seq in (1, 2):
+            again = new.call(call_of(session, seq, PutRequest(key=b"a", value=b"2")))
+            assert refusal(again) is RefusalCode.SESSION_EXPIRED
+    assert new.values() == {b"a": b"1"}
+
+
+def test_leases_have_their_whole_time_again_and_their_keys() -> None:
+    """L2: leases get their whole time, because they may have been renewed after the last checkpoint in the backup."""
+    old = Driver()
+    old.call(LeaseGrantRequest(ID=1, TTL=60))
+    old.call(LeaseGrantRequest(ID=2, TTL=30))
+    old.put(b"a", lease=1)
+    left = [LeaseRemaining(id=1, remaining_ms=3000)]
+    old.call(LeaseCheckpoints(proposer_term=old.term, leases=left))
+    assert old.machine.leases[1].remaining_ms == 3000
+    new = restored(old)
+    expected = {1: LeaseRecord(60_000, 0), 2: LeaseRecord(30_000, 0)}
+    assert new.machine.leases == stored_leases(new.store) == expected
+    assert attachments(new.store) == {(1, b"a")}
+    new.call(LeaseRevokeRequest(ID=1))
+    assert new.values() == {}
+
+
+def test_members_are_the_new_clusters_and_alarms_stay() -> None:
+    old = Driver()
+    old.call(MemberAttributes(id=7, name="n7", peer_urls=["http://old:2380"]))
+    old.machine.apply_many([(old.machine.applied_index + 1, 1, [])], b"who voted")
+    old.call(AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=7, alarm=NOSPACE))
+    new = restored(old)
+    assert new.machine.members == {}
+    assert list(new.store.iterate(MEMBER_PREFIX, MEMBER_END)) == []
+    assert new.machine.conf == b""
+    assert new.store.get(CONF_KEY) is None
+    assert new.machine.alarms == {(7, NOSPACE)}
+    new.call(AlarmRequest(action=AlarmRequest.DEACTIVATE))
+    assert new.machine.alarms == frozenset()
+
+
+def test_the_history_is_taken_out_by_the_sweep() -> None:
+    """This includes what an unfinished sweep of the old cluster had left."""
+    old = Driver()
+    for number in range(50):
+        old.put(b"a", b"%d" % number)
+    old.delete(b"a")
+    old.put(b"b")
+    old.compact(20)
+    assert old.machine.sweep(budget=5)
+    new = restored(old)
+    assert new.machine.sweeping
+    before = new.machine.hash_kv(0)
+    new.sweep()
+    assert new.machine.hash_kv(0) == before
+    assert [key for key, _ in new.store.iterate(RECORD_PREFIX, b"s")] != []
+    reader = Reader(new.store, new.machine.revision, new.machine.compact_revision, swept=True)
+    assert [place for place, _ in reader.records(new.machine.revision)] == [
+        place for place, _ in new.machine.reader().records(new.machine.revision)
+    ]
+    assert len(list(reader.records(new.machine.revision))) == 1, "the one of b"
+
+
+def test_nodes_begin_alike_and_differ_from_any_other_beginning() -> None:
+    old = Driver()
+    old.put(b"a")
+    opened(old)
+    first, second, other = restored(old), restored(old), restored(old, BUMP_MIN + 1)
+    assert list(first.store.iterate(b"", None)) == list(second.store.iterate(b"", None))
+    assert list(first.machine.dump()) == list(second.machine.dump())
+    hashes = {kv.machine.rolling_hash for kv in (old, first, other)}
+    assert len(hashes) == 3
+
+
+def test_a_restored_cluster_can_be_backed_up_and_restored() -> None:
+    old = Driver()
+    token = acquire(old)
+    once = restored(old)
+    opened(once)
+    again = restored(once, BUMP_MAX)
+    assert again.machine.revision == token + BUMP_MIN + BUMP_MAX
+    assert again.range(b"lock").kvs[0].create_revision == token
+
+
+@pytest.mark.parametrize("field", ["revision", "applied_index", "applied_term"])
+def test_numbers_that_would_run_out_are_refused(field: str) -> None:
+    kv = Driver()
+    kv.put(b"a")
+    high = 1 << 62 if field != "applied_index" else 1 << 43
+    kv.store.write([(STATE_KEY, read_state_header(kv.store)._replace(**{field: high}).encode())], ())
+    before = list(kv.store.iterate(b"", None))
+    with pytest.raises(BumpOverflow, match=str(high)):
+        convert_for_new_cluster(kv.store, BUMP_MIN)
+    assert list(kv.store.iterate(b"", None)) == before
+
+
+def test_a_store_without_a_state_is_refused() -> None:
+    with pytest.raises(StateDamaged, match="no record"):
+        convert_for_new_cluster(MemoryStore(), BUMP_MIN)
+    with pytest.raises(StateDamaged, match="no record"):
+        summarize([(b"ca", b"")])
+    store = MemoryStore()
+    store.write([(STATE_KEY, b"\x63" + StateHeader(1, 1, 1, -1, 0).encode()[1:])], ())
+    with pytest.raises(StateDamaged, match="not in format 2"):
+        convert_for_new_cluster(store, BUMP_MIN)
+
+
+def test_a_summary_counts_living_keys() -> None:
+    kv = Driver()
+    for key in (b"a", b"a", b"b", b"c"):
+        kv.put(key)
+    kv.delete(b"b")
+    summary = summarize(kv.store.iterate(b"", None))
+    assert (summary.keys, summary.head) == (2, read_state_header(kv.store))
+    assert summary.head.revision == kv.machine.revision
+
+
+def handed_out(kv: Driver, seed: int) -> tuple[set[int], set[int]]:
+    """Run random requests, and return the revisions (so also the tokens) and sessions that the cluster has used."""
+    revisions, sessions = set[int](), set[int]()
+    for number in range(30):
+        ops = Ops(Chooser(seed + number))
+        ops.revision, ops.compact_revision = kv.machine.revision, kv.machine.compact_revision
+        before = kv.machine.revision
+        result = kv.call(ops.any_request(kv.term, sorted(kv.machine.sessions)))
+        revisions.update(range(before + 1, kv.machine.revision + 1))
+        if isinstance(result, SessionOpened):
+            sessions.add(result.session)
+    return revisions, sessions
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.integers(0, 2**32), st.integers(0, 2**32), st.integers(0, 2**32))
+def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
+    old = Driver()
+    handed_out(old, before)
+    new = restored(old)
+    old_revisions, old_sessions = handed_out(old, lost)
+    new_revisions, new_sessions = handed_out(new, after)
+    assert old_revisions.isdisjoint(new_revisions)
+    assert old_sessions.isdisjoint(new_sessions)
+    StateMachine(new.store)
+    # Every key is still readable, whatever was under way at the time of the backup.
+    assert isinstance(new.txn([], [op(PutRequest(key=b"z"))]).header.revision, int)
+    assert new.values().keys() >= {b"z"}

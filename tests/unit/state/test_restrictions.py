@@ -1,0 +1,224 @@
+"""Users, rights and prefix quotas in the state machine."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
+from raftkv._pb.state_pb2 import AuthChange, LeaseExpire, SessionExpire, SessionOpen
+from raftkv.state import machine as machines
+from raftkv.state import prefix_quotas
+from raftkv.state.auth import IDENTITY, NODE_IDENTITY
+from raftkv.state.commands import CommandKind
+from raftkv.state.keys import RESTRICTED_FORMAT, STATE_FORMAT
+from raftkv.state.machine import StateMachine
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
+from raftkv.state.results import Refusal, RefusalCode
+from raftkv.state.rights import KeyRanges
+from raftkv.state.store import MemoryStore
+from tests.unit.state.driver import AsUser, Driver, SessionCall, op
+
+KEYS = [b"a", b"a/", b"a/1", b"a/2", b"a/b/1", b"a/b/2", b"a0", b"b", b"b/1", b"\xff", b"\xff\xff"]
+
+
+def code(result: Any) -> RefusalCode | None:
+    return result.code if isinstance(result, Refusal) else None
+
+
+def change(**fields: Any) -> AsUser:
+    return AsUser(NODE_IDENTITY, AuthChange(**fields))
+
+
+def grant(role: str, key: bytes, range_end: bytes, kind: str = "READWRITE") -> AsUser:
+    return change(role_grant_permission={"name": role, "perm": {"key": key, "range_end": range_end, "permType": kind}})
+
+
+def log_in(kv: Driver, name: str) -> bytes:
+    return IDENTITY.pack(kv.machine.auth.users[name].id, kv.machine.auth.revision)
+
+
+def put_in(session: int, seq: int, key: bytes) -> SessionCall:
+    return SessionCall(session, seq, CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString())
+
+
+@pytest.fixture
+def kv() -> Driver:
+    """Authentication is on; the users a and b may use the prefixes a/ and b/."""
+    kv = Driver()
+    for name in ("root", "b", "a"):
+        kv.apply(
+            change(user_add={"name": name, "password_hash": b"hash"}),
+            change(role_add={"name": name}),
+            change(user_grant_role={"user": name, "role": name}),
+            grant(name, name.encode() + b"/", name.encode() + b"0"),
+        )
+    kv.apply(change(enable={}))
+    return kv
+
+
+def test_ranges_cover_what_their_keys_cover() -> None:
+    chance = random.Random(1)
+    spans = [(start, stop) for start in KEYS for stop in (*KEYS, None) if stop is None or start < stop]
+
+    def keys_in(*given: tuple[bytes, bytes | None]) -> set[bytes]:
+        return {key for key in KEYS for start, stop in given if start <= key and (stop is None or key < stop)}
+
+    for _ in range(200):
+        granted = chance.sample(spans, chance.randrange(5))
+        ranges, keys = KeyRanges(granted), keys_in(*granted)
+        assert all(ranges.covers_span(*asked) == (keys_in(asked) <= keys) for asked in spans), granted
+
+
+def test_a_right_ends_with_the_next_command_of_the_same_entry(kv: Driver) -> None:
+    put = AsUser(log_in(kv, "a"), PutRequest(key=b"a/1", value=b"v"))
+    results = kv.apply(put, put.request, change(role_delete={"role": "a"}), put, change(user_delete={"name": "a"}), put)
+    assert [code(result) for result in results] == [
+        None, RefusalCode.USER_NAME_EMPTY, None, RefusalCode.PERMISSION_DENIED, None, RefusalCode.INVALID_AUTH_TOKEN
+    ]  # fmt: skip
+    assert kv.machine.revision == 2
+
+
+def test_a_session_belongs_to_its_user_and_outlives_a_login(kv: Driver) -> None:
+    a, b = log_in(kv, "a"), log_in(kv, "b")
+    session = kv.call(AsUser(a, SessionOpen())).session
+    first, second = put_in(session, 1, b"a/1"), put_in(session, 2, b"a/1")
+    answer = kv.call(AsUser(a, first))
+    for foreign in (first, put_in(session, 2, b"b/1")):
+        assert code(kv.call(AsUser(b, foreign))) is RefusalCode.SESSION_EXPIRED
+    kv.apply(AsUser(b, SessionExpire(sessions=[session])), SessionExpire(sessions=[session]))
+    kv.apply(change(user_change_password={"name": "a", "password_hash": b"new"}))
+    assert code(kv.call(AsUser(a, second))) is RefusalCode.INVALID_AUTH_TOKEN
+    a = log_in(kv, "a")
+    assert kv.call(AsUser(a, second)).header.revision == 3
+    kv.apply(change(role_delete={"role": "a"}))
+    assert kv.call(AsUser(a, first)) == answer, "it was executed, so it must not look refused"
+    kv.apply(SessionExpire(sessions=[session], proposer_term=kv.term))
+    assert not list(kv.store.iterate(b"e/", b"e0"))
+
+
+def test_while_authentication_is_off_each_identity_has_all_rights(kv: Driver) -> None:
+    a, b = log_in(kv, "a"), log_in(kv, "b")
+    put = put_in(kv.call(AsUser(a, SessionOpen())).session, 1, b"a/1")
+    kv.apply(change(disable={}))
+    assert not any(map(code, kv.apply(AsUser(b, put), put, AsUser(a, PutRequest(key=b"b/1", value=b"v")))))
+    assert kv.machine.revision == 3
+
+
+def test_a_lease_with_many_keys_is_checked_in_the_store(kv: Driver) -> None:
+    kv.apply(grant("a", b"c/", b"c0"))
+    a, root = log_in(kv, "a"), log_in(kv, "root")
+    kv.apply(AsUser(a, LeaseGrantRequest(ID=1, TTL=9)))
+    puts = [AsUser(a, PutRequest(key=b"%c/%d" % (head, number), lease=1)) for head in b"ac" for number in range(50)]
+    assert not any(map(code, kv.apply(*puts)))
+    for foreign in (b"0", b"a0", b"d"):
+        results = kv.apply(AsUser(root, PutRequest(key=foreign, lease=1)), AsUser(a, LeaseRevokeRequest(ID=1)))
+        assert code(results[1]) is RefusalCode.PERMISSION_DENIED
+        kv.apply(AsUser(root, DeleteRangeRequest(key=foreign)))
+    kv.apply(LeaseExpire(proposer_term=kv.term, ids=[1]))
+    assert kv.values() == {}
+
+
+def test_the_format_changes_with_the_first_restriction() -> None:
+    kv = Driver()
+    kv.apply(AuthChange(disable={}), AuthChange(enable={}), QuotaDeleteRequest(prefix=b"a"))
+    assert read_state_header(kv.store).state_format == STATE_FORMAT
+    kv.apply(QuotaSetRequest(prefix=b"a", max_keys=1))
+    assert read_state_header(kv.store).state_format == RESTRICTED_FORMAT
+
+
+def test_a_restored_state_has_the_users_but_not_their_logins(kv: Driver) -> None:
+    old = log_in(kv, "a")
+    convert_for_new_cluster(kv.store, BUMP_MIN)
+    kv = Driver(kv.store)
+    assert kv.machine.has_had_restrictions
+    assert kv.machine.auth.rights_of(old) is None
+    assert code(kv.call(AsUser(log_in(kv, "a"), PutRequest(key=b"a/1")))) is None
+
+
+def random_write(chance: random.Random) -> Any:
+    def put(key: bytes) -> PutRequest:
+        return PutRequest(key=key, value=bytes(chance.randrange(12)), lease=chance.choice((0, 0, 0, 1)))
+
+    one, two, three = chance.sample(KEYS, 3)
+    delete = DeleteRangeRequest(key=three, range_end=chance.choice((b"", b"", *KEYS[:7])))
+    ops = chance.sample([op(put(one)), op(TxnRequest(success=[op(put(two))])), op(delete)], chance.randrange(1, 4))
+    leases = [LeaseGrantRequest(ID=1, TTL=9), LeaseRevokeRequest(ID=1)]
+    return chance.choice([*[put(one)] * 6, *[TxnRequest(success=ops)] * 3, delete, *leases])
+
+
+def random_quota(chance: random.Random) -> QuotaSetRequest | QuotaDeleteRequest:
+    prefix = chance.choice((b"a", b"a/", b"a/b/", b"\xff"))
+    if chance.random() < 0.4:
+        return QuotaDeleteRequest(prefix=prefix)
+    return QuotaSetRequest(prefix=prefix, max_keys=chance.randrange(5), max_bytes=chance.choice((0, 15, 40)))
+
+
+def usage(kv: Driver, prefix: bytes) -> tuple[int, int]:
+    sizes = [len(each.key + each.value) for each in kv.range(b"\0", b"\0").kvs if each.key.startswith(prefix)]
+    return len(sizes), sum(sizes)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_quotas_refuse_exactly_what_would_exceed_them(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)
+    chance, kv, refusals = random.Random(seed), Driver(), 0
+    for _ in range(200):
+        if chance.random() < 0.1:
+            kv.apply(random_quota(chance))
+        stored = list(kv.machine.quotas.by_prefix.values())
+        counted = [each.quota for each in stored if not each.uncounted]
+        assert all((quota.used_keys, quota.used_bytes) == usage(kv, quota.prefix) for quota in counted)
+        copy, request = MemoryStore(), random_write(chance)
+        copy.write([pair for pair in kv.store.iterate(b"", None) if not pair[0].startswith(b"m/quota/")], ())
+        free = Driver(copy)
+        free.apply(request)
+        exceeds = any(
+            limit and after > max(limit, before)
+            for quota in counted
+            for limit, before, after in zip(
+                (quota.max_keys, quota.max_bytes), usage(kv, quota.prefix), usage(free, quota.prefix), strict=True
+            )
+        )
+        values = kv.values()
+        is_refused = code(kv.apply(request)[0]) in (RefusalCode.KEYS_QUOTA, RefusalCode.BYTES_QUOTA)
+        assert is_refused == exceeds or (is_refused and len(counted) < len(stored))
+        assert kv.values() == (values if is_refused else free.values())
+        refusals += is_refused
+    assert refusals
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_replicas_agree_however_they_apply(kv: Driver, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One applies entry by entry, one all in one write, and one without the fast path and restarted each time."""
+    monkeypatch.setattr(prefix_quotas, "STEP_KEYS", 1)
+    chance = random.Random(seed)
+    for _ in range(80):
+        users, role = [log_in(kv, name) for name in ("a", "b", "root")], chance.choice("ab")
+        changes = [
+            *[change(enable={})] * 4,
+            change(disable={}),
+            change(user_change_password={"name": role, "password_hash": b"new"}),
+            change(user_grant_role={"user": chance.choice("ab"), "role": role}),
+            change(role_delete={"role": role}),
+            *[change(role_add={"name": role})] * 2,
+            grant(role, chance.choice(KEYS), chance.choice([b"", b"\0", *KEYS]), chance.choice(("READ", "WRITE"))),
+            AsUser(NODE_IDENTITY, random_quota(chance)),
+            *[AsUser(user, SessionOpen()) for user in users],
+        ]
+        session = chance.choice([0, *kv.machine.sessions])
+        writes = [put_in(session, chance.randrange(60), chance.choice(KEYS)) for _ in range(8)]
+        writes += [random_write(chance) for _ in range(8)]
+        requests: list[Any] = [AsUser(chance.choice(users), write) for write in writes]
+        requests.insert(chance.randrange(16), chance.choice(changes))
+        kv.apply(*requests, random_write(chance))
+    at_once, store = StateMachine(MemoryStore()), MemoryStore()
+    results = at_once.apply_many(kv.entries)
+    with patch.object(machines, "apply_plain_puts", lambda commands, *_: next(commands, None)):
+        assert [StateMachine(store).apply(*entry) for entry in kv.entries] == results
+    assert list(kv.machine.dump()) == list(at_once.dump()) == list(StateMachine(store).dump())

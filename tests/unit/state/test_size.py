@@ -1,0 +1,104 @@
+"""The stored size of the key space always equals the result of counting it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftkv._pb.kv_pb2 import CompactionRequest, PutRequest, RangeRequest
+from raftkv.state import size
+from raftkv.state.keys import SIZE_KEY
+from raftkv.state.machine import StateMachine
+from raftkv.state.store import KeyValueView
+from raftkv.state.txn import is_read_only
+from tests.unit.state.driver import Driver
+from tests.unit.state.ops import Chooser, Ops
+
+
+def counted(machine: StateMachine) -> int:
+    return found(machine.store.view())
+
+
+def found(view: KeyValueView) -> int:
+    steps = size.count_steps(view, step_bytes=100)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            result: int = stop.value
+            return result
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=60))
+def test_it_follows_every_change(seeds: list[int]) -> None:
+    driver = Driver()
+    for seed in seeds:
+        choose = Chooser(seed)
+        ops = Ops(choose)
+        ops.revision, ops.compact_revision = driver.machine.revision, driver.machine.compact_revision
+        requests: list[Any] = []
+        for _ in range(choose.number(1, 4)):
+            request = ops.any_request(driver.term, list(driver.machine.sessions))
+            if isinstance(request, RangeRequest) or (hasattr(request, "success") and is_read_only(request)):
+                request = CompactionRequest(revision=driver.machine.revision)
+            requests.append(request)
+        driver.apply(*requests)
+        if choose.chance(60):
+            driver.machine.sweep(choose.number(1, 5))
+        if choose.chance(20):
+            driver.machine = StateMachine(driver.store)
+        assert driver.machine.size.known
+        assert driver.machine.size.bytes == counted(driver.machine)
+    driver.sweep()
+    assert driver.machine.size.bytes == counted(driver.machine)
+
+
+def test_the_sweep_lowers_the_size() -> None:
+    driver = Driver()
+    driver.put(b"a", b"x" * 1000)
+    one = driver.machine.size.bytes
+    for _ in range(9):
+        driver.put(b"a", b"x" * 1000)
+    assert driver.machine.size.bytes > 10 * 1000
+    driver.compact(driver.machine.revision)
+    driver.sweep()
+    assert driver.machine.size.bytes == one
+
+
+def test_a_store_is_divided_before_its_size_is_known() -> None:
+    """After a start without a valid `m/size`, the size is what was added since, and a sweep takes from it."""
+    driver = Driver()
+    for _ in range(5):
+        driver.apply(PutRequest(key=b"k", value=bytes(1000)))
+    driver.apply(CompactionRequest(revision=6))
+    driver.store.write([(SIZE_KEY, b"")], ())
+    machine = StateMachine(driver.store)
+    while machine.sweep(100):
+        pass
+    assert machine.size.bytes < 0
+    assert machine.store_split_keys() == []
+
+
+@pytest.mark.parametrize("stale", [b"", b"\0", b"\0" * 16], ids=["none", "of another form", "of another index"])
+def test_a_state_that_does_not_say_its_size_is_counted_while_it_changes(stale: bytes) -> None:
+    """A store that was last written by an older version."""
+    driver = Driver()
+    driver.put(b"a", b"1" * 100)
+    driver.put(b"a", b"2")
+    driver.store.write([(SIZE_KEY, stale)] if stale else [], [] if stale else [SIZE_KEY])
+    machine = driver.machine = StateMachine(driver.store)
+    assert not machine.size.known
+    driver.put(b"before", b"1")
+    view, counted_at_view = driver.store.view(), machine.size.begin_count()
+    driver.apply(PutRequest(key=b"a", value=b"3"), PutRequest(key=b"c", value=b"4" * 50))
+    driver.compact(4)
+    driver.sweep()
+    assert not machine.size.known
+    counted_at_view(found(view))
+    assert (machine.size.known, machine.size.bytes) == (True, counted(machine))
+    driver.put(b"d")
+    assert StateMachine(driver.store).size.bytes == machine.size.bytes

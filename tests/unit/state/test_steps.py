@@ -1,0 +1,326 @@
+"""Commands of any size: where they pause or spill changes nothing, and their work follows their result."""
+
+from __future__ import annotations
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from raftkv._pb import auth_pb2
+from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from raftkv._pb.quota_pb2 import QuotaSetRequest
+from raftkv._pb.state_pb2 import AuthChange, SessionOpen
+from raftkv.state import machine as machines
+from raftkv.state import range_counts, ranges, txn, unfinished
+from raftkv.state.auth import IDENTITY, WITHOUT_LOGIN
+from raftkv.state.commands import CommandKind
+from raftkv.state.keys import STATE_KEY
+from raftkv.state.machine import StateMachine
+from raftkv.state.mvcc import Reader
+from raftkv.state.responses import Encoder
+from raftkv.state.results import Outline, Withheld
+from raftkv.state.steps import finish
+from raftkv.state.store import MemoryStore
+from tests.unit.state.driver import AsUser, Driver, SessionCall, answer, group, op
+from tests.unit.state.ops import Chooser, Ops
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+K = {"key": b"k/", "range_end": b"k0"}
+
+
+class CountingStore(MemoryStore):
+    """Counts the entries that are read, and the most that one write has had."""
+
+    reads = largest_write = 0
+
+    def get(self, key):
+        self.reads += 1
+        return super().get(key)
+
+    def iterate(self, start, stop, *, reverse=False):
+        for pair in super().iterate(start, stop, reverse=reverse):
+            self.reads += 1
+            yield pair
+
+    def write(self, puts, deletes):
+        puts, deletes = list(puts), list(deletes)
+        self.largest_write = max(self.largest_write, len(puts) + len(deletes))
+        super().write(puts, deletes)
+
+
+def filled(keys: int, value: bytes = b"v", lease: int = 0) -> Driver:
+    kv = Driver(CountingStore())
+    kv.call(LeaseGrantRequest(ID=7, TTL=60))
+    for first in range(0, keys, 100):
+        kv.apply(
+            *(PutRequest(key=b"k/%06d" % n, value=value, lease=lease) for n in range(first, min(keys, first + 100)))
+        )
+    kv.store.reads = kv.store.largest_write = 0
+    return kv
+
+
+def content(store) -> list[tuple[bytes, bytes]]:
+    return list(store.iterate(b"", None))
+
+
+def in_session(session: int, seq: int, request) -> SessionCall:
+    kind = CommandKind.TXN if isinstance(request, TxnRequest) else CommandKind.DELETE_RANGE
+    return SessionCall(session, seq, kind, request.SerializeToString(), seq)
+
+
+def apply_in_steps(machine: StateMachine, entries, at_pause) -> list:
+    steps = machine.apply_steps(entries, None, lambda: True)
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            return [answer(result) for groups in stop.value for results in groups for result in results]
+        at_pause()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_pauses_spills_outlines_and_crashes_change_nothing(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    whole, stepped, bystander = Driver(), StateMachine(MemoryStore()), StateMachine(MemoryStore())
+    stepped.step_cost = stepped.spill_changes = 1
+    bystander.answers_for = (2, 2)
+    ops, spilled_pauses = Ops(Chooser(seed)), 0
+    for index in range(1, 40):
+        ops.revision, ops.compact_revision = whole.machine.revision, whole.machine.compact_revision
+        requests = [ops.any_request(1, list(whole.machine.sessions)) for _ in range(4)]
+        requests = [request for request in requests if not isinstance(request, RangeRequest)]
+        requests += [QuotaSetRequest(prefix=b"a", max_keys=3)] * (index == 5 and seed % 2)
+        before, visible = content(stepped.store), stepped.range(RangeRequest(**ALL))
+
+        def check_pause(before=before, visible=visible) -> None:
+            nonlocal spilled_pauses
+            assert stepped.range(RangeRequest(**ALL)) == visible
+            assert content(stepped.view()) == before
+            spilled_pauses += content(stepped.store) != before
+            after_crash = StateMachine(stepped.store.copy())
+            assert content(after_crash.store) == before or after_crash.applied_index == 0
+
+        expected = whole.apply(*requests)
+        with monkeypatch.context() as patch:
+            if index % 2:  # the first result uses up the batch's room, so the others are built afterwards
+                patch.setattr(machines, "RESULT_BYTES_MAX", 1)
+            assert apply_in_steps(stepped, whole.entries[-1:], check_pause) == expected
+        bystander.apply_many(whole.entries[-1:])
+        assert content(stepped.store) == content(bystander.store) == content(whole.store)
+    assert spilled_pauses > 20
+
+
+def test_large_results_hash_as_in_the_released_versions() -> None:
+    kv = filled(5000, b"v" * 400, lease=7)
+    kv.call(QuotaSetRequest(prefix=b"k/", max_keys=6000))
+    session = kv.call(SessionOpen()).session
+    put = op(PutRequest(key=b"k/new", value=b"1"))
+    reads = [
+        RangeRequest(**K),
+        RangeRequest(**K, keys_only=True, sort_target="VALUE", sort_order="DESCEND"),
+        *(RangeRequest(**K, limit=limit, sort_target="CREATE", sort_order="DESCEND") for limit in (1, 2000, 2500)),
+        RangeRequest(**K, limit=3, min_mod_revision=4000),
+    ]
+    keep_value = TxnRequest(success=[op(PutRequest(key=b"k/000001", ignore_value=True))])
+    requests = [
+        *(TxnRequest(success=[put, op(read)]) for read in reads),
+        TxnRequest(success=[op(keep_value), op(TxnRequest(success=[op(DeleteRangeRequest(**K))]))][::-1]),
+        DeleteRangeRequest(key=b"k/004", range_end=b"k/005", prev_kv=True),
+    ]
+    kv.apply(*(in_session(session, seq, request) for seq, request in enumerate(requests, 1)))
+    kv.call(LeaseRevokeRequest(ID=7))
+    assert kv.machine.rolling_hash == 0xE0EE63B3C04F57A  # computed by commit 0857f9a
+
+
+@pytest.mark.parametrize("by_lease", [False, True])
+def test_a_large_delete_pauses_and_writes_in_pieces(by_lease: bool) -> None:
+    kv = filled(20_000, lease=7)
+    reads_at_pauses = [0]
+    request = LeaseRevokeRequest(ID=7) if by_lease else DeleteRangeRequest(**K)
+    revision = kv.machine.revision
+    apply_in_steps(kv.machine, [(1000, 1, [group(request)])], lambda: reads_at_pauses.append(kv.store.reads))
+    assert max(after - before for before, after in pairwise(reads_at_pauses)) < 5000
+    assert kv.store.largest_write < 20_000
+    assert (kv.machine.revision, kv.range(**K).count) == (revision + 1, 0)
+
+
+def test_older_versions_cannot_open_a_store_with_a_part_of_a_command_and_undoing_it_can_be_interrupted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    kv = filled(5000, lease=7)
+    before = content(kv.store)
+    steps = kv.machine.apply_steps([(1000, 1, [group(DeleteRangeRequest(**K))])], None, lambda: True)
+    while not kv.store.largest_write:
+        next(steps)
+    assert kv.store.get(STATE_KEY)[0] > 4
+    monkeypatch.setattr(unfinished, "_WRITE_BYTES", 50_000)
+    crashed, interrupted = kv.store.copy(), []
+    write = crashed.write
+    crashed.write = lambda *batch: (write(*batch), interrupted.append(crashed.copy()))
+    StateMachine(crashed)
+    assert len(interrupted) > 3
+    assert all(content(StateMachine(store).store) == before for store in interrupted)
+
+
+def test_a_pause_shows_no_permission_that_came_after_the_keys() -> None:
+    kv = filled(300)
+    before = kv.machine.auth.revision
+    entry = (
+        1000,
+        1,
+        [group(DeleteRangeRequest(**K), AuthChange(role_add={"name": "r"}), TxnRequest(), PutRequest(key=b"a"))],
+    )
+    kv.machine.step_cost, seen = 1, []
+    apply_in_steps(kv.machine, [entry], lambda: seen.append((kv.machine.auth.revision, len(kv.machine.auth.roles))))
+    assert set(seen) == {(before, 0)}
+    assert list(kv.machine.auth.roles) == ["r"]
+
+
+def test_only_the_node_that_answers_reads_for_a_response() -> None:
+    kv = filled(8, bytes(1 << 20))
+    request = TxnRequest(success=[op(PutRequest(key=b"flag")), *[op(RangeRequest(**K))] * 127])
+    kv.machine.answers_for = (2, 2)
+    kv.machine.apply(1000, 1, [group(request)])
+    assert kv.store.reads < 3
+    kv.machine.answers_for = (1, 1)
+    [[outline]] = kv.machine.apply(1001, 1, [group(request)])
+    assert isinstance(outline, Outline)
+    assert kv.store.reads < 30
+    with pytest.raises(ranges.TooLarge):
+        finish(Encoder(64 << 20, 1 << 20).encode(outline.reader, outline))
+
+
+def test_many_large_results_of_one_entry_do_not_stay_in_memory() -> None:
+    kv = filled(1, bytes(900_000))
+    sessions = [kv.call(SessionOpen()).session for _ in range(40)]
+    calls = [in_session(each, 1, TxnRequest(success=[op(RangeRequest(**K))])) for each in sessions]
+    [first] = kv.machine.apply(1000, 1, [group(*calls)])
+    [again] = kv.machine.apply(1001, 1, [group(*calls)])
+    assert [isinstance(result, Outline) for result in first] == [False] * 19 + [True] * 21
+    assert [isinstance(result, Withheld) for result in again] == [False] * 19 + [True] * 21
+    assert answer(first[-1]) == first[0]
+    assert kv.store.largest_write < 100
+    assert kv.machine.stored_result_bytes == StateMachine(kv.store).stored_result_bytes > 40 * 900_000
+
+
+def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:
+    kv = filled(1)
+    call = in_session(kv.call(SessionOpen()).session, 1, DeleteRangeRequest(**K, prev_kv=True))
+    assert kv.call(call).prev_kvs
+    kv.apply(
+        *(AuthChange(user_add={"name": name}) for name in ("root", "shop")),
+        AuthChange(user_grant_role={"user": "root", "role": "root"}),
+        AuthChange(enable=auth_pb2.AuthEnableRequest()),
+    )
+    as_shop = AsUser(IDENTITY.pack(kv.machine.auth.users["shop"].id, WITHOUT_LOGIN), call)
+    assert kv.apply(as_shop, as_shop) == [Withheld(kv.machine.revision, is_forbidden=True)] * 2
+    kv.machine = StateMachine(kv.store)
+    assert kv.apply(as_shop) == [Withheld(kv.machine.revision, is_forbidden=True)]
+
+
+def test_range_compares_pause() -> None:
+    kv, pauses = filled(500), []
+    exists = Compare(**K, target="VERSION", result="GREATER", version=0)
+    apply_in_steps(
+        kv.machine, [(1000, 1, [group(TxnRequest(compare=[exists] * 20))])], lambda: pauses.append(kv.store.reads)
+    )
+    assert len(pauses) > 20 * 500 / 300
+
+
+@pytest.mark.parametrize("is_past", [False, True])
+def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
+    kv = filled(5000)
+    kv.apply(*(PutRequest(key=b"k/%06d" % n) for n in range(5000)))  # so that every key has a history
+    revision, kv.store.reads = kv.machine.revision * is_past, 0
+    start = b"k/"
+    for listed in range(0, 5000, 100):
+        kv.put(b"other")
+        page = kv.range(start, b"k0", limit=100, revision=revision)
+        assert (page.count, page.more) == (5000 - listed, listed < 4900)
+        start = page.kvs[-1].key + b"\0"
+    assert kv.store.reads < 8 * 5000  # counting the rest for each page would read 25 times
+
+
+@pytest.mark.parametrize("sort", [{}, {"sort_target": "CREATE", "sort_order": "ASCEND"}])
+def test_the_head_of_a_long_line_costs_as_much_as_that_of_a_short_one(sort: dict[str, str]) -> None:
+    reads = []
+    for length in (500, 10_000):
+        kv = filled(length)
+        kv.range(**K, limit=1, **sort)
+        kv.store.reads = 0
+        for taken in range(50):
+            head = kv.range(**K, limit=1, **sort)
+            assert head.count == length - taken
+            kv.delete(head.kvs[0].key)
+        reads.append(kv.store.reads)
+    assert reads[0] == reads[1]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_remembered_counts_and_orders_equal_the_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(range_counts, "COUNT_MIN", 1)
+    chance, kv = random.Random(seed), filled(400)
+
+    def some_key() -> bytes:
+        return b"k/%06d" % chance.randrange(600)
+
+    for _ in range(300):
+        key = some_key()
+        kv.txn(
+            success=[DeleteRangeRequest(key=some_key()), *(PutRequest(key=key + end) for end in (b"", b"/a"))][
+                chance.randrange(2) :
+            ]
+        )
+        if chance.random() < 0.05:
+            kv.compact(kv.machine.revision - chance.randrange(3))
+            kv.sweep()
+        revision = kv.machine.revision
+        request = RangeRequest(
+            key=chance.choice([b"k/", b"k/", some_key()]),
+            range_end=b"k0",
+            limit=chance.choice([1, 3, 150]),
+            revision=chance.choice([0, 0, max(kv.machine.compact_revision, revision - 5)]),
+            **chance.choice([{}, {"sort_target": "CREATE", "sort_order": chance.choice(["ASCEND", "DESCEND"])}]),
+            **chance.choice([{}, {"max_create_revision": revision - 3}, {"min_create_revision": revision // 2}]),
+        )
+        plain = Reader(kv.store, revision, kv.machine.compact_revision)
+        assert kv.machine.range(request) == ranges.read_range(plain, request)
+
+
+def test_long_keys_and_values_are_sorted_by_all_their_bytes() -> None:
+    kv = Driver()
+    items = {b"k" * 200 + bytes([n]): b"v" * 100 + bytes([n * 7 % 5]) for n in range(20)}
+    kv.apply(*(PutRequest(key=key, value=value) for key, value in items.items()))
+    for order in ("ASCEND", "DESCEND"):
+        found = kv.range(**ALL, sort_target="VALUE", sort_order=order, limit=15).kvs
+        assert [(kv.key, kv.value) for kv in found] == sorted(
+            items.items(), key=lambda item: item[1], reverse=order == "DESCEND"
+        )[:15]
+
+
+def test_an_inverted_range_has_no_keys_whatever_was_counted_before() -> None:
+    kv = filled(135)
+    assert kv.range(b"k/", b"k/000130", count_only=True).count == 130
+    kv.delete(b"k/", b"k/000120")
+    assert kv.range(b"z", b"k/000130", count_only=True).count == 0
+
+
+def test_a_rehearsal_costs_what_the_transaction_will() -> None:
+    kv = filled(1000)
+    past = op(RangeRequest(**K, revision=kv.machine.revision, limit=1, sort_order="DESCEND"))
+    kv.delete(b"k/", b"k0")
+    puts = [op(PutRequest(key=b"k/%d" % number)) for number in range(1000)]
+    for ops in ([past] * 10, [*puts, *[op(RangeRequest(**K))] * 10]):
+        assert sum(txn.rehearse(kv.machine.reader(), TxnRequest(success=ops))) > 10_000
+
+
+@pytest.mark.parametrize(
+    "operation", [RangeRequest(key=b"none"), DeleteRangeRequest(key=b"none"), RangeRequest(key=b"none", revision=1)]
+)
+def test_operations_that_find_nothing_pause_too(operation) -> None:
+    kv, pauses = filled(1), []
+    apply_in_steps(
+        kv.machine, [(1000, 1, [group(TxnRequest(success=[op(operation)] * 2000))])], lambda: pauses.append(1)
+    )
+    assert len(pauses) > 10
