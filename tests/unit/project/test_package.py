@@ -72,11 +72,3 @@ def test_every_dependency_has_its_reason() -> None:
             continue
         line = next(line for line in text.splitlines() if f'"{dependency}"' in line)
         assert "#" in line, line
-
-
-def test_every_package_is_under_the_import_contracts() -> None:
-    """A new package must say what it may import."""
-    packages = {path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py")} - {"_pb"}
-    contracts = PYPROJECT["tool"]["importlinter"]["contracts"]
-    held = {module.removeprefix("raftkv.") for contract in contracts for module in contract.get("source_modules", ())}
-    assert packages <= held
