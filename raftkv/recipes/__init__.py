@@ -7,6 +7,8 @@ docs/build/recipes.md lists the recipes by use case.
 
 from __future__ import annotations
 
+import sys
+
 from raftkv.recipes.caches.base_cache import CacheStats
 from raftkv.recipes.caches.cache import Cache
 from raftkv.recipes.caches.key_cache import KeyCache
@@ -93,3 +95,9 @@ __all__ = [
     "share_breaker",
     "time_left",
 ]
+
+# Pickles and some programs name these modules without their folder, as earlier releases did.
+for _name, _module in list(sys.modules.items()):
+    if _name.startswith(f"{__name__}.") and not _name.startswith(f"{__name__}.blocking") and _name.count(".") > 2:
+        _short_name = _name.split(".", 3)[3]
+        sys.modules[f"{__name__}.{_short_name}"] = globals()[_short_name] = _module
