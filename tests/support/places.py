@@ -6,12 +6,13 @@ import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import yaml
 
-FOLDER = Path(__file__).parent.parent / "cluster"
+from tests.support import ROOT
+
+FOLDER = ROOT / "cluster"
 DOCKERFILE = FOLDER / "Dockerfile"
 COMPOSE = FOLDER / "compose.yaml"
 KUBERNETES = FOLDER / "kubernetes.yaml"

@@ -8,7 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-REPLAY = Path(__file__).with_name("state_replay.py")
+from tests.support import ROOT
+
+REPLAY = (sys.executable, "-m", "tests.unit.state.state_replay")
 ENVIRONMENTS = (
     {"PYTHONHASHSEED": "0", "TZ": "UTC", "LC_ALL": "C"},
     {"PYTHONHASHSEED": "1", "TZ": "Pacific/Chatham", "LC_ALL": "C.UTF-8"},
@@ -18,7 +20,8 @@ ENVIRONMENTS = (
 
 def replay(log: Path, environment: dict[str, str]) -> dict[str, object]:
     done = subprocess.run(
-        [sys.executable, str(REPLAY), str(log)],
+        [*REPLAY, str(log)],
+        cwd=ROOT,
         env={**os.environ, **environment},
         stdout=subprocess.PIPE,
         check=True,
@@ -30,7 +33,7 @@ def replay(log: Path, environment: dict[str, str]) -> dict[str, object]:
 
 def test_replay_under_other_environments(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    subprocess.run([sys.executable, str(REPLAY), str(log), "--write", "5"], check=True, timeout=60)
+    subprocess.run([*REPLAY, str(log), "--write", "5"], cwd=ROOT, check=True, timeout=60)
     results = [replay(log, environment) for environment in ENVIRONMENTS]
     assert results[0]["revision"] > 200
     assert results[1] == results[0]
