@@ -11,7 +11,7 @@ from typing import Any
 
 from playwright.sync_api import Page
 
-from tests.support.terminal import Terminal
+from tests.support.commands import Terminal
 
 CHROMIUM_FLAGS = [
     "--disable-gpu",

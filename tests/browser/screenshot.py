@@ -8,7 +8,7 @@ from pathlib import Path
 from playwright.sync_api import sync_playwright
 
 from tests.browser.browsers import chromium_options, click, serving
-from tests.support.terminal import Terminal
+from tests.support.commands import Terminal
 
 PICTURE = Path(__file__).parents[2] / "docs" / "images" / "dashboard.png"
 

@@ -17,7 +17,7 @@ from playwright.sync_api import Locator, Page, expect
 from raftkv import Client, Put
 from tests.browser.browsers import click, serving, url_in
 from tests.browser.firefox import firefox
-from tests.support.terminal import Terminal, wait_gone
+from tests.support.commands import Terminal, wait_gone
 
 pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 

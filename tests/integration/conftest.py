@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import Terminal
 from tests.support.operated import Site
 from tests.support.released import FIRST, LAST, Release, unpack
-from tests.support.terminal import Terminal
 
 
 @pytest.fixture(scope="session")
@@ -24,13 +21,8 @@ def first_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
 @pytest.fixture
 def terminal(tmp_path: Path) -> Iterator[Terminal]:
     """A terminal with a cluster directory of its own, in which nothing runs at the end."""
-    made = Terminal(tmp_path / "cluster")
-    yield made
-    state = made.directory / "cluster.json"
-    if state.exists() and (json.loads(state.read_text())["supervisor"] or {}).get("socket"):
-        subprocess.run(
-            [sys.executable, "-m", "raftkv", "cluster", "down"], env=made.environment, capture_output=True, check=False
-        )
+    with Terminal(tmp_path / "cluster") as terminal:
+        yield terminal
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.terminal import Terminal, wait_gone
+from tests.support.commands import Terminal, wait_gone
 
 # More than twenty commands in a test, each a process: on a busy machine the start of one takes seconds.
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]

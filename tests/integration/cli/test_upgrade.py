@@ -15,8 +15,8 @@ import pytest
 from raftkv import AsyncClient
 from tests.support.callers import Callers
 from tests.support.clusters import until
+from tests.support.commands import Terminal, wait_gone
 from tests.support.released import Release
-from tests.support.terminal import Terminal, wait_gone
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 

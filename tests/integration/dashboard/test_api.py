@@ -17,7 +17,7 @@ import pytest
 from raftkv import Client, Put
 from raftkv.local import LocalCluster
 from tests.browser.browsers import serving
-from tests.support.terminal import Terminal
+from tests.support.commands import Terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from examples.orders import send
-from tests.support.terminal import Terminal, wait_gone
+from tests.support.commands import Terminal, wait_gone
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
 
