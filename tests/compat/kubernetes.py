@@ -14,12 +14,12 @@ from raftkv.local.certificates import NODE_NAME, CertificateFiles
 from raftkv.local.layout import TLS_FOLDER, Layout
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.servers import running_server
-from tests.support.clusters import ETCD_TLS_COMMAND, until
+from tests.support.clusters import ETCD_COMMAND, until
 from tests.support.ports import own_port
 
 # With the interval that kubeadm sets.
 STORE_COMMANDS = {
-    "etcd": (*ETCD_TLS_COMMAND, "--experimental-watch-progress-notify-interval", "5s"),
+    "etcd": (*ETCD_COMMAND, "--experimental-watch-progress-notify-interval", "5s"),
     "raftkv": (*NODE_COMMAND, "--watch-progress-notify-interval", "5s"),
 }
 # What Deployments and the scheduler need. Every other kind would cost a cache and three connections to the store.

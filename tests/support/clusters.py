@@ -6,7 +6,6 @@ import contextlib
 import http.client
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -18,9 +17,9 @@ from typing import Any
 from raftkv.local import LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
 
-BENCH = Path(__file__).parents[2] / "bench"
-ETCD_COMMAND = (sys.executable, str(BENCH / "etcd_node.py"))
-ETCD_TLS_COMMAND = (sys.executable, str(BENCH / "etcd_tls_node.py"))
+ETCD_COMMAND = (sys.executable, str(Path(__file__).with_name("etcd_node.py")))
+"""Pass this as `command` to a `LocalCluster` or an `AsyncLocalCluster`, with or without TLS, and its nodes are etcd."""
+COMMANDS = {"etcd": ETCD_COMMAND, "raftkv": NODE_COMMAND}
 SIZES = {"etcd": 3, "raftkv": 5}
 
 
@@ -142,14 +141,10 @@ class Etcdctl:
 def running_cluster(
     kind: str, folder: Path, size: int | None = None, *, command: Sequence[str] = (), tls: bool = False
 ) -> Iterator[Cluster]:
-    """Processes on loopback: real etcd, or our own nodes. With `tls`, etcd needs ETCD_TLS_COMMAND as `command`."""
-    if kind == "etcd" and shutil.which("etcd") is None:
-        raise FileNotFoundError("no etcd on PATH")
-    command = command or (ETCD_COMMAND if kind == "etcd" else NODE_COMMAND)
-    with LocalCluster(size or SIZES[kind], directory=folder, command=command, tls=tls) as local:
+    """Processes on loopback: real etcd, or our own nodes."""
+    with LocalCluster(size or SIZES[kind], directory=folder, command=command or COMMANDS[kind], tls=tls) as local:
         yield Cluster(kind, local)
-        if kind == "etcd":
-            local.close(grace_s=0)  # after SIGTERM its leader tries for seconds to hand over to members that are gone
+        local.close(grace_s=0)  # after SIGTERM, a leader tries to hand over to members that are gone
 
 
 def until(condition: Callable[[], object], timeout_s: float = 30.0, *, pause_s: float = 0.05) -> float:

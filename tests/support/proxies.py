@@ -1,4 +1,7 @@
-"""A local cluster with a proxy in front of each node's peer port, so that the network between the nodes can fail.
+"""Unreliable networks. To cut or delay a client's connections, use `raftkv.local.faults.proxy.Proxy` as it is.
+
+`AnswerLost` and `SlowLine` stand between a client and a node. `proxied_cluster` has a proxy in front of each node's
+peer port, so that the network between the nodes can fail:
 
     async with proxied_cluster("raftkv", 5) as (cluster, proxies):
         proxies.cut("n1")       # no byte passes between n1 and the other nodes, but all connections stay open
@@ -12,9 +15,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import sys
+import threading
+import time
 from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Self
 
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.errors import LocalClusterError
@@ -22,6 +29,90 @@ from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 
 NODE_HOST = "127.0.0.2"
 LAUNCHER = Path(__file__).with_name("node_behind_proxy.py")
+
+
+class _Forwarder:
+    """Forwards connections from `endpoint` to an address. It runs in threads, so blocking tests can use it too."""
+
+    piece_bytes = 1 << 16
+
+    def __init__(self, address: str) -> None:
+        host, _, port = address.rpartition(":")
+        self._target = (host, int(port))
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._sockets = [self._listener]
+        self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
+
+    def __enter__(self) -> Self:
+        threading.Thread(target=self._accept, daemon=True).start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _end(*self._sockets)
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                caller, _ = self._listener.accept()
+                node = socket.socket()
+                self._sockets += [caller, node]
+                # The kernel would grow this buffer to megabytes. No sender can overtake what is queued there.
+                node.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * self.piece_bytes)
+                node.connect(self._target)
+                threading.Thread(target=self._carry, args=(caller, node, True), daemon=True).start()
+                threading.Thread(target=self._carry, args=(node, caller, False), daemon=True).start()
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        raise NotImplementedError
+
+
+def _end(*sockets: socket.socket) -> None:
+    for each in sockets:
+        with contextlib.suppress(OSError):
+            each.shutdown(socket.SHUT_RDWR)
+        each.close()
+
+
+class AnswerLost(_Forwarder):
+    """Once `request` has passed to the node, nothing comes back.
+
+    Connections are then `closed`, as when the node is killed, or else silent, as when it is frozen.
+    """
+
+    def __init__(self, address: str, request: bytes, *, closed: bool) -> None:
+        super().__init__(address)
+        self._request = request
+        self._closed = closed
+        self.happened = threading.Event()
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(self.piece_bytes):
+                if to_node and self._request in data:
+                    self.happened.set()
+                if to_node or not self.happened.is_set():
+                    target.sendall(data)
+                elif self._closed:
+                    break
+        if self._closed or not self.happened.is_set():
+            _end(source, target)
+
+
+class SlowLine(_Forwarder):
+    """Forwards requests at once, and answers slowly."""
+
+    piece_bytes = 1 << 13
+
+    def __init__(self, address: str, bytes_per_s: int) -> None:
+        super().__init__(address)
+        self._bytes_per_s = bytes_per_s
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(self.piece_bytes):
+                target.sendall(data)
+                time.sleep(0 if to_node else len(data) / self._bytes_per_s)
+        _end(source, target)
 
 
 class _PeerProxy(Proxy):

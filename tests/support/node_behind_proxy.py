@@ -1,6 +1,6 @@
 """Run one node behind a proxy: it listens for its peers at 127.0.0.2, and the proxy has its address. See `proxies`.
 
-python bench/node_behind_proxy.py raftkv|etcd ARGUMENTS OF raftkv node
+python tests/support/node_behind_proxy.py raftkv|etcd ARGUMENTS OF raftkv node
 """
 
 from __future__ import annotations
@@ -23,4 +23,5 @@ def main() -> None:
     os.execv(command[0], command)
 
 
-main()
+if __name__ == "__main__":
+    main()
