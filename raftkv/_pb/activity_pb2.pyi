@@ -209,7 +209,7 @@ class ActivityEvent(_message.Message):
     """Rises by one with each event."""
     at: _builtins.float
     kind: _builtins.str
-    """As in the node's log, such as "campaign"; or one of the kinds that raftkv/server/activity.py adds."""
+    """As in the node's log, such as "campaign"; or one of the kinds that raftkv/server/observe/activity.py adds."""
     term: _builtins.int
     leader: _builtins.int
     peer: _builtins.int

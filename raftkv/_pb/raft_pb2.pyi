@@ -939,7 +939,7 @@ class SnapshotChunk(_message.Message):
     lists_blocks: _builtins.bool
     """On the first message: the sender can list the snapshot's blocks and send single ones."""
     list: _builtins.bytes
-    """A part of that list; raftkv/storage/snapshot_blocks.py has its form."""
+    """A part of that list; raftkv/storage/snapshots/blocks.py has its form."""
     @_builtins.property
     def meta(self) -> Global___SnapshotMeta: ...
     @_builtins.property

@@ -27,7 +27,7 @@ The modules are:
     header_codec  HPACK header compression with caches
     limits        the size limits and keepalive settings of a connection
     server        manages the listening sockets and connections, and runs a task for each call
-    methods       runs the RPC handlers that are registered by the generated *_pb2_grpc modules
+    methods       runs the RPC handlers that the services register
     budget        limits the amount of work per event-loop iteration
     held_calls    delays new calls while the server is busy
     dropped       rate-limited logging of dropped connections

@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from raftkv._pb import kv_pb2, kv_pb2_grpc, lease_pb2_grpc, session_pb2, state_pb2
+from raftkv._pb import kv_pb2, session_pb2, state_pb2
 from raftkv._pb import lease_pb2 as pb
 from raftkv.local import AsyncLocalCluster
+from tests.support.stubs import stub
 
 pytestmark = pytest.mark.integration
 
@@ -24,8 +25,8 @@ class Holder:
 
     def __init__(self, address: str) -> None:
         self.channel = grpc.aio.insecure_channel(address)
-        self.leases = lease_pb2_grpc.LeaseStub(self.channel)
-        self.kv = kv_pb2_grpc.KVStub(self.channel)
+        self.leases = stub(pb, self.channel)
+        self.kv = stub(kv_pb2, self.channel)
         self.safe_until: dict[int, float] = {}
 
     async def grant(self, ttl_s: int = TTL_S, **options: float) -> int:

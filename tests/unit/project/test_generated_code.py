@@ -56,7 +56,7 @@ def test_every_message_lives_in_our_package() -> None:
 
 
 def test_an_etcd_client_library_fits_in_the_same_process_in_either_order() -> None:
-    ours = "from raftkv._pb import kv_pb2, kv_pb2_grpc, auth_pb2, election_pb2, lock_pb2, watch_pb2"
+    ours = "from raftkv._pb import kv_pb2, auth_pb2, election_pb2, lock_pb2, watch_pb2"
     # aetcd's own generated code warns about the old protobuf that made it.
     for first, second in ((ours, "import aetcd"), ("import aetcd", ours)):
         run = subprocess.run(

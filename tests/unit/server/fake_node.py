@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 
-from raftkv._pb import cluster_pb2_grpc, kv_pb2_grpc, lease_pb2_grpc, maintenance_pb2_grpc
+from raftkv._pb import cluster_pb2, kv_pb2, lease_pb2, maintenance_pb2
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.conf_changes import conf_after
 from raftkv.raft.errors import InvalidTransferee
@@ -37,6 +37,7 @@ from raftkv.state.commands import Command, CommandKind, Group, groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import MemoryStore
+from tests.support.stubs import stub
 
 
 @dataclass(slots=True)
@@ -205,7 +206,7 @@ class FakeNode:
             raise
 
     async def transfer_leadership(self, target: int, deadline: float | None) -> None:
-        if target not in {member.member_id for member in self.members()}:
+        if target not in {member.member_id for member in self.all()}:
             raise InvalidTransferee(target)
         self.transferred_to = target
 
@@ -215,7 +216,9 @@ class FakeNode:
             self.term, self.leader, applied, applied, applied, False, self.bytes_on_disk, self.bytes_on_disk // 2
         )
 
-    def members(self) -> Sequence[MemberInfo]:
+    members = space = property(lambda self: self)  # one object plays all three parts
+
+    def all(self) -> Sequence[MemberInfo]:
         first = {
             self.node_id: MemberAttributes(
                 name="n1", peer_urls=["http://127.0.0.1:2380"], client_urls=["http://127.0.0.1:2379"]
@@ -287,20 +290,20 @@ class Served:
     channel: grpc.aio.Channel
 
     @property
-    def kv(self) -> kv_pb2_grpc.KVAsyncStub:
-        return kv_pb2_grpc.KVStub(self.channel)
+    def kv(self):
+        return stub(kv_pb2, self.channel)
 
     @property
-    def lease(self) -> lease_pb2_grpc.LeaseAsyncStub:
-        return lease_pb2_grpc.LeaseStub(self.channel)
+    def lease(self):
+        return stub(lease_pb2, self.channel)
 
     @property
-    def cluster(self) -> cluster_pb2_grpc.ClusterAsyncStub:
-        return cluster_pb2_grpc.ClusterStub(self.channel)
+    def cluster(self):
+        return stub(cluster_pb2, self.channel)
 
     @property
-    def maintenance(self) -> maintenance_pb2_grpc.MaintenanceAsyncStub:
-        return maintenance_pb2_grpc.MaintenanceStub(self.channel)
+    def maintenance(self):
+        return stub(maintenance_pb2, self.channel)
 
     async def raw(self, method: str, request: bytes, **options: Any) -> bytes:
         """Call a method with arbitrary bytes."""

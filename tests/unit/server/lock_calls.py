@@ -5,17 +5,18 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from raftkv._pb import election_pb2, election_pb2_grpc, kv_pb2, lease_pb2, lock_pb2, lock_pb2_grpc
+from raftkv._pb import election_pb2, kv_pb2, lease_pb2, lock_pb2
 from raftkv.state.commands import CommandKind
+from tests.support.stubs import stub
 from tests.unit.server.fake_node import Served, until
 
 
-def locks(served: Served) -> lock_pb2_grpc.LockAsyncStub:
-    return lock_pb2_grpc.LockStub(served.channel)
+def locks(served: Served):
+    return stub(lock_pb2, served.channel)
 
 
-def elections(served: Served) -> election_pb2_grpc.ElectionAsyncStub:
-    return election_pb2_grpc.ElectionStub(served.channel)
+def elections(served: Served):
+    return stub(election_pb2, served.channel)
 
 
 async def grant(served: Served, lease: int) -> int:

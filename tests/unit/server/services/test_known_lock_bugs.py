@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import grpc
 import pytest
 
-from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, lock_pb2_grpc
+from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2
 from raftkv.client import AsyncClient, LockLost
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import Lease
@@ -21,14 +21,15 @@ from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
 from raftkv.state.commands import CommandKind
+from tests.support.stubs import stub
 from tests.unit.server.fake_node import Served, failure, until
 
 Check = Callable[[Served], Awaitable[None]]
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
-def locks(served: Served) -> lock_pb2_grpc.LockAsyncStub:
-    return lock_pb2_grpc.LockStub(served.channel)
+def locks(served: Served):
+    return stub(lock_pb2, served.channel)
 
 
 async def grant(served: Served, lease: int) -> int:

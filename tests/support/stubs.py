@@ -1,0 +1,21 @@
+"""gRPC stubs made from a service's descriptor, for tests that call a node without the SDK."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from google.protobuf.message_factory import GetMessageClass
+
+
+def stub(module, channel) -> SimpleNamespace:
+    """The methods of the one service in `module`, on a blocking or an asyncio channel: `stub(kv_pb2, channel).Put`."""
+    (service,) = module.DESCRIPTOR.services_by_name.values()
+    methods = {}
+    for method in service.methods:
+        kind = "_".join("stream" if many else "unary" for many in (method.client_streaming, method.server_streaming))
+        methods[method.name] = getattr(channel, kind)(
+            f"/{service.full_name}/{method.name}",
+            request_serializer=GetMessageClass(method.input_type).SerializeToString,
+            response_deserializer=GetMessageClass(method.output_type).FromString,
+        )
+    return SimpleNamespace(**methods)
