@@ -218,7 +218,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
     # `Replica` is the Raft logic without I/O. `Runtime` connects it to the disk, the peers and the clock.
     runtime = Runtime(config, storage, Replica(raft, incarnation), incarnation, tls.dial_peer)
     # `runtime.incoming` holds the streams that peers have opened to this node.
-    peer_service = PeerService(runtime.node_id, runtime.gate, runtime, runtime.incoming)
+    peer_service = PeerService(runtime.node_id, runtime.gate, runtime.peer_host, runtime.incoming)
     snapshots = SnapshotReceiver(
         partial(peer_service.check_caller, is_snapshot=True), storage, raft, runtime.on_snapshot
     )
@@ -249,7 +249,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
         health.update(reasons)
         systemd.on_health(reasons)
 
-    runtime.serving_status.on_change = on_health
+    runtime.health.serving_status.on_change = on_health
     if config.rejoin or (join_info is not None and join_info.was_preserved):
         # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes.
         runtime.gate_host.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.gate), "rejoin")

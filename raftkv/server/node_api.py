@@ -83,6 +83,58 @@ class SpooledSnapshot(Protocol):
         ...
 
 
+class MembersApi(Protocol):
+    """The cluster's members. `members.Members` is the real implementation."""
+
+    peer_urls_lock: asyncio.Lock
+    """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
+
+    def all(self) -> Sequence[MemberInfo]:
+        """Return all members, in the order of their ids."""
+        ...
+
+    def invite(self, member: int) -> None:
+        """If `member` runs in another history, tell it to preserve its data and join this one."""
+        ...
+
+    def peer_progress(self) -> Mapping[int, ProgressStatus]:
+        """Return the replication progress of each peer by id. The result is empty unless this node is the leader."""
+        ...
+
+    async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
+        """Propose a membership change as the leader, and wait until this node has applied it."""
+        ...
+
+    async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
+        """Forward a membership RPC, such as "MemberAdd", to the leader, and return the serialized response."""
+        ...
+
+    async def cluster_id_at(self, address: str) -> int:
+        """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
+        ...
+
+
+class SpaceApi(Protocol):
+    """The node's disk space. `SpaceManager` is the real implementation."""
+
+    @property
+    def disk_is_full(self) -> bool:
+        """Whether disk space is so low that a disk write might fail. A failed disk write terminates the node."""
+        ...
+
+    def used_bytes(self) -> int:
+        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
+        ...
+
+    async def make_room(self, limit: int) -> None:
+        """Compact old revisions until the state is smaller than `limit` bytes, or there are none left to compact."""
+        ...
+
+    async def defragment(self) -> None:
+        """Reclaim the disk space of compacted and deleted keys. The node keeps serving meanwhile."""
+        ...
+
+
 class NodeApi(Protocol):
     """The node operations that are available to services. See `Runtime` for details on arguments and exceptions.
 
@@ -101,13 +153,11 @@ class NodeApi(Protocol):
 
     measures: Measures
 
-    peer_urls_lock: asyncio.Lock
-    """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
+    @property
+    def members(self) -> MembersApi: ...
 
     @property
-    def disk_is_full(self) -> bool:
-        """Whether disk space is so low that a disk write might fail. A failed disk write terminates the node."""
-        ...
+    def space(self) -> SpaceApi: ...
 
     @property
     def config(self) -> NodeConfig: ...
@@ -206,10 +256,6 @@ class NodeApi(Protocol):
         """The reasons why this node is not serving clients. Empty if it is serving."""
         ...
 
-    def members(self) -> Sequence[MemberInfo]:
-        """Return all members, in the order of their ids."""
-        ...
-
     @property
     def conf(self) -> ConfState:
         """The members of the cluster, as of the last entry that this node has applied."""
@@ -221,38 +267,6 @@ class NodeApi(Protocol):
 
         This node's own version is `raftkv.replica.levels.FEATURE_LEVEL`.
         """
-        ...
-
-    def invite(self, member: int) -> None:
-        """If `member` runs in another history, tell it to preserve its data and join this one."""
-        ...
-
-    def peer_progress(self) -> Mapping[int, ProgressStatus]:
-        """Return the replication progress of each peer by id. The result is empty unless this node is the leader."""
-        ...
-
-    async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
-        """Propose a membership change as the leader, and wait until this node has applied it."""
-        ...
-
-    async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Forward a membership RPC, such as "MemberAdd", to the leader, and return the serialized response."""
-        ...
-
-    async def cluster_id_at(self, address: str) -> int:
-        """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
-        ...
-
-    def used_bytes(self) -> int:
-        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
-        ...
-
-    async def make_room(self, limit: int) -> None:
-        """Compact old revisions until the state is smaller than `limit` bytes, or there are none left to compact."""
-        ...
-
-    async def defragment(self) -> None:
-        """Reclaim the disk space of compacted and deleted keys. The node keeps serving meanwhile."""
         ...
 
     async def spool_snapshot(self) -> SpooledSnapshot:

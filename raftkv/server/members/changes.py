@@ -86,7 +86,7 @@ def members_to_wire(node: NodeApi) -> list[Member]:
             standing=member.standing,  # the reason why the member's votes are ignored, or ""
             joining=member.member_id in joining_ids,
         )
-        for member in node.members()
+        for member in node.members.all()
     ]
 
 
@@ -108,7 +108,7 @@ class MemberChanges:
         """Wrap `handler` to hold the peer URL lock, so that concurrent requests cannot give two members one URL."""
 
         async def locked_handler(request_bytes: bytes, deadline: float | None) -> bytes:
-            lock = self._node.peer_urls_lock
+            lock = self._node.members.peer_urls_lock
             try:
                 async with asyncio.timeout_at(deadline):
                     await lock.acquire()
@@ -128,9 +128,9 @@ class MemberChanges:
             raise InvalidField("name", f"{request.name!r} must be 1 to 63 letters, digits, '.', '_' or '-'")
         node = self._node
         await self._ensure_leading(deadline)
-        if not any(_share_address(member.peer_urls, urls) for member in node.members()):
+        if not any(_share_address(member.peer_urls, urls) for member in node.members.all()):
             await self._reject_node_of_any_cluster(address_of(urls[0]))
-        members = node.members()  # the members may have changed during the await
+        members = node.members.all()  # the members may have changed during the await
         if any(_share_address(member.peer_urls, urls) for member in members):
             raise PeerUrlExists
         if request.name and any(member.name == request.name for member in members):
@@ -165,7 +165,7 @@ class MemberChanges:
         member = self._require_member(request.ID)
         urls = _normalize_peer_urls(request.peerURLs, self._node.config)
         if any(
-            _share_address(other.peer_urls, urls) for other in self._node.members() if other.member_id != request.ID
+            _share_address(other.peer_urls, urls) for other in self._node.members.all() if other.member_id != request.ID
         ):
             raise PeerUrlExists
         attributes = MemberAttributes(
@@ -186,7 +186,7 @@ class MemberChanges:
         node = self._node
         if not self._require_member(member_id).is_learner:
             raise NotALearner
-        progress = node.peer_progress().get(member_id)
+        progress = node.members.peer_progress().get(member_id)
         if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_FRACTION:
             raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
@@ -203,7 +203,7 @@ class MemberChanges:
         # A member that is down or was never started does not catch up, so there is no point in waiting for it.
         other_joining_ids = [
             other_id
-            for other_id, progress in node.peer_progress().items()
+            for other_id, progress in node.members.peer_progress().items()
             if other_id in node.conf.joining and other_id != member_id and progress.active and progress.store.id
         ]
         is_foreign_learner = member.is_learner and member.standing == OTHER_HISTORY
@@ -216,7 +216,7 @@ class MemberChanges:
                     f"{_name_of(self._require_member(other_joining_ids[0]))} is still catching up: "
                     "wait until it becomes a voter, or remove it first"
                 )
-            progress = node.peer_progress().get(member_id)
+            progress = node.members.peer_progress().get(member_id)
             # Refuse to replace a healthy voter. `standing` is the reason why a member's votes are ignored, so it is
             # empty for a healthy voter. `progress` is None if the member is the leader itself.
             if not member.standing and (progress is None or (progress.active and progress.on_record)):
@@ -224,7 +224,7 @@ class MemberChanges:
                     f"{_name_of(member)} still uses the store on record, so there is nothing to replace"
                 )
             await self._propose(ConfChangeKind.JOIN, member_id, deadline)
-        node.invite(member_id)
+        node.members.invite(member_id)
         response = MemberReplaceResponse(members=members_to_wire(node))
         fill_header(node, response.header)
         return response.SerializeToString()
@@ -244,7 +244,7 @@ class MemberChanges:
 
     async def _reject_node_of_any_cluster(self, address: str) -> None:
         """Raise if the node at `address` already belongs to a cluster, because such a node cannot join."""
-        remote_cluster_id = await self._node.cluster_id_at(address)
+        remote_cluster_id = await self._node.members.cluster_id_at(address)
         if remote_cluster_id == self._node.cluster_id:
             raise InvalidField(
                 "peerURLs",
@@ -255,7 +255,7 @@ class MemberChanges:
             raise InvalidField("peerURLs", f"the node at {address} belongs to another cluster, {remote_cluster_id:x}")
 
     def _require_member(self, member_id: int) -> MemberInfo:
-        for member in self._node.members():
+        for member in self._node.members.all():
             if member.member_id == member_id:
                 return member
         raise MemberNotFound
@@ -282,16 +282,16 @@ class MemberChanges:
             # The command travels in the `context` field of the membership change.
             context = context_with_command(command, attributes.SerializeToString(deterministic=True))
         try:
-            await self._node.change_conf(ConfChange(((kind, member_id),), context), deadline)
+            await self._node.members.change_conf(ConfChange(((kind, member_id),), context), deadline)
         except InvalidConfChange as error:
             raise self._no_majority_error(error) from error
 
     def _no_majority_error(self, error: InvalidConfChange) -> NoMajority:
         """Return the error for a change that would lose the quorum, naming the voters that are unavailable."""
-        progress = self._node.peer_progress()
+        progress = self._node.members.peer_progress()
         unavailable_voters = [
             member
-            for member in self._node.members()
+            for member in self._node.members.all()
             if (follower := progress.get(member.member_id)) is not None
             and not member.is_learner
             and not (follower.active and follower.on_record)

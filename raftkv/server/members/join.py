@@ -264,7 +264,8 @@ class MemberListService:
             raise CallStatus(status.code, status.text, status.trailers) from None
         response = MemberListResponse(
             members=[
-                Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls) for member in node.members()
+                Member(ID=member.member_id, name=member.name, peerURLs=member.peer_urls)
+                for member in node.members.all()
             ]
         )
         response.header.cluster_id = node.cluster_id
@@ -284,7 +285,7 @@ class MemberListService:
             if node.leader == node.node_id:
                 response = await MemberChanges(node).handlers_by_method["MemberAdd"](request, deadline)
             else:
-                response = await node.ask_leader("MemberAdd", request, deadline)
+                response = await node.members.ask_leader("MemberAdd", request, deadline)
         except Exception as error:  # noqa: BLE001 - the caller gets a status, never a traceback
             cause = NoLeader() if isinstance(error, OSError) else error
             status = status_for_error(cause, method="AddMember", mutates=True)

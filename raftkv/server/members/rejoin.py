@@ -42,7 +42,7 @@ async def rejoin(node: NodeApi, gate: Gate) -> None:
         if node.leader:  # the leader's id, or 0 if no leader is known
             try:
                 deadline = asyncio.get_running_loop().time() + REQUEST_TIMEOUT_S
-                await node.ask_leader("MemberReplace", request, deadline)
+                await node.members.ask_leader("MemberReplace", request, deadline)
             except RelayedError as error:  # the leader has refused, or has not answered in time
                 failures.add(reason=error.status.text)
             except OSError as error:

@@ -3,6 +3,8 @@
 The *replica* is the node's Raft logic, which performs no I/O itself. It only produces actions: write these entries,
 send these messages, apply these commands. The `Driver` executes those actions by calling back into `Runtime`.
 
+`Members`, `PeerHost` and `NodeHealth` look after the membership, the streams to peers, and the health status.
+
 Everything here runs on one event loop. Writes to the Raft log can be handed to a background thread, the *disk thread*.
 
 A *turn* (`_turn`) is one run of the driver, which executes all pending actions. Requests and messages that arrive
@@ -24,10 +26,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import logging
 import shutil
 import time
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import Any
 
 import structlog
@@ -36,18 +37,14 @@ from raftkv.raft.errors import RaftRefused
 from raftkv.raft.membership import context_of as conf_change_context
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
-from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import (
-    ConfChange,
     ConfState,
-    Entry,
     EntryKind,
     NodeId,
     Role,
     SnapshotMeta,
 )
 from raftkv.replica.admission.gate import Caller
-from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.replica.admission.history import LEGACY_ID
 from raftkv.replica.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.driver import Applying, Driver
@@ -62,32 +59,27 @@ from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.space import CHANGES_PER_SWEEP_STEP, SpaceManager
-from raftkv.server.errors import RequestTimeout, Stopping, TransferTimeout
+from raftkv.server.errors import Stopping, TransferTimeout
 from raftkv.server.freshness import Freshness
-from raftkv.server.health.first_state import NO_STATE, FirstState
-from raftkv.server.health.leader_probe import LeaderProbe
-from raftkv.server.health.read_probe import ReadProbe
-from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.load.limits import stored_results_max
-from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import APPLY_SLOW_S, SlowLog
-from raftkv.server.members import relay
 from raftkv.server.members.gate_host import NodeGateHost
-from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus, SpooledSnapshot
+from raftkv.server.members.members import Members
+from raftkv.server.node_api import AppendMark, NodeStatus, SpooledSnapshot
 from raftkv.server.observe.activity import Activity
 from raftkv.server.observe.measures import Measures
 from raftkv.server.observe.tracing import CommandTracer, TraceReply, TraceRequest, current_trace
 from raftkv.server.peers.codec import PeerMessage
 from raftkv.server.peers.commit_notices import CommitNotices, LocalReaders
-from raftkv.server.peers.incoming import IncomingStreams
-from raftkv.server.peers.links import Peers
 from raftkv.server.pending_requests import PendingRequests, Waiter
 from raftkv.server.process.open_files import pinned_files_max
 from raftkv.server.runtime.corruption_host import NodeCorruptionHost
+from raftkv.server.runtime.health import NodeHealth
 from raftkv.server.runtime.idleness import Idleness
 from raftkv.server.runtime.lease_host import NodeLeaseHost, is_waiter_done
+from raftkv.server.runtime.peer_host import PeerHost
 from raftkv.server.runtime.ticker import Ticker
-from raftkv.server.settings.config import NodeConfig, has_port
+from raftkv.server.settings.config import NodeConfig
 from raftkv.server.snapshots.sender import SnapshotSender
 from raftkv.state.commands import JUMP_CONTEXT, JUMP_SIZE, CommandKind, groups_in_context
 from raftkv.state.machine import Results, StateMachine
@@ -105,9 +97,6 @@ in the background, this many keys at a time."""
 BACKGROUND_SHARE = 0.2
 """The fraction of each tick for removing compacted revisions and filling the key filter. This share keeps up with the
 highest write rate without noticeably delaying clients."""
-REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
-"""Raft events that keep recurring while a node cannot reach a majority: this node starts a pre-vote, or another node
-suspects the leader. Their log lines are rate-limited."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 APPLY_STEP_S = 0.01
@@ -141,8 +130,6 @@ class Runtime:
         """Why this node must serve no data, or "". While it is set, the services refuse their calls."""
         self.on_out_of_service: Callable[[str], None] = lambda reason: None
         """Called when `out_of_service` is set, to end the calls that are open."""
-        self.peer_urls_lock = asyncio.Lock()
-        """Held while a member's peer URL is checked and stored, so that two members cannot get the same URL."""
         self.stopping = False  # whether the node has begun to stop
         self.measures = Measures()  # the node's metrics
         self.machine.operations = self.measures.operations
@@ -152,20 +139,16 @@ class Runtime:
         self._task_group: asyncio.TaskGroup | None = None
         self._background_tasks: set[asyncio.Task[None]] = set()
         self._log = structlog.get_logger().bind(node=config.name)
-        self._log_writer = RaftLogWriter(
+        self.log_writer = RaftLogWriter(
             storage.log, self._loop, self._on_persisted, storage.exit_fatal, self.measures.fsyncs
         )
-        self.incoming = IncomingStreams()  # the streams that peers have opened to this node
-        self.peers = Peers(self.node_id, incarnation, self, dial)  # the streams to peers ("links")
+        self.peer_host = PeerHost(self, dial)
+        self.incoming = self.peer_host.incoming  # the streams that peers have opened to this node
+        self.peers = self.peer_host.peers  # the streams to peers ("links")
         # Times the commands of traced requests. `_tracer.timings` is empty unless a command is being timed.
-        self._tracer = CommandTracer(self._raft, self.peers.send, self.name_of)
+        self._tracer = CommandTracer(self._raft, self.peers.send, storage.name_of)
         # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
         self._turn_context = contextvars.copy_context()
-        # Detects that the leader's process has exited, so that an election need not wait for the timeout.
-        self._leader_probe = LeaderProbe(
-            self._raft, self.peers, self.incoming, self.spawn, lambda: self.stopping, self.on_gone
-        )
-        self.serving_status = ServingStatus(config.election_ms / 1000)  # the health that clients see
         self._snapshot_sender = SnapshotSender(storage, self._raft, self.peers, self.spawn, self.on_snapshot_sent)
         # Removes old entries from the Raft log. `compactable_to` protects those that a follower needs after a snapshot.
         self._compaction = LogCompaction(
@@ -176,20 +159,20 @@ class Runtime:
         # Keeps the state within its quota, and keeps the disk from filling up.
         self.space = SpaceManager(config, storage, self._is_leader, self.propose, self.submit_as_leader, self.spawn)
         self.requests = PendingRequests(replica, lambda: self._raft.leader, config.request_timeout_s, self.measures)
-        self._leases = LeaseManager(
+        self.leases = LeaseManager(
             NodeLeaseHost(self, self._raft, self.peers, self.requests, self.submit_as_leader),
             time.monotonic,
             incarnation,
             is_waiter_done,
             stored_results_max(config.quota_backend_bytes),
         )
-        self.lessor = self._leases.lessor  # tracks the deadlines of leases
-        self._driver = Driver(replica, self._leases, self)
+        self.lessor = self.leases.lessor  # tracks the deadlines of leases
+        self.driver = Driver(replica, self.leases, self)
         corruption_host = NodeCorruptionHost(
-            storage, self._raft, self.peers, self.submit_as_leader, self._schedule_turn, self._on_corrupt_state
+            storage, self._raft, self.peers, self.submit_as_leader, self.schedule_turn, self._on_corrupt_state
         )
         # Detects a corrupt state by comparing hashes of the members' states.
-        self._corruption_check = CorruptionCheck(corruption_host, time.monotonic, incarnation)
+        self.corruption_check = CorruptionCheck(corruption_host, time.monotonic, incarnation)
         self.on_corrupt_state: Callable[[], None] = lambda: None
         """Called when this node's state is corrupt and has been marked for replacement. The node must then restart."""
         # Decides when the leader sends a *commit notice*, an extra message that tells followers the new commit index.
@@ -211,7 +194,6 @@ class Runtime:
         self._has_postponed_background_work = False
         self._closed = False
         self._received_snapshots: dict[int, str] = {}  # index of the snapshot -> the directory of its state
-        self._last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
         self.gate_host = NodeGateHost(
             config,
             storage,
@@ -224,21 +206,12 @@ class Runtime:
             restart=lambda: self._on_corrupt_state(is_marked_for_replacement=True),
         )
         self.gate = self.gate_host.gate  # admits peers, and knows whether this node's data may be used
-        self.freshness = Freshness(self._read_without_timeout)  # tracks how stale this node's state can be
-        # A health check that issues a linearizable read about once a second.
-        self._read_probe = ReadProbe(
-            config, self.node_id, self._probe_read, PERIODIC_WORK_TICKS * config.tick_ms / 1000
+        self.freshness = Freshness(self.read_without_timeout)  # tracks how stale this node's state can be
+        self.members = Members(
+            config, storage, self._raft, self.gate, self.peers, self.requests, lambda: self.leader, self.schedule_turn
         )
-        self._first_state = FirstState(replica, self.machine.applied_index, self._update_health)
-        self.out_of_service = self._first_state.reason()
-        self._slow_log = SlowLog(self._log)
-        self._repeated_event_logs = {
-            kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
-            for kind in REPEATED_EVENTS
-        }
-        self._conf_changes: list[tuple[int, int, asyncio.Future[bool]]] = []
-        """A (term, index, future) tuple for each request that is waiting for a membership change. The future's result
-        is True if the change was applied, and False if another entry replaced it in the log."""
+        self.slow_log = SlowLog(self._log)
+        self.health = NodeHealth(self, PERIODIC_WORK_TICKS * config.tick_ms / 1000)
 
     # Used by the gRPC services.
 
@@ -257,7 +230,7 @@ class Runtime:
     @property
     def leaderless_s(self) -> float:
         """How long this node has been without a leader, or 0 if it has a leader."""
-        return 0.0 if self.leader else self.serving_status.leaderless_s
+        return 0.0 if self.leader else self.health.serving_status.leaderless_s
 
     @property
     def term(self) -> int:
@@ -300,7 +273,7 @@ class Runtime:
         The command is only valid in the current term. It is never forwarded to another leader.
         """
         future = self.requests.submit(kind, payload, deadline=None, leader_only=True)
-        self._schedule_turn()
+        self.schedule_turn()
         return future
 
     def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
@@ -315,7 +288,7 @@ class Runtime:
         if (trace := current_trace.get()) is not None:
             self._tracer.submitted(trace, payload)
         if not self._is_turn_scheduled:
-            self._schedule_turn()
+            self.schedule_turn()
 
     async def read_barrier(self, deadline: float | None) -> None:
         """Wait until this node has applied every entry that was committed before this call (Raft's ReadIndex).
@@ -337,7 +310,7 @@ class Runtime:
             started_at = time.monotonic()
             # In the request's trace, the wait for the read barrier is the span "quorum".
             future.add_done_callback(lambda _: trace.add("quorum", started_at, time.monotonic()))
-        self._schedule_turn()
+        self.schedule_turn()
         return future
 
     def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
@@ -345,12 +318,12 @@ class Runtime:
         self.requests.read_with_waiter(waiter, deadline)
         if not self._is_turn_scheduled:
             self._commit_notices.on_linearizable_read()  # reads affect the timing of commit notices
-            self._schedule_turn()
+            self.schedule_turn()
 
-    def _read_without_timeout(self, waiter: Waiter) -> None:
+    def read_without_timeout(self, waiter: Waiter) -> None:
         """Like `submit_read_with_waiter`, but without a timeout."""
         self.replica.read(waiter)
-        self._schedule_turn()
+        self.schedule_turn()
 
     def mark_log_end(self) -> AppendMark:
         """Return a marker for the current end of the log, for use with `has_applied_past`.
@@ -374,8 +347,8 @@ class Runtime:
         raises RequestTimeout. The lease may have been renewed even then.
         """
         future = self.requests.create_future(deadline)
-        self._leases.submit_request(lease, future, renew=renew)
-        self._schedule_turn()
+        self.leases.submit_request(lease, future, renew=renew)
+        self.schedule_turn()
         return future  # type: ignore[return-value]  # a Future is not covariant
 
     def abandon(self, waiter: Waiter) -> None:
@@ -392,7 +365,7 @@ class Runtime:
         # Delivering the ticks sets a new timer, which must not inherit this request's tracing context.
         self._turn_context.run(self._deliver_skipped_ticks)
         self._raft.transfer_leadership(target)
-        self._schedule_turn()
+        self.schedule_turn()
         timeout_at = self.requests.effective_deadline(deadline)
         while self._raft.leader != target:
             await asyncio.sleep(self.config.tick_ms / 1000)
@@ -403,12 +376,12 @@ class Runtime:
     @property
     def not_serving_reasons(self) -> frozenset[str]:
         """The reasons why this node cannot serve requests; empty if it is healthy."""
-        return self.serving_status.reasons
+        return self.health.serving_status.reasons
 
     @property
     def is_applying_long(self) -> bool:
         """Whether one batch of entries is taking long to apply. Every node does that work, so this one is healthy."""
-        return self._read_probe.is_excused
+        return self.health.read_probe.is_excused
 
     @property
     def conf(self) -> ConfState:
@@ -419,54 +392,6 @@ class Runtime:
     def feature_level(self) -> int:
         """The highest feature level (version of the log entry formats) that all members are known to support."""
         return self.gate.feature_level
-
-    def invite(self, member: NodeId) -> None:
-        """If `member` runs in another history, tell it to preserve its data and join this one."""
-        self.gate.invite(member)
-
-    def peer_progress(self) -> Mapping[NodeId, ProgressStatus]:
-        """Return the replication progress of each peer. The result is empty unless this node is the leader."""
-        return self._raft.status().progress
-
-    async def change_conf(self, change: ConfChange, deadline: float | None) -> None:
-        """Propose a membership change, and wait until this node has applied it. This node must be the leader.
-
-        Raises:
-            raftkv.raft.errors.ProposalRefused: Raft rejected the change.
-            RequestTimeout: the change was not applied in time, but may still take effect.
-        """
-        term, index = self._raft.propose_conf_change(change)
-        applied: asyncio.Future[bool] = self._loop.create_future()
-        self._conf_changes.append((term, index, applied))
-        self._schedule_turn()
-        try:
-            async with asyncio.timeout_at(self.requests.effective_deadline(deadline)):
-                was_applied = await applied
-        except TimeoutError:
-            raise RequestTimeout from None
-        if not was_applied:
-            raise RequestTimeout
-
-    async def ask_leader(self, method: str, request: bytes, deadline: float) -> bytes:
-        """Forward a membership request to the leader, and return the leader's response."""
-        return await relay.ask_leader(self.peers, self.leader, method, request, deadline)
-
-    async def cluster_id_at(self, address: str) -> int:
-        """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
-        return await relay.cluster_id_at(self.peers.dial, address)
-
-    def _answer_conf_changes(self, entry: Entry) -> None:
-        """Resolve the waiting membership requests, now that `entry` has been applied.
-
-        The request that proposed `entry` succeeds. Any other request with the same or a lower index fails, because its
-        entry was replaced in the log.
-        """
-        pending_changes, self._conf_changes = self._conf_changes, []
-        for term, index, applied in pending_changes:
-            if index > entry.index:
-                self._conf_changes.append((term, index, applied))
-            elif not applied.done():
-                applied.set_result((term, index) == (entry.term, entry.index))
 
     def status(self) -> NodeStatus:
         """Return this node's current status."""
@@ -483,54 +408,10 @@ class Runtime:
             state_bytes_in_use=min(size, self.space.used_bytes()),
         )
 
-    def members(self) -> Sequence[MemberInfo]:
-        """Return all members, sorted by id."""
-        conf = self._raft.conf
-        attributes_by_member = self.machine.members  # each member's published name and URLs
-        member_infos = []
-        for member, addresses in sorted(self.storage.peer_addresses(conf).items()):
-            attributes = attributes_by_member.get(member)
-            # As in etcd, a member that has never been started has no name.
-            configured_name = self.storage.name_of(member) if self.gate.has_started(member) else ""
-            member_infos.append(
-                MemberInfo(
-                    member_id=member,
-                    name=attributes.name if attributes else configured_name,
-                    peer_urls=tuple(attributes.peer_urls)
-                    if attributes
-                    else tuple(map(self.config.peer_url, addresses[:1])),
-                    client_urls=tuple(attributes.client_urls) if attributes else (),
-                    is_learner=not conf.is_voter(member),
-                    standing=self.gate.reason_votes_ignored(member),  # "" if the member's votes count
-                )
-            )
-        return member_infos
-
     @property
     def history_id(self) -> int:
         """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
         return 0 if self.gate.history.id == LEGACY_ID else self.gate.history.id
-
-    @property
-    def disk_is_full(self) -> bool:
-        """Whether disk space is so low that a write might fail. A failed write would terminate the node."""
-        return self.space.disk_is_full
-
-    def used_bytes(self) -> int:
-        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
-        return self.space.used_bytes()
-
-    async def make_room(self, limit: int) -> None:
-        """Compact old revisions until the state is smaller than `limit` bytes, or there are none left to compact."""
-        await self.space.make_room(limit)
-
-    async def defragment(self) -> None:
-        """Reclaim the disk space of compacted and deleted keys. The node keeps serving in the meantime."""
-        self.measures.running_defragmentations += 1
-        try:
-            await self.space.defragment()
-        finally:
-            self.measures.running_defragmentations -= 1
 
     async def spool_snapshot(self) -> SpooledSnapshot:
         """Return a snapshot file of the current state, for a client's backup."""
@@ -545,15 +426,15 @@ class Runtime:
     def start(self, tasks: asyncio.TaskGroup) -> None:
         """Start the disk thread, the connections to the peers, and the clock."""
         self._task_group = tasks
-        self._log_writer.start()
-        self._update_links(self._raft.conf)
+        self.log_writer.start()
+        self.peer_host.update_links(self._raft.conf)
         self._ticker.start()
-        self._schedule_turn()
+        self.schedule_turn()
 
     async def drain(self) -> None:
         """Prepare for shutdown: report the node as stopping, and transfer leadership to the most up-to-date voter."""
         self.stopping = True
-        self._update_health()
+        self.health.update()
         status = self._raft.status()
         if self._raft.role is not Role.LEADER or len(status.conf.voters) == 1:
             return
@@ -573,14 +454,14 @@ class Runtime:
     def close(self) -> None:
         """Stop the disk thread and close the node's storage. No method may be called afterwards."""
         self._closed = True
-        self._driver.abandon_apply()
-        self._log_writer.close()
+        self.driver.abandon_apply()
+        self.log_writer.close()
         self.space.close()
         self.storage.close()
 
     def write_log(self, call: Callable[[], None]) -> asyncio.Future[None]:
         """Run `call`, a function that writes to the Raft log, in the disk thread."""
-        return self._log_writer.run(call)
+        return self.log_writer.run(call)
 
     def cancel_tasks(self) -> None:
         """Stop the clock and cancel all tasks of this node."""
@@ -601,32 +482,6 @@ class Runtime:
 
     # Used by the peer connections.
 
-    def name_of(self, peer: NodeId) -> str:
-        """Return the name of a member, or "" if it is unknown."""
-        return self.storage.name_of(peer)
-
-    def greeting(self, peer: NodeId, *, with_snapshot: bool) -> Greeting:
-        """Return the handshake metadata that this node sends when it opens a stream to `peer`."""
-        return self.gate.greeting(peer, with_snapshot=with_snapshot)
-
-    def on_greeted(self, caller: Caller | None) -> None:
-        """React to a greeting. An admitted `caller` may be a new member that this node does not know yet."""
-        if caller is not None and has_port(address := caller.greeting.address):
-            if not self.peers.has_link(caller.node) or caller.node not in self._raft.conf.members():
-                self._update_links(self._raft.conf)
-            if self.peers.has_link(caller.node):
-                self.peers.prefer(caller.node, address)
-        self._update_health()
-        self._schedule_turn()
-
-    def _update_links(self, conf: ConfState) -> None:
-        """Maintain a stream to each member of `conf`, and to each other peer that has an admitted stream open."""
-        callers: dict[NodeId, Sequence[str]] = {
-            caller.node: (caller.greeting.address,) for caller in self.gate.callers if has_port(caller.greeting.address)
-        }
-        members = {node: addresses for node, addresses in self.storage.peer_addresses(conf).items() if addresses}
-        self.peers.update(self.spawn, callers | members)
-
     def on_messages(self, caller: Caller, messages: list[PeerMessage]) -> None:
         """Handle a batch of messages from a peer."""
         sender, store = caller.node, caller.greeting.store
@@ -634,52 +489,31 @@ class Runtime:
             messages = [message for message in messages if self.gate.screen(caller, message)]
         if self._ticker.skipped_ticks:
             self._deliver_skipped_ticks()
-        if sender == self._last_seen_leader:
+        if sender == self.health.last_seen_leader:
             self.measures.leader_heard_at = time.monotonic()
         self.activity.on_messages(sender, messages)
         receive = self.replica.receive
         for message in messages:
             if isinstance(message, LeaseRequest):
                 self._idleness.mark_busy()
-                self._leases.on_request(sender, message)
+                self.leases.on_request(sender, message)
             elif isinstance(message, LeaseReply):
-                self._leases.on_reply(message)
+                self.leases.on_reply(message)
             elif isinstance(message, (StateHashRequest, StateHashReply, StateHashVerdict)):
                 self._on_hash_message(sender, message)
             elif isinstance(message, (TraceRequest, TraceReply)):
                 self._tracer.receive(sender, message)
             else:
                 receive(sender, message, store)
-        self._schedule_turn()
+        self.schedule_turn()
 
     def _on_hash_message(self, sender: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
         if isinstance(message, StateHashRequest):
-            self._corruption_check.on_request(sender, message)
+            self.corruption_check.on_request(sender, message)
         elif isinstance(message, StateHashReply):
-            self._corruption_check.on_reply(sender, message)
+            self.corruption_check.on_reply(sender, message)
         else:
-            self._corruption_check.on_verdict(message)
-
-    def on_connected(self, peer: NodeId) -> None:
-        """Handle a newly opened stream to a peer."""
-        self.gate.accepted_by(peer)
-        self.replica.connected(peer)
-        self._leases.connected(peer)
-        self._corruption_check.connected()
-        self._schedule_turn()
-
-    def on_stream_lost(self, peer: NodeId) -> None:
-        """Handle a broken stream to or from a peer, which may mean that the peer has crashed."""
-        self.replica.disconnected(peer)
-        self._leader_probe.probe_if_leader(peer)
-        if peer not in self._raft.conf.members() and not self.stopping:
-            self._update_links(self._raft.conf)
-        self._schedule_turn()
-
-    def on_refused(self, peer: NodeId, refusal: Refusal) -> None:
-        """Handle a peer's rejection of this node's stream."""
-        self.gate.refused_by(peer, refusal)
-        self.on_greeted(None)
+            self.corruption_check.on_verdict(message)
 
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
@@ -698,17 +532,18 @@ class Runtime:
         if not was_accepted:
             unused_directory = self.storage.directory / self._received_snapshots.pop(meta.index)
             self.spawn(asyncio.to_thread(shutil.rmtree, unused_directory, ignore_errors=True), name="snapshot-unused")
-        self._schedule_turn()
+        self.schedule_turn()
 
     def on_snapshot_sent(self, peer: NodeId, index: int, ok: bool) -> None:
         """Report the result of an outgoing snapshot transfer to Raft."""
         self.measures.snapshots["sent" if ok else "failed"] += 1
         self._raft.snapshot_sent(peer, index, ok)
-        self._schedule_turn()
+        self.schedule_turn()
 
     # Turns.
 
-    def _schedule_turn(self) -> None:
+    def schedule_turn(self) -> None:
+        """Run a turn soon, together with whatever else arrives in this iteration of the event loop."""
         if not self._is_turn_scheduled:
             self._is_turn_scheduled = True
             self._loop.call_soon(self._scheduled_turn, context=self._turn_context)
@@ -730,7 +565,7 @@ class Runtime:
                 interval_s = max(self.config.heartbeat_ms, self.config.tick_ms) / 1000
                 self.measures.record_heartbeats(self._raft.term, len(self._raft.conf.members()) - 1, interval_s)
             has_requests = not self.requests.idle
-            self._driver.run(resumes_apply=resumes_apply)
+            self.driver.run(resumes_apply=resumes_apply)
             if has_requests:
                 self._idleness.mark_busy()
             elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
@@ -740,7 +575,7 @@ class Runtime:
 
     def _on_persisted(self, number: int) -> None:
         """Handle the disk thread's report that all writes up to the sequence number `number` are durable."""
-        self._driver.persisted(number)
+        self.driver.persisted(number)
         if self._tracer.timings:
             self._tracer.synced(self._raft.log.stable)  # `stable` is the last durable index
         self._turn()  # run the turn immediately, because acknowledgements are waiting for this write
@@ -758,17 +593,17 @@ class Runtime:
             self._commit_notices.appended()
             if self._tracer.timings:
                 self._tracer.proposed(persist.entries)
-        if self._log_writer.can_write_now(persist):
+        if self.log_writer.can_write_now(persist):
             return False
         if persist.snapshot_to_install is None:
-            self._log_writer.persist(persist)
+            self.log_writer.persist(persist)
         else:
-            self._log_writer.install(persist, self._received_snapshots.pop(persist.snapshot_to_install.index))
+            self.log_writer.install(persist, self._received_snapshots.pop(persist.snapshot_to_install.index))
         return True
 
     def write(self, persist: Persist) -> None:
         """Perform a small write synchronously, on the event loop."""
-        self._log_writer.write(persist)
+        self.log_writer.write(persist)
         if self._tracer.timings and persist.entries:
             self._tracer.synced(persist.entries[-1].index)
 
@@ -799,9 +634,9 @@ class Runtime:
             self._tracer.applied(applies, duration_s)
         if duration_s > APPLY_SLOW_S:
             self.measures.slow_applies += 1
-            self._slow_log.record_apply(duration_s, applies)
-        if self._corruption_check.pending_request is not None:  # a hash request is waiting for its log index
-            self._corruption_check.applied()
+            self.slow_log.record_apply(duration_s, applies)
+        if self.corruption_check.pending_request is not None:  # a hash request is waiting for its log index
+            self.corruption_check.applied()
         return results
 
     def _must_pause_apply(self) -> bool:
@@ -811,10 +646,14 @@ class Runtime:
         if now < self._pause_apply_at:
             return False
         self._pause_apply_at = 0.0
-        self._schedule_turn()
+        self.schedule_turn()
         if not self.stopping:
             self._file_pins.on_written(START_BYTES)  # a short command may write a lot
         return True
+
+    def report(self, event: RaftEvent) -> None:
+        """Record a Raft event."""
+        self.health.report(event)
 
     def answer(self, answers: Answers) -> None:
         """Deliver results to the waiting requests."""
@@ -839,8 +678,8 @@ class Runtime:
             self.exit_fatal(error)
         self.on_applied()
         self._compaction.installed(meta.index)
-        self._update_links(meta.conf)
-        self._update_health()
+        self.peer_host.update_links(meta.conf)
+        self.health.update()
         self.storage.close_replaced_states()
         self.measures.snapshots["installed"] += 1
         self._log.info("snapshot_installed", index=meta.index, term=meta.term)
@@ -853,7 +692,7 @@ class Runtime:
         """Return whether this turn has reached its deadline. If so, schedule another turn."""
         if self._loop.time() <= self._turn_deadline:
             return False
-        self._schedule_turn()
+        self.schedule_turn()
         return True
 
     @property
@@ -868,7 +707,7 @@ class Runtime:
     def _set_wants_commit_notices(self, wants_notices: bool) -> None:
         """Set whether the leader should notify this node of each commit immediately."""
         self._raft.set_wants_commit_notice(wants_notices)
-        self._schedule_turn()
+        self.schedule_turn()
 
     def _apply(self, applies: Sequence[Apply]) -> Generator[None, None, Results]:
         conf = None
@@ -896,15 +735,15 @@ class Runtime:
 
     def _conf_changed(self, conf: ConfState, applies: Sequence[Apply]) -> None:
         """Update the peer connections after a membership change, and answer the requests for that change."""
-        self._update_links(conf)
+        self.peer_host.update_links(conf)
         log = self.storage.log
         # If older raftkv versions would misread this membership, switch to a log format that they cannot open.
         if log.needs_format_for(conf):
-            self._log_writer.run(lambda: log.use_format_for(conf))
+            self.log_writer.run(lambda: log.use_format_for(conf))
         for apply in applies:
             if apply.entry.kind is EntryKind.CONF_CHANGE:
-                self._answer_conf_changes(apply.entry)
-        self._update_health()
+                self.members.on_applied(apply.entry)
+        self.health.update()
 
     # The clock.
 
@@ -927,7 +766,7 @@ class Runtime:
             if self.incoming.is_receiving_message(self._raft.leader):
                 self._raft.leader_is_sending(self._raft.leader)
             for _ in range(ticks):
-                self._driver.tick()
+                self.driver.tick()
             if self._has_background_work():
                 self._work_in_background()
             if self._raft.now >= self._next_timeout_check_tick:
@@ -944,16 +783,16 @@ class Runtime:
         and the timer would expire early.
         """
         for _ in range(self._ticker.wake()):
-            self._driver.tick()
+            self.driver.tick()
 
     def _do_periodic_work(self) -> None:
         self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
         self.local_readers.deactivate_if_idle()
-        self._leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
-        self._corruption_check.work()  # starts or concludes a comparison of hashes, if one is due
+        self.leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
+        self.corruption_check.work()  # starts or concludes a comparison of hashes, if one is due
         self.space.work()  # starts any compaction or measurement that is due
         self._tracer.drop_expired_timings()
-        self._update_health()
+        self.health.update()
 
     def _has_background_work(self) -> bool:
         """Return whether there are compacted revisions to remove ("sweep"), or keys to add to the key filter."""
@@ -970,76 +809,8 @@ class Runtime:
         while self.storage.state.fill_filter(FILTER_KEYS_PER_STEP) and self._loop.time() < deadline:
             pass
 
-    # Health and logging.
-
     def _on_corrupt_state(self, is_marked_for_replacement: bool) -> None:
         """Report the node as not serving. If the corrupt state is marked for replacement, also restart the node."""
-        self._update_health()
+        self.health.update()
         if is_marked_for_replacement:
             self.on_corrupt_state()
-
-    def _probe_read(self, probe: Waiter) -> None:
-        self._read_without_timeout(probe)
-        # `refresh` issues a read too. One heartbeat round confirms both reads, so this costs no extra messages.
-        self.freshness.refresh()
-
-    def _set_out_of_service(self, reason: str) -> None:
-        reason = reason or self._first_state.reason()
-        has_changed, self.out_of_service = reason != self.out_of_service, reason
-        if reason and has_changed:
-            self.on_out_of_service(reason)
-            if reason != NO_STATE:  # otherwise the requests get their results as soon as the state has arrived
-                # After this turn, which may still deliver the results of the entries that it has applied.
-                self._loop.call_soon(self.requests.fail_all, reason)
-
-    def _update_health(self) -> None:
-        lag = self._raft.commit - self.machine.applied_index
-        # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
-        restoring = self._driver.is_installing or (lag > self.config.apply_lag_max and not self.is_applying_long)
-        standing = self.gate_host.update()
-        self._set_out_of_service("" if standing.serves else standing.reason)
-        # `awaited_index` is the log index that must be applied before the next read can be served.
-        self._read_probe.update(
-            self.leader, self.machine.applied_index, self.replica.awaited_index, self.machine.is_applying
-        )
-        self._slow_log.record_write(self._log_writer.pop_slowest_write_s())
-        # `is_diverged` means that the state is corrupt. `standing.reason` says why this node's votes are ignored.
-        reason = self.out_of_service or ("replica differs" if self.machine.is_diverged else standing.reason)
-        self.serving_status.update(
-            self.leader,
-            self._log_writer.late_since,  # the time at which the current disk write counts as overdue
-            stopping=self.stopping,
-            restoring=restoring,
-            replica_problem=reason,
-            read_probe_problem=self._read_probe.reason,  # why the health check's read is failing, or ""
-        )
-
-    def report(self, event: RaftEvent) -> None:
-        """Log a Raft event. If the leader has changed, update the health status."""
-        self.measures.events[event.kind] += 1
-        self.activity.on_event(event)
-        self.gate.on_event(event)
-        fields: dict[str, object] = {"term": event.term}
-        if event.leader:
-            fields["leader"] = f"{event.leader:x}"
-        if event.peer:  # the other node involved
-            fields["peer"] = f"{event.peer:x}"
-        if event.detail:
-            fields["detail"] = event.detail
-        if event.kind in REPEATED_EVENTS:
-            self._repeated_event_logs[event.kind].add(**fields)
-        elif event.kind == "commit_conflict":
-            self._log.error(event.kind, **fields)
-        else:
-            self._log.info(event.kind, **fields)
-        if event.kind == "leader_doubted":  # another node suspects that the leader has failed
-            self._leader_probe.probe_if_leader(self._raft.leader)
-        if self._raft.leader != self._last_seen_leader:
-            if self._last_seen_leader == self.node_id:
-                # This node has stepped down. The failover metric counts from `leader_heard_at`, so start it now.
-                self.measures.leader_heard_at = time.monotonic()
-            self._last_seen_leader = self._raft.leader
-            self.measures.record_leader(self._last_seen_leader, self._raft.term)
-            if self._last_seen_leader:
-                self._repeated_event_logs["pre_campaign"].end()  # marks the recurring problem as resolved
-            self._update_health()

@@ -103,7 +103,7 @@ class ClusterService:
                     # `read_barrier` has brought its users and roles up to date.
                     await node.read_barrier(retry_deadline)
                     caller.check_root()
-                    response = await node.ask_leader(method_name, raw, retry_deadline)
+                    response = await node.members.ask_leader(method_name, raw, retry_deadline)
                     with contextlib.suppress(RequestError):  # the barrier fails if the change has removed this node
                         await node.read_barrier(min(retry_deadline, loop.time() + CATCH_UP_S))
                     return response + self._encode_local_header()

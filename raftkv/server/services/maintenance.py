@@ -144,7 +144,7 @@ class MaintenanceService:
         )
         if not status.leader:
             response.errors.append("etcdserver: no leader")
-        local_member = next((member for member in node.members() if member.member_id == node.node_id), None)
+        local_member = next((member for member in node.members.all() if member.member_id == node.node_id), None)
         reasons = set(node.not_serving_reasons) - NO_LEADER_REASONS
         # `standing` is normally empty. If the cluster ignores this node's votes, as after a disk swap, it says why.
         if local_member is not None and local_member.standing:
@@ -161,7 +161,11 @@ class MaintenanceService:
     async def defragment(self, raw: bytes, context: Context) -> bytes:
         """Reclaim the disk space of compacted and deleted data. Unlike in etcd, the node keeps serving meanwhile."""
         DefragmentRequest.FromString(raw)
-        await self._node.defragment()
+        self._node.measures.running_defragmentations += 1
+        try:
+            await self._node.space.defragment()
+        finally:
+            self._node.measures.running_defragmentations -= 1
         return DefragmentResponse().SerializeToString()  # no header, as in etcd
 
     async def hash(self, raw: bytes, context: Context) -> bytes:

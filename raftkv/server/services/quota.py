@@ -72,7 +72,7 @@ class StorageQuota:
         try:
             async with asyncio.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
-                await self._node.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
+                await self._node.space.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
                 if not await self._fits(needed_bytes):
                     await self._activate_alarm_and_refuse()
         except TimeoutError:
@@ -95,8 +95,8 @@ class StorageQuota:
             self._check_alarms()
         used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
         if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:
-            used_bytes += node.used_bytes()
-        return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.disk_is_full
+            used_bytes += node.space.used_bytes()
+        return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.space.disk_is_full
 
     def _check_alarms(self) -> None:
         self.check_not_corrupt()
@@ -109,7 +109,9 @@ class StorageQuota:
         If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
         """
         node, inflight = self._node, self._inflight
-        while not node.disk_is_full and (used_bytes := node.used_bytes() + needed_bytes) < self._limit_bytes:
+        while (
+            not node.space.disk_is_full and (used_bytes := node.space.used_bytes() + needed_bytes) < self._limit_bytes
+        ):
             if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + IGNORED_INFLIGHT_BYTES:
                 return True
             await asyncio.sleep(APPLIED_POLL_S)

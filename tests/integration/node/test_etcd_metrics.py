@@ -23,7 +23,7 @@ COUNTS = (KEYS, *(f"etcd_mvcc_{name}_total" for name in ("range", "put", "delete
 PATCHED = """
 import asyncio, pathlib, sys
 from raftkv.cli import main
-from raftkv.server import runtime
+from raftkv.server.runtime import runtime
 
 async def defragment(self, release=pathlib.Path(sys.argv.pop(1))):
     while not release.exists():

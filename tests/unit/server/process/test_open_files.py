@@ -9,7 +9,7 @@ import pytest
 
 PROGRAM = """
 import resource, sys
-from raftkv.server import open_files
+from raftkv.server.process import open_files
 resource.setrlimit(resource.RLIMIT_NOFILE, (int(sys.argv[1]), int(sys.argv[2])))
 open_files.raise_limit()
 print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_max(), file=sys.stderr)

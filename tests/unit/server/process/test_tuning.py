@@ -9,7 +9,7 @@ import sys
 def test_a_node_is_tuned() -> None:
     program = """
 import gc, sys
-from raftkv.server import process_tuning
+from raftkv.server.process import tuning as process_tuning
 process_tuning.tune()
 assert sys.getswitchinterval() == process_tuning.SWITCH_INTERVAL_S
 assert gc.get_freeze_count() > 0

@@ -1,0 +1,114 @@
+"""`NodeHealth`: gathers the facts that decide whether a node serves, and reports its Raft events."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from typing import TYPE_CHECKING
+
+import structlog
+
+from raftkv.raft.ready import RaftEvent
+from raftkv.raft.types import NodeId
+from raftkv.server.health.first_state import NO_STATE, FirstState
+from raftkv.server.health.read_probe import ReadProbe
+from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.logs.repeated import RateLimitedLog
+from raftkv.server.pending_requests import Waiter
+
+if TYPE_CHECKING:
+    from raftkv.server.runtime.runtime import Runtime
+
+REPEATED_EVENTS = ("pre_campaign", "leader_doubted")
+"""Raft events that keep recurring while a node cannot reach a majority: this node starts a pre-vote, or another node
+suspects the leader. Their log lines are rate-limited."""
+
+
+class NodeHealth:
+    """The health of one node. `update` is called every `interval_s`, and after events that may change it."""
+
+    def __init__(self, node: Runtime, interval_s: float) -> None:
+        self._node = node
+        self._raft = node.replica.raft
+        self._log = structlog.get_logger().bind(node=node.config.name)
+        self.serving_status = ServingStatus(node.config.election_ms / 1000)  # the health that clients see
+        # A health check that issues a linearizable read about once a second.
+        self.read_probe = ReadProbe(node.config, node.node_id, self._probe_read, interval_s)
+        self._first_state = FirstState(node.replica, node.machine.applied_index, self.update)
+        node.out_of_service = self._first_state.reason()
+        self.last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
+        self._repeated_event_logs = {
+            kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)
+            for kind in REPEATED_EVENTS
+        }
+
+    def update(self) -> None:
+        """Work out whether the node serves, and tell those who need to know."""
+        node = self._node
+        lag = self._raft.commit - node.machine.applied_index
+        # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
+        restoring = node.driver.is_installing or (lag > node.config.apply_lag_max and not self.read_probe.is_excused)
+        standing = node.gate_host.update()
+        self._set_out_of_service("" if standing.serves else standing.reason)
+        # `awaited_index` is the log index that must be applied before the next read can be served.
+        self.read_probe.update(
+            node.leader, node.machine.applied_index, node.replica.awaited_index, node.machine.is_applying
+        )
+        node.slow_log.record_write(node.log_writer.pop_slowest_write_s())
+        # `is_diverged` means that the state is corrupt. `standing.reason` says why this node's votes are ignored.
+        reason = node.out_of_service or ("replica differs" if node.machine.is_diverged else standing.reason)
+        self.serving_status.update(
+            node.leader,
+            node.log_writer.late_since,  # the time at which the current disk write counts as overdue
+            stopping=node.stopping,
+            restoring=restoring,
+            replica_problem=reason,
+            read_probe_problem=self.read_probe.reason,  # why the health check's read is failing, or ""
+        )
+
+    def _set_out_of_service(self, reason: str) -> None:
+        node = self._node
+        reason = reason or self._first_state.reason()
+        has_changed, node.out_of_service = reason != node.out_of_service, reason
+        if reason and has_changed:
+            node.on_out_of_service(reason)
+            if reason != NO_STATE:  # otherwise the requests get their results as soon as the state has arrived
+                # After this turn, which may still deliver the results of the entries that it has applied.
+                asyncio.get_running_loop().call_soon(node.requests.fail_all, reason)
+
+    def _probe_read(self, probe: Waiter) -> None:
+        self._node.read_without_timeout(probe)
+        # `refresh` issues a read too. One heartbeat round confirms both reads, so this costs no extra messages.
+        self._node.freshness.refresh()
+
+    def report(self, event: RaftEvent) -> None:
+        """Log a Raft event. If the leader has changed, update the health status."""
+        node = self._node
+        node.measures.events[event.kind] += 1
+        node.activity.on_event(event)
+        node.gate.on_event(event)
+        fields: dict[str, object] = {"term": event.term}
+        if event.leader:
+            fields["leader"] = f"{event.leader:x}"
+        if event.peer:  # the other node involved
+            fields["peer"] = f"{event.peer:x}"
+        if event.detail:
+            fields["detail"] = event.detail
+        if event.kind in REPEATED_EVENTS:
+            self._repeated_event_logs[event.kind].add(**fields)
+        elif event.kind == "commit_conflict":
+            self._log.error(event.kind, **fields)
+        else:
+            self._log.info(event.kind, **fields)
+        if event.kind == "leader_doubted":  # another node suspects that the leader has failed
+            node.peer_host.leader_probe.probe_if_leader(self._raft.leader)
+        if self._raft.leader != self.last_seen_leader:
+            if self.last_seen_leader == node.node_id:
+                # This node has stepped down. The failover metric counts from `leader_heard_at`, so start it now.
+                node.measures.leader_heard_at = time.monotonic()
+            self.last_seen_leader = self._raft.leader
+            node.measures.record_leader(self.last_seen_leader, self._raft.term)
+            if self.last_seen_leader:
+                self._repeated_event_logs["pre_campaign"].end()  # marks the recurring problem as resolved
+            self.update()
