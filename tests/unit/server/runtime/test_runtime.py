@@ -169,7 +169,7 @@ async def test_a_malformed_address_of_a_peer_is_not_dialled(runtime: Runtime) ->
     assert "127.0.0.1:2380?" not in runtime.storage.peer_addresses(runtime.conf)[runtime.node_id]
     caller = Caller(7, Greeting(address="127.0.0.1:2380#"))
     runtime.gate.callers[caller] = None
-    runtime.on_greeted(caller)
+    runtime.peer_host.on_greeted(caller)
     assert not runtime.peers.has_link(7)
 
 
