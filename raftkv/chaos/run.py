@@ -30,6 +30,7 @@ from raftkv.chaos.report import ChaosReport, Episode
 from raftkv.chaos.scenario import CLIENTS_TARGET, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
 from raftkv.client import AsyncClient, RaftkvError
+from raftkv.host_port import split_host_port
 from raftkv.local.faults.kinds import INJECTED_FAULTS
 from raftkv.local.faults.proxy import Proxy
 from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, check
@@ -123,7 +124,7 @@ class Run:
         client = self._cluster.connect(endpoints)
         # If the client connects through a proxy, verify the TLS certificate against the host of the node behind it.
         client._context.pool.server_names = {
-            proxy.address: endpoint.rpartition(":")[0].strip("[]")
+            proxy.address: split_host_port(endpoint)[0]
             for proxy, endpoint in zip(self._proxies, self._cluster.endpoints, strict=False)  # there may be no proxies
         }
         await self._exit_stack.enter_async_context(client)

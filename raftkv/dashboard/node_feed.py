@@ -18,6 +18,7 @@ from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenti
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import STATUS, Method
 from raftkv.dashboard.access import is_loopback
+from raftkv.host_port import split_host_port
 
 FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
 RECONNECT_DELAY_S = 0.1
@@ -67,7 +68,7 @@ class NodeFeed:
         result is therefore too late by that report's network delay.
         """
         delay = min(self._delays)
-        same_clock = 0 <= delay < SAME_CLOCK_S and is_loopback(self.address.rpartition(":")[0])
+        same_clock = 0 <= delay < SAME_CLOCK_S and is_loopback(split_host_port(self.address)[0])
         return _UNIX_TIME_OFFSET + at + (0 if same_clock else delay)
 
     def add_report(self, report: ActivityReport) -> None:

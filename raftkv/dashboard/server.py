@@ -21,6 +21,7 @@ from starlette.staticfiles import StaticFiles
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from raftkv.dashboard.access import PageAccess, is_loopback
+from raftkv.host_port import join_host_port
 
 STATIC_DIRECTORY = Path(__file__).with_name("static")
 _HEADERS = [
@@ -91,9 +92,9 @@ async def serve(
     )
     server = _Server(config)
     server_task = asyncio.create_task(server.serve([listener]))
-    url_host = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
+    address = join_host_port({"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port)
     try:
-        yield Page(*(f"http://{url_host}:{port}/#token={secret}" for secret in (access.token, access.ticket)))
+        yield Page(*(f"http://{address}/#token={secret}" for secret in (access.token, access.ticket)))
     finally:
         server.should_exit = True
         await server_task

@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from raftkv.file_sync import sync_descriptor
+from raftkv.host_port import join_host_port
 from raftkv.local.errors import LocalClusterError
 from raftkv.private_files import owner_only_opener
 from raftkv.user_text import read_env_variable, read_toml
@@ -72,11 +73,11 @@ class Layout:
 
     def client(self, node: NodeSpec) -> str:
         """Return the node's client address (host:port)."""
-        return address(self.host, node.client_port)
+        return join_host_port(self.host, node.client_port)
 
     def peer(self, node: NodeSpec) -> str:
         """Return the node's peer address (host:port)."""
-        return address(self.host, node.peer_port)
+        return join_host_port(self.host, node.peer_port)
 
     def log(self, name: str) -> Path:
         """Return the node's log file."""
@@ -216,11 +217,6 @@ def read_topology(path: Path) -> Topology:
         else:
             arguments += [flag, str(value)]
     return Topology(**content, arguments=tuple(arguments))
-
-
-def address(host: str, port: int) -> str:
-    """Format an address as host:port, with brackets around an IPv6 host."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def nodes_from_port(base_port: int, count: int) -> tuple[NodeSpec, ...]:

@@ -18,6 +18,7 @@ from typing import Final, Protocol
 
 import grpc
 
+from raftkv.host_port import split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom, Payload, Pieces
 from raftkv.rpc.frames import Window
 from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
@@ -298,7 +299,7 @@ class Call:
     @property
     def peer_host(self) -> str:
         """The IP address of the other side."""
-        return self._connection.peer_address.rpartition(":")[0]
+        return split_host_port(self._connection.peer_address, keep_brackets=True)[0]
 
     @property
     def common_name(self) -> str:

@@ -34,6 +34,7 @@ from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, St
 from h2.settings import SettingCodes
 from hyperframe.frame import GoAwayFrame
 
+from raftkv.host_port import join_host_port, split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom
 from raftkv.rpc.call import FREE_HEADER_BYTES, OK, Call, CallStatus, Metadata, internal_error
 from raftkv.rpc.frames import (
@@ -819,8 +820,7 @@ def _unprocessed_status(reason: str) -> CallStatus:
 def address_text(address: object) -> str:
     """Format a socket address as `host:port`."""
     if isinstance(address, tuple) and len(address) >= 2:
-        host, port = address[:2]
-        return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        return join_host_port(address[0], address[1])
     return str(address)
 
 
@@ -840,10 +840,10 @@ async def dial(
     Raises:
         OSError: the node cannot be reached. This is a TimeoutError if `timeout_s` has expired.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
-    server_name = host.strip("[]") if tls else None
+    server_name = host if tls else None
     timeout_text = f"the host name was not resolved within {timeout_s:g} s"
     try:
         async with asyncio.timeout(timeout_s):

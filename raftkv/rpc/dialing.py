@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import aiohappyeyeballs
 
+from raftkv.host_port import split_host_port
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.resolving import resolve_host
@@ -56,8 +57,8 @@ async def connect(
     Raises:
         OSError: the server cannot be reached, or TLS failed. The error message gives the reason.
     """
-    host = address.rpartition(":")[0].strip("[]")
-    first_host, _, port = (address if proxy is None else proxy.address).rpartition(":")
+    host, _ = split_host_port(address)
+    first_host, port = split_host_port(address if proxy is None else proxy.address)
     timeout_reason = "the host name was not resolved"  # what to report if the current step times out
     connection: Connection | None = None
     try:

@@ -11,6 +11,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+from raftkv.host_port import split_host_port
+
 PERIOD_S: Final = 60.0
 LINES_MAX: Final = 10
 
@@ -37,7 +39,7 @@ class DroppedConnectionLog:
         if now - self._period_started_at >= PERIOD_S:
             self._period_started_at = now
             self._logged.clear()
-        host_and_reason = (address.rpartition(":")[0], reason)
+        host_and_reason = (split_host_port(address)[0], reason)
         if host_and_reason in self._logged or len(self._logged) >= LINES_MAX:
             self._suppressed_count += 1
             return

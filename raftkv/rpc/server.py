@@ -24,6 +24,7 @@ from typing import Any, Final, Protocol
 import grpc
 from hyperframe.frame import DataFrame
 
+from raftkv.host_port import split_host_port
 from raftkv.rpc.accepting import SocketAcceptor
 from raftkv.rpc.buffers import Buffers
 from raftkv.rpc.call import OK, Call, CallStatus, internal_error
@@ -154,11 +155,9 @@ class Server:
         Raises:
             OSError: the address cannot be bound.
         """
-        host, _, port = address.rpartition(":")
+        host, port = split_host_port(address)
         loop = asyncio.get_running_loop()
-        address_infos = await loop.getaddrinfo(
-            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
+        address_infos = await loop.getaddrinfo(host, int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         # Remove duplicates, because /etc/hosts may list an address twice.
         addresses = list(dict.fromkeys((family, socket_address) for family, *_, socket_address in address_infos))
         attempts_left = 1 if int(port) else FREE_PORT_ATTEMPTS

@@ -15,6 +15,7 @@ from raftkv.cli.common import completers
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.printing import fields
+from raftkv.host_port import split_host_port
 
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2
@@ -207,7 +208,7 @@ def _parse_peer_urls(peer: str) -> list[str]:
     """Split the value of --peer into URLs. The scheme defaults to http://."""
     urls = [address if "://" in address else f"http://{address}" for address in peer.split(",")]
     for url in urls:
-        if not url.rpartition(":")[2].isdecimal():
+        if not split_host_port(url)[1].isdecimal():
             raise click.BadParameter(f"{url.partition('://')[2]!r} is not host:port", param_hint="--peer")
     return urls
 

@@ -24,6 +24,7 @@ import click
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.signals import run_until_signal
+from raftkv.host_port import split_host_port
 
 if TYPE_CHECKING:
     from raftkv.dashboard.live import LiveCluster
@@ -150,12 +151,12 @@ async def _serve_live(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
 
 def listen_on(address: str) -> socket.socket:
     """Return a socket that listens on `address`, the value of --listen."""
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     if not host or not port.isdecimal() or int(port) > 65535:
         raise click.BadParameter(f"{address!r} is not HOST:PORT with a port from 0 to 65535", param_hint="--listen")
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        return socket.create_server((host.strip("[]"), int(port)), family=family)
+        return socket.create_server((host, int(port)), family=family)
     except OSError as error:
         raise click.ClickException(f"--listen: {error.strerror}") from error
 

@@ -18,6 +18,7 @@ from typing import Final
 from urllib.parse import parse_qsl, unquote, unquote_to_bytes, urlsplit
 
 from raftkv.client.errors import ConfigError
+from raftkv.host_port import join_host_port, split_host_port
 from raftkv.rpc.dialing import HttpProxy
 from raftkv.user_text import read_env_variable, split_list, unquoted
 
@@ -90,7 +91,7 @@ def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -
         address = after_scheme
     if not address:
         raise ConfigError(source, f"{text!r} is an empty endpoint; expected host:port")
-    host, port = _split_host_port(address, text, source)
+    host, port = _parse_host_port(address, text, source)
     if host.startswith("["):
         is_valid = _IPV6.fullmatch(host[1:-1]) is not None
     else:
@@ -102,7 +103,7 @@ def parse_endpoint(text: str, source: str = "endpoints", *, tls: bool = False) -
 
 def is_loopback(endpoint: str) -> bool:
     """Return whether `host:port` is a loopback address. Host names are not resolved."""
-    host = endpoint.rpartition(":")[0].strip("[]").lower().removesuffix(".")
+    host = split_host_port(endpoint)[0].lower().removesuffix(".")
     if host == "localhost" or host.endswith(".localhost"):
         return True
     try:
@@ -123,7 +124,7 @@ def is_proxied(endpoint: str, environment: Mapping[str, str] | None = None) -> b
     if is_loopback(endpoint) or not proxy_variable(environment):
         return False
     no_proxy = next((variables[name] for name in NO_PROXY_VARIABLES if variables.get(name)), "")
-    host = endpoint.rpartition(":")[0].strip("[]").lower()
+    host = split_host_port(endpoint)[0].lower()
     return not any(_is_exempt(host, entry) for entry in no_proxy.lower().replace(" ", "").split(",") if entry)
 
 
@@ -145,10 +146,10 @@ def proxy_for(endpoint: str) -> HttpProxy | None:
     if url.scheme != "http" or not url.hostname:
         return None
     user_info = unquote_to_bytes(url.netloc.rpartition("@")[0])
-    return HttpProxy(f"{url.hostname}:{port}", f"Basic {b64encode(user_info).decode()}" if user_info else "")
+    return HttpProxy(join_host_port(url.hostname, port), f"Basic {b64encode(user_info).decode()}" if user_info else "")
 
 
-def _split_host_port(address: str, text: str, source: str) -> tuple[str, int]:
+def _parse_host_port(address: str, text: str, source: str) -> tuple[str, int]:
     """Split `address` into host and port. An IPv6 host keeps its brackets.
 
     `text` is the user's original input, for error messages.

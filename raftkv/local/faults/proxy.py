@@ -16,8 +16,8 @@ import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from typing import Any, Self
 
+from raftkv.host_port import join_host_port, split_host_port
 from raftkv.local import ports
-from raftkv.local.layout import address  # formats `host:port`
 
 RETRANSMIT_S = 0.2
 """The simulated TCP retransmission timeout. It doubles each time the same packet is lost."""
@@ -96,10 +96,10 @@ class Proxy:
     """
 
     def __init__(self, target: str, port: int, host: str = "127.0.0.1") -> None:
-        target_host, _, target_port = target.rpartition(":")
-        self._target = (target_host.strip("[]"), int(target_port))
+        target_host, target_port = split_host_port(target)
+        self._target = (target_host, int(target_port))
         self._host, self.port = host, port
-        self.address = address(host, port)
+        self.address = join_host_port(host, port)
         self.link = ProxiedLink()
         """The link that new connections use."""
         self._server: asyncio.Server | None = None  # None while connections are refused

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raftkv.host_port import split_host_port
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.load.limits import RETRY_AFTER_S
 from raftkv.server.load.token_buckets import TokenBuckets
@@ -45,7 +46,7 @@ class LoginAttempt(NamedTuple):
 
     @property
     def host(self) -> str:
-        return self.connection.rpartition(":")[0]
+        return split_host_port(self.connection)[0]
 
     @property
     def host_and_user(self) -> tuple[str, bytes]:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 import structlog
 
+from raftkv.host_port import split_host_port
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
 from raftkv.rpc.resolving import resolve_host
@@ -24,7 +25,6 @@ from raftkv.server.tasks import Spawn
 RETRY_PAUSES_S = (0.0, 0.005, 0.01, 0.0)
 """The pause after each connection attempt that ends in a reset. A reset usually means that the listening socket has
 just closed, so the first retry is immediate. The last pause is 0 because no attempt follows it."""
-CONNECTIONS_MAX = len(RETRY_PAUSES_S)
 """A probe opens at most this many connections, one after another."""
 PROBE_MAX_S = 0.1
 """A probe gives up after this time, leaving failure detection to the election timeout."""
@@ -103,7 +103,7 @@ async def is_process_gone(address: str, has_stream: Callable[[], bool]) -> bool:
         address: where the process listened for peers.
         has_stream: whether a stream from that process to this node is still open.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
         async with asyncio.timeout(PROBE_MAX_S):
             for pause_s in RETRY_PAUSES_S:

@@ -8,6 +8,7 @@ import socket
 from collections.abc import Sequence
 from typing import Final
 
+from raftkv.host_port import split_host_port
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import MethodServer
 from raftkv.rpc.server import Server
@@ -110,13 +111,11 @@ def _bind_error(address: str) -> str:
 
     A host name such as `localhost` may have several IP addresses. It is enough if this machine has one of them.
     """
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address)
     try:
-        address_infos = socket.getaddrinfo(
-            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
-        )
+        address_infos = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
-        return f"{host}: {error.strerror or error}"
+        return f"{split_host_port(address, keep_brackets=True)[0]}: {error.strerror or error}"
     reasons = [_try_bind(family, sockaddr) for family, _, _, _, sockaddr in address_infos]
     for reason in reasons:
         if reason and reason not in _ADDRESS_UNAVAILABLE_ERRORS:

@@ -31,6 +31,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeVar
 
 from raftkv.cluster_size import MEMBERS_MAX
+from raftkv.host_port import join_host_port, split_host_port
 from raftkv.raft.quorum import quorum_size
 from raftkv.raft.types import ConfState
 from raftkv.server.errors import ConfigError
@@ -506,7 +507,7 @@ def parse_address(field_name: str, text: str) -> str:
             raise ConfigError(field_name, f"{text!r} must be host:port, http://host:port or https://host:port")
         address = after_scheme
     address = address.removesuffix("/")
-    host, _, port = address.rpartition(":")
+    host, port = split_host_port(address, keep_brackets=True)
     if not host or not has_port(address):
         raise ConfigError(field_name, f"{text!r} must be host:port with a port from 1 to 65535")
     return f"{_parse_host(field_name, text, host)}:{int(port)}"
@@ -532,13 +533,13 @@ def check_https(config: NodeConfig, field_name: str, text: str, certificate: str
 
 def has_port(address: str) -> bool:
     """Return whether `address` ends with a valid port. Addresses from other nodes can lack a port."""
-    port = _PORT.fullmatch(address.rpartition(":")[2])
+    port = _PORT.fullmatch(split_host_port(address)[1])
     return port is not None and 1 <= int(port[0]) <= 65535
 
 
 def is_wildcard(address: str) -> bool:
     """Return whether `address` stands for all addresses of a machine."""
-    return address_of(address).rpartition(":")[0] in ("0.0.0.0", "[::]")
+    return split_host_port(address_of(address))[0] in ("0.0.0.0", "::")
 
 
 def founding_conf(initial_cluster: Mapping[str, str], token: str) -> ConfState:
@@ -677,8 +678,7 @@ def _default_advertise_client(config: NodeConfig) -> str:
     )
     if not is_wildcard(listen_address):
         return listen_address
-    host = config.peer_address.rpartition(":")[0]
-    return f"{host}:{listen_address.rpartition(':')[2]}"
+    return join_host_port(split_host_port(config.peer_address)[0], split_host_port(listen_address)[1])
 
 
 def _most_public_address(addresses: str) -> str:

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from raftkv.durations import parse_seconds
 from raftkv.server.errors import ConfigError
-from raftkv.server.settings.retention import parse_duration_s
 from raftkv.user_text import as_utf8  # strips a byte-order mark, and converts UTF-16 to UTF-8
 
 TOKEN_TTL_S_MAX = 31_536_000  # one year
@@ -55,7 +55,7 @@ def load_jwt_settings(text: str) -> JwtSettings | None:
 def _parse_ttl_s(text: str | None) -> float:
     if text is None:
         return 0.0
-    seconds = parse_duration_s(text)
+    seconds = parse_seconds(text, as_in_go=True)
     if seconds is None or not 1 <= seconds <= TOKEN_TTL_S_MAX:
         raise ConfigError(_SETTING_NAME, f"ttl {text!r} must be a duration such as 10m, from one second to one year")
     return seconds

@@ -17,6 +17,7 @@ import re
 from collections import deque
 from typing import Final, Literal, NamedTuple
 
+from raftkv.durations import parse_seconds
 from raftkv.server.errors import ConfigError
 
 Mode = Literal["periodic", "revision"]
@@ -27,8 +28,6 @@ SAMPLES_PER_PERIOD: Final = 10
 REVISION_MODE_INTERVAL_S: Final = 300.0
 """The time between compactions in "revision" mode."""
 _SETTING_NAME = "auto_compaction_retention"
-_SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": HOUR_S}
-_DURATION_PART = re.compile(r"(\d+(?:\.\d*)?|\.\d+)(ns|us|µs|ms|s|m|h)")  # a number and its unit
 _PERIOD_MIN_S: Final = 1.0
 _REVISIONS_MAX: Final = 1 << 62
 
@@ -59,19 +58,12 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
         raise ConfigError(
             _SETTING_NAME, f"{text!r} must be a number of revisions when auto_compaction_mode is revision"
         )
-    seconds = parse_duration_s(text)
+    seconds = parse_seconds(text, as_in_go=True)
     if seconds is None:
         raise ConfigError(_SETTING_NAME, f"{text!r} must be a duration such as 30m or 1h30m, or a number of hours")
     if 0 < seconds < _PERIOD_MIN_S:
         raise ConfigError(_SETTING_NAME, f"{text!r} must be 0 or at least {_PERIOD_MIN_S:g}s")
     return Retention(mode, seconds)
-
-
-def parse_duration_s(text: str) -> float | None:
-    """Convert a Go-style duration such as 1h30m to seconds. Return None if `text` is not a duration."""
-    if not re.fullmatch(f"(?:{_DURATION_PART.pattern})+", text):
-        return None
-    return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in _DURATION_PART.findall(text))
 
 
 class _Sample(NamedTuple):
