@@ -25,7 +25,6 @@ from raftkv.server.tasks import Spawn
 RETRY_PAUSES_S = (0.0, 0.005, 0.01, 0.0)
 """The pause after each connection attempt that ends in a reset. A reset usually means that the listening socket has
 just closed, so the first retry is immediate. The last pause is 0 because no attempt follows it."""
-"""A probe opens at most this many connections, one after another."""
 PROBE_MAX_S = 0.1
 """A probe gives up after this time, leaving failure detection to the election timeout."""
 STREAM_POLL_S = 0.001
