@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -25,9 +26,8 @@ from raftkv.replica.replica import Replica
 from raftkv.sim.disk import SimLog, SimState
 from raftkv.sim.history import SimOperation
 from raftkv.sim.node import SimNode
-from raftkv.sim.run import SeedFailed, run_seed
-
-Patch = Callable[[pytest.MonkeyPatch], None]
+from raftkv.sim.run import run_seed
+from tests.support.mutants import Patch, find_by_seed, named
 
 
 def own_write_counts_before_it_is_done(patch: pytest.MonkeyPatch) -> None:
@@ -234,57 +234,43 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, 
     patch.setitem(core._HANDLERS, kind, handler)
 
 
-MUTANTS: list[Patch] = [
-    own_write_counts_before_it_is_done,
-    acknowledges_before_the_disk,
-    holds_nothing_back,
-    commits_entries_of_earlier_terms,
-    votes_for_any_log,
-    forgets_its_vote_in_a_crash,
-    reads_without_asking_a_quorum,
-    takes_what_was_sent_again_as_new,
-    proposes_anew_while_the_first_may_still_come,
-    proposes_anew_what_a_snapshot_hides,
-    does_not_send_again_on_a_new_stream,
-    calls_what_was_sent_failed,
-    cuts_the_log_behind_a_state_that_is_not_durable,
-    votes_of_any_store_count,
-    acknowledgements_of_any_store_count,
-    any_majority_forms_a_cluster,
-    a_copy_passes_for_the_original,
-    a_promotion_does_not_wait_for_the_store,
-    a_late_snapshot_sets_the_log_back,
-]
-RARE: list[Patch] = [
-    reads_before_its_term_has_committed,
-    proposes_in_another_term_than_it_was_sent_in,
-    believes_an_append_without_looking_where_it_joins,
-]
+# Each mutant, and the first seed that finds it.
+MUTANTS = {
+    own_write_counts_before_it_is_done: 6,
+    acknowledges_before_the_disk: 0,
+    holds_nothing_back: 0,
+    commits_entries_of_earlier_terms: 1,
+    votes_for_any_log: 15,
+    forgets_its_vote_in_a_crash: 0,
+    reads_without_asking_a_quorum: 77,
+    takes_what_was_sent_again_as_new: 0,
+    proposes_anew_while_the_first_may_still_come: 0,
+    proposes_anew_what_a_snapshot_hides: 2,
+    does_not_send_again_on_a_new_stream: 17,
+    calls_what_was_sent_failed: 4,
+    cuts_the_log_behind_a_state_that_is_not_durable: 2,
+    votes_of_any_store_count: 15,
+    acknowledgements_of_any_store_count: 7,
+    any_majority_forms_a_cluster: 94,
+    a_copy_passes_for_the_original: 15,
+    a_promotion_does_not_wait_for_the_store: 26,
+    a_late_snapshot_sets_the_log_back: 2,
+}
+RARE = {
+    reads_before_its_term_has_committed: 91,
+    proposes_in_another_term_than_it_was_sent_in: 41,
+    believes_an_append_without_looking_where_it_joins: 32,
+}
 """The mutants that only many seeds find."""
 
 
-def named(mutant: Patch) -> str:
-    return mutant.__name__
-
-
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
-def test_some_seed_finds_it(mutant: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(mutant, monkeypatch, 150)
+def test_some_seed_finds_it(mutant: Patch) -> None:
+    find_by_seed(mutant, partial(run_seed, ticks=150), MUTANTS[mutant], 150)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", RARE, ids=named)
-def test_some_seed_finds_even_this(mutant: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(mutant, monkeypatch, 1500)
-
-
-def find(mutant: Patch, monkeypatch: pytest.MonkeyPatch, seeds_max: int) -> None:
-    mutant(monkeypatch)
-    for seed in range(seeds_max):
-        try:
-            run_seed(seed, ticks=150)
-        except SeedFailed as found:
-            print(f"seed {seed}: {str(found).splitlines()[0]}")
-            return
-    pytest.fail(f"{mutant.__name__}: {seeds_max} seeds noticed nothing")
+def test_some_seed_finds_even_this(mutant: Patch) -> None:
+    find_by_seed(mutant, partial(run_seed, ticks=150), RARE[mutant], 1500)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -15,12 +15,11 @@ from raftkv.sim.clients import _Client
 from raftkv.sim.coordination import CoordinationModel
 from raftkv.sim.history import InvariantViolation
 from raftkv.sim.lease_host import SimLeaseHost
-from raftkv.sim.run import SeedFailed, run_seed
+from raftkv.sim.run import run_seed
 from raftkv.state import txn
 from raftkv.state.leases import Leases
 from raftkv.state.sessions import SessionAnswers, Sessions
-
-Patch = Callable[[pytest.MonkeyPatch], None]
+from tests.support.mutants import Patch, find_by_seed, named
 
 
 def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
@@ -124,58 +123,41 @@ def whoever_stands_in_the_queue_believes_it_holds(patch: pytest.MonkeyPatch) -> 
     patch.setattr(_Client, "_wait_for_lock", wait)
 
 
-MUTANTS: list[Patch] = [
-    repeated_calls_are_done_again,
-    answers_are_forgotten_in_a_restart,
-    an_ended_session_goes_on,
-    renewals_are_not_remembered,
-    a_new_leader_gives_leases_less_than_their_time,
-    leases_that_are_gone_are_renewed,
-    nothing_expires,
-    guards_are_not_looked_at,
-    whoever_stands_in_the_queue_believes_it_holds,
-]
-RARE: list[Patch] = [
-    renewals_are_told_without_a_round,
-    a_checkpoint_outlives_a_renewal,
-    expiry_counts_in_any_term,
-]
+# Each mutant, and the first seed that finds it.
+MUTANTS = {
+    repeated_calls_are_done_again: 0,
+    answers_are_forgotten_in_a_restart: 0,
+    an_ended_session_goes_on: 6,
+    renewals_are_not_remembered: 12,
+    a_new_leader_gives_leases_less_than_their_time: 18,
+    leases_that_are_gone_are_renewed: 1,
+    nothing_expires: 0,
+    guards_are_not_looked_at: 20,
+    whoever_stands_in_the_queue_believes_it_holds: 0,
+}
+RARE = {
+    renewals_are_told_without_a_round: 196,
+    a_checkpoint_outlives_a_renewal: 1,
+    expiry_counts_in_any_term: 3,
+}
 """The mutants that only long runs find."""
-FIRST_SEED = {renewals_are_told_without_a_round: 196}
-"""Where the search starts, if the seeds before take minutes and find nothing."""
-
-
-def named(mutant: Patch) -> str:
-    return mutant.__name__
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
-def test_some_seed_finds_it(mutant: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(mutant, monkeypatch, 60, ticks=300)
+def test_some_seed_finds_it(mutant: Patch) -> None:
+    find(mutant, MUTANTS[mutant], 60, ticks=300)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", RARE, ids=named)
-def test_some_seed_finds_even_this(mutant: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    find(mutant, monkeypatch, 300, ticks=1000, nodes=3)
+def test_some_seed_finds_even_this(mutant: Patch) -> None:
+    find(mutant, RARE[mutant], 500, ticks=1000, nodes=3)
 
 
-def find(mutant: Patch, monkeypatch: pytest.MonkeyPatch, seeds_max: int, **run: int) -> None:
-    mutant(monkeypatch)
-    found = first_failure(range(first := FIRST_SEED.get(mutant, 0), first + seeds_max), **run)
-    assert found is not None, f"{mutant.__name__}: {seeds_max} seeds noticed nothing"
-    print(str(found).splitlines()[0])
+def find(mutant: Patch, known: int, seeds_max: int, **run: int) -> None:
+    _, found = find_by_seed(mutant, partial(run_seed, coordination=True, **run), known, seeds_max)
     assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
     broken = found.__cause__
     assert isinstance(broken, InvariantViolation), found
     assert broken.rule in (mutant.__doc__ or "").split(), found
-
-
-def first_failure(seeds: range, *, ticks: int, nodes: int = 0) -> SeedFailed | None:
-    for seed in seeds:
-        try:
-            run_seed(seed, ticks=ticks, nodes=nodes, coordination=True)
-        except SeedFailed as found:
-            return found
-    return None

@@ -18,7 +18,7 @@ from raftkv.replica.admission.gate import Gate
 from raftkv.replica.admission.history import History
 from raftkv.sim.operator import node
 from raftkv.sim.operator.run import run_operator_seed
-from raftkv.sim.run import SeedFailed
+from tests.support.mutants import find_by_seed, named
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "120"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
@@ -121,7 +121,7 @@ def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(recovery, "is_on_record", lambda survivor, conf: True)
 
 
-# The search begins at a seed that is known to find the mutant. It goes on if a change has made that another run.
+# Each mutant, and a seed that finds it.
 MUTANTS = {
     histories_mix: 21,
     backups_are_not_told_apart: 36,
@@ -141,19 +141,8 @@ MUTANTS = {
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_a_seed_finds_the_mutant(mutant, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        mutant(patch)
-        seed, failure = first_failure(range(MUTANTS[mutant], MUTANTS[mutant] + 3000))
-    assert failure.startswith(("InvariantViolation", "AssertionError")), failure
+@pytest.mark.parametrize("mutant", MUTANTS, ids=named)
+def test_a_seed_finds_the_mutant(mutant) -> None:
+    seed, failure = find_by_seed(mutant, run_operator_seed, MUTANTS[mutant], 3000)
+    assert str(failure).startswith(("InvariantViolation", "AssertionError")), failure
     run_operator_seed(seed)  # the failure is the mutant's
-
-
-def first_failure(seeds: range) -> tuple[int, str]:
-    for seed in seeds:
-        try:
-            run_operator_seed(seed)
-        except SeedFailed as failure:
-            return seed, str(failure)
-    return 0, "the mutant survives"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.util
-import os
 import re
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from click.testing import CliRunner
 from raftkv import cli
 from raftkv.cli.common.options import Settings, client_command, client_options, output_option, resolve_output_format
 from raftkv.cli.common.tls import PARAMETERS, resolve_tls_settings
+from tests.support.commands import environment, run_raftkv
 
 HEAVY = (
     "grpc",
@@ -31,17 +31,7 @@ HEAVY = (
 
 
 def command(*arguments: str, cwd: Path | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-    return subprocess.run(
-        [sys.executable, "-m", "raftkv", *arguments],
-        capture_output=True,
-        text=True,
-        env={**environment, **variables},
-        stdin=subprocess.DEVNULL,
-        timeout=30,
-        check=False,
-        cwd=cwd,
-    )
+    return run_raftkv(*arguments, env=environment(**variables), cwd=cwd)
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["put", "--help"], ["cluster", "--help"], ["nosuch"]])

@@ -6,7 +6,9 @@ No lease runs out by itself: `LeasingNode.expire` ends one as the cluster does, 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import grpc
@@ -14,7 +16,7 @@ import pytest
 
 from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, watch_pb2
 from raftkv.client import AsyncClient
-from tests.unit.client.conftest import FakeCluster, FakeNode, Refused
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Refused
 
 MakeClient = Callable[..., AsyncClient]
 NO_LEASE = Refused(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
@@ -214,3 +216,26 @@ async def started() -> LeasingNode:
     node.cluster.nodes = [node]
     await node.start()
     return node
+
+
+@contextmanager
+def node_in_thread() -> Iterator[LeasingNode]:
+    """A node in a thread of its own."""
+    ready = threading.Event()
+    found: list[tuple[LeasingNode, Callable[[], object]]] = []
+
+    async def serve() -> None:
+        node, stop, loop = await started(), asyncio.Event(), asyncio.get_running_loop()
+        found.append((node, lambda: loop.call_soon_threadsafe(stop.set)))
+        ready.set()
+        await stop.wait()
+        await node.stop()
+
+    thread = threading.Thread(target=lambda: asyncio.run(serve()))
+    thread.start()
+    assert ready.wait(10)
+    node, stop = found[0]
+    yield node
+    stop()
+    thread.join(10)
+    assert not thread.is_alive()

@@ -9,7 +9,7 @@ import grpc
 
 from raftkv._pb import kv_pb2, session_pb2, state_pb2
 from raftkv.client.calls.session import WINDOW
-from tests.unit.client.conftest import FakeCluster, FakeNode
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode
 
 Rule = Callable[[session_pb2.SessionRequest], session_pb2.SessionError | str | None]
 

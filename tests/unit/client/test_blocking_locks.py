@@ -6,7 +6,6 @@ import asyncio
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -28,30 +27,14 @@ from raftkv.client import (
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.recipes.blocking import LeaderTask
-from tests.unit.client.leasing import Clock, LeasingNode, started
+from tests.support.waiting import until
+from tests.unit.client.leasing import Clock, LeasingNode, node_in_thread
 
 
 @pytest.fixture
 def node() -> Iterator[LeasingNode]:
-    """A node in a thread of its own."""
-    ready = threading.Event()
-    found: list[tuple[LeasingNode, Callable[[], object]]] = []
-
-    async def serve() -> None:
-        node, stop, loop = await started(), asyncio.Event(), asyncio.get_running_loop()
-        found.append((node, lambda: loop.call_soon_threadsafe(stop.set)))
-        ready.set()
-        await stop.wait()
-        await node.stop()
-
-    thread = threading.Thread(target=lambda: asyncio.run(serve()))
-    thread.start()
-    assert ready.wait(10)
-    node, stop = found[0]
-    yield node
-    stop()
-    thread.join(10)
-    assert not thread.is_alive()
+    with node_in_thread() as node:
+        yield node
 
 
 @pytest.fixture
@@ -186,15 +169,13 @@ def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, node: 
         leading = threads.submit(tasks[0].run)
         assert working.wait(30)
         waiting = threads.submit(tasks[1].run)
-        while node.count("Lock") == 0:
-            time.sleep(0.005)
+        until(lambda: node.count("Lock") > 0)
         for task in tasks:
             task.stop()
             assert task.stopped
         assert waiting.result(30) is None
         assert tasks[2].run() is None, "it was stopped before it began"
-        while len(node.cluster.keys(b"boss/")) > 1:  # the candidate leaves the queue in the background
-            time.sleep(0.005)
+        until(lambda: len(node.cluster.keys(b"boss/")) <= 1)  # the candidate leaves the queue in the background
         finish.set()
         assert leading.result(30) == "done"
     assert not node.cluster.leases
@@ -215,8 +196,7 @@ def test_a_candidate_can_give_up_while_it_joins_the_queue(
     candidate = client.election("boss").campaign("me")
     with ThreadPoolExecutor() as threads:
         standing = threads.submit(candidate.acquire)
-        while node.count("LeaseGrant") == 0:
-            time.sleep(0.005)
+        until(lambda: node.count("LeaseGrant") > 0)
         node.script = None
         threads.submit(give_up, candidate)
         with pytest.raises(NotLeading, match="it was revoked"):

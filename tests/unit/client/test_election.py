@@ -4,30 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
 import pytest
 
 from raftkv._pb import kv_pb2
 from raftkv.client import AsyncClient, Leadership, LockState, NotLeading
-from tests.unit.client.leasing import Clock, LeasingNode, MakeClient, started
-
-
-@pytest.fixture
-async def node() -> AsyncIterator[LeasingNode]:
-    node = await started()
-    yield node
-    await node.stop()
-
-
-@pytest.fixture
-def client(node: LeasingNode, make_client: MakeClient) -> AsyncClient:
-    return make_client(node, timeout=3)
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    return Clock(monkeypatch)
+from tests.unit.client.leasing import Clock, LeasingNode
 
 
 async def look(leadership: Leadership) -> None:

@@ -6,7 +6,6 @@ import gc
 import os
 import signal
 import threading
-import time
 import timeit
 from collections.abc import Callable, Iterator
 from types import FrameType
@@ -16,8 +15,8 @@ import pytest
 from raftkv.client import Client, Event, KeyValue, LockState
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.recipes.blocking import Registry
-from tests.unit.client.leasing import LeasingNode
-from tests.unit.client.test_blocking_locks import client, node  # noqa: F401 - fixtures
+from tests.support.waiting import until
+from tests.unit.client.leasing import LeasingNode, node_in_thread
 
 MOMENTS = 25
 
@@ -42,10 +41,16 @@ def patient_revocations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.coordination.lease.REVOKE_TIMEOUT_S", 60.0)
 
 
-def until(condition: Callable[[], bool]) -> None:
-    """Wait for what another thread does; pytest's own limit ends what never comes."""
-    while not condition():
-        time.sleep(0.005)
+@pytest.fixture
+def node() -> Iterator[LeasingNode]:
+    with node_in_thread() as node:
+        yield node
+
+
+@pytest.fixture
+def client(node: LeasingNode) -> Iterator[Client]:
+    with Client(node.endpoint) as client:
+        yield client
 
 
 def interrupt_when(condition: Callable[[], bool]) -> None:
@@ -53,12 +58,12 @@ def interrupt_when(condition: Callable[[], bool]) -> None:
     os.kill(os.getpid(), signal.SIGALRM)
 
 
-def hold(client: Client) -> None:  # noqa: F811
+def hold(client: Client) -> None:
     with client.lock("x", ttl=60):
         pass
 
 
-def acquire_and_release(client: Client) -> None:  # noqa: F811
+def acquire_and_release(client: Client) -> None:
     lock = client.lock("x", ttl=60).acquire()
     try:
         assert lock.held
@@ -66,17 +71,17 @@ def acquire_and_release(client: Client) -> None:  # noqa: F811
         lock.release()
 
 
-def lead(client: Client) -> None:  # noqa: F811
+def lead(client: Client) -> None:
     with client.election("x", ttl=60).campaign("me"):
         pass
 
 
-def keep_lease(client: Client) -> None:  # noqa: F811
+def keep_lease(client: Client) -> None:
     with client.lease(60):
         pass
 
 
-def register(client: Client) -> None:  # noqa: F811
+def register(client: Client) -> None:
     with Registry(client).register("billing", "10.0.0.7:8080", ttl=60):
         pass
 
@@ -86,8 +91,8 @@ def register(client: Client) -> None:  # noqa: F811
 @pytest.mark.parametrize("work", [hold, acquire_and_release, lead, keep_lease, register])
 def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work: Callable[[Client], None],
-    client: Client,  # noqa: F811
-    node: LeasingNode,  # noqa: F811
+    client: Client,
+    node: LeasingNode,
 ) -> None:
     work(client)  # connects, which takes longer than all the rest
     duration_s = min(timeit.repeat(lambda: work(client), number=1, repeat=3))
@@ -104,7 +109,7 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work(client)
 
 
-def test_an_interrupted_waiter_leaves_the_queue(client: Client, node: LeasingNode) -> None:  # noqa: F811
+def test_an_interrupted_waiter_leaves_the_queue(client: Client, node: LeasingNode) -> None:
     with client.lock("x") as lock:
         waiter = client.lock("x")
         interrupting = threading.Thread(target=interrupt_when, args=(lambda: node.count("Lock") > 0,))
@@ -128,7 +133,7 @@ def test_a_result_that_the_thread_did_not_get_is_undone() -> None:
     until(lambda: undone == ["held"])
 
 
-def test_a_block_that_was_left_without_its_exit_is_released(client: Client, node: LeasingNode) -> None:  # noqa: F811
+def test_a_block_that_was_left_without_its_exit_is_released(client: Client, node: LeasingNode) -> None:
     lock = client.lock("x", ttl=60)
     lock.__enter__()
     del lock
@@ -136,7 +141,7 @@ def test_a_block_that_was_left_without_its_exit_is_released(client: Client, node
     until(lambda: not node.cluster.leases)
 
 
-def test_an_event_that_the_thread_did_not_get_is_read_again(client: Client) -> None:  # noqa: F811
+def test_an_event_that_the_thread_did_not_get_is_read_again(client: Client) -> None:
     watch = client.watch("k")
     event = Event("put", KeyValue(b"k", b"v", create_revision=7, mod_revision=7, version=1))
     watch._wrapped._put_back(event)

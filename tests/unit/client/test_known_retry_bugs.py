@@ -6,7 +6,7 @@ A mutant is the SDK's own code with the bug added. It must fail the check for th
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import pytest
 
@@ -16,7 +16,8 @@ from raftkv.client.calls.faults import Fault
 from raftkv.client.calls.limiter import PendingCall
 from raftkv.client.calls.pipeline import Pipeline
 from raftkv.client.connections.endpoint import Endpoint
-from tests.unit.client.conftest import FakeCluster
+from tests.support.mutants import mutation_tests
+from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_nodes import Rule, nodes_of, puts_only, refusal, with_sessions
 
 MakeClient = Callable[..., AsyncClient]
@@ -143,7 +144,6 @@ def forgets_that_an_attempt_may_have_been_done(patch: pytest.MonkeyPatch) -> Non
     patch.setattr(Pipeline, "_requeue_unanswered", take_back)
 
 
-Check = Callable[[FakeCluster, MakeClient], Awaitable[None]]
 CHECKS = [
     repeated_writes_are_done_once,
     an_ended_session_is_not_followed_by_the_same_write_under_another,
@@ -155,22 +155,6 @@ MUTANTS = [
     (goes_on_under_a_new_session, an_ended_session_is_not_followed_by_the_same_write_under_another),
     (forgets_that_an_attempt_may_have_been_done, what_was_perhaps_done_is_not_called_undone),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-async def test_sound(check: Check, cluster: FakeCluster, make_client: MakeClient) -> None:
-    await check(cluster, make_client)
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-async def test_mutant_is_found(
-    mutant: Callable[[pytest.MonkeyPatch], None],
-    check: Check,
-    cluster: FakeCluster,
-    make_client: MakeClient,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    mutant(monkeypatch)
-    with pytest.raises((AssertionError, pytest.fail.Exception, RaftkvError)) as raised:
-        await check(cluster, make_client)
-    assert not isinstance(raised.value.__cause__, TypeError | AttributeError), "the mutant itself is broken"
+test_sound, test_mutant_is_found = mutation_tests(
+    CHECKS, MUTANTS, fixtures=["cluster", "make_client"], failures=(AssertionError, pytest.fail.Exception, RaftkvError)
+)

@@ -15,7 +15,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from tests.unit.client.conftest import Tools
+from tests.support.waiting import eventually
 from tests.unit.client.leasing import Clock, LeasingCluster, LeasingNode, MakeClient
 
 
@@ -101,7 +101,7 @@ async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(lear
 
 
 async def test_streams_leave_a_node_that_has_no_leader(
-    make_client: MakeClient, tools: type[Tools], monkeypatch: pytest.MonkeyPatch
+    make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower of etcd that is cut off from the others refuses streams, and its health service does not say why."""
     cluster = LeasingCluster()
@@ -114,12 +114,12 @@ async def test_streams_leave_a_node_that_has_no_leader(
     client = make_client(leader, follower)
     clock = Clock(monkeypatch)
     await client.put("k", "v")
-    await tools.until(lambda: all(each.member_id for each in client._context.pool.endpoints))
+    await eventually(lambda: all(each.member_id for each in client._context.pool.endpoints))
     lease = await client.lease(9)
     clock.advance(4)
-    await tools.until(lambda: lease.remaining() > 8)
+    await eventually(lambda: lease.remaining() > 8)
     async with asyncio.timeout(10), client.watch("k") as watch:
-        await tools.until(lambda: leader.watches == 1)
+        await eventually(lambda: leader.watches == 1)
         assert watch.endpoint == leader.endpoint
     await client.close()
     for node in (leader, follower):

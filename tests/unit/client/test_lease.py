@@ -4,30 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
 
 import pytest
 
 from raftkv.client import AsyncClient, LeaseLost, LeaseNotFound, LeaseState, OutcomeUnknown
-from tests.unit.client.conftest import Tools
-from tests.unit.client.leasing import Clock, LeasingNode, MakeClient, started
-
-
-@pytest.fixture
-async def node() -> AsyncIterator[LeasingNode]:
-    node = await started()
-    yield node
-    await node.stop()
-
-
-@pytest.fixture
-def client(node: LeasingNode, make_client: MakeClient) -> AsyncClient:
-    return make_client(node, timeout=3)
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    return Clock(monkeypatch)
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.leasing import Clock, LeasingNode
 
 
 @pytest.mark.parametrize("keep_alive", [True, False])
@@ -50,13 +33,11 @@ async def test_the_end_of_a_lease_is_reported_with_and_without_keepalive(
     assert lease.why_lost == "no renewal was confirmed within 9 s"
 
 
-async def test_a_lease_without_keepalive_is_never_renewed(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_a_lease_without_keepalive_is_never_renewed(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
     alone = await client.lease(9, keep_alive=False)
     async with client.lease(9) as kept:
         clock.advance(4)
-        await tools.until(lambda: kept.remaining() > 8)
+        await eventually(lambda: kept.remaining() > 8)
         clock.advance(4)
         assert kept.state is LeaseState.HELD
         assert alone.state is LeaseState.AT_RISK
@@ -89,27 +70,25 @@ async def test_a_callback_that_raises_does_not_harm_the_client(
     assert "for a lost lease, lock or leadership failed" in caplog.text
 
 
-async def test_a_lease_is_revoked_once_even_if_it_is_abandoned_twice(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
-) -> None:
+async def test_a_lease_is_revoked_once_even_if_it_is_abandoned_twice(client: AsyncClient, node: LeasingNode) -> None:
     lease = await client.lease(9)
     lease.abandon()
     lease.abandon()
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
     await client.close()
     assert node.count("LeaseRevoke") == 1
 
 
 async def test_a_short_lease_is_checked_as_soon_as_its_renewal_should_be_confirmed(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     """A sixth of this ttl is less than the longest sleep between two checks."""
     node.renewing.clear()
     lease = await client.lease(1.2)
     keepalive = client._context.pool.shared_objects["keepalive"]
-    await tools.until(lambda: keepalive._next_wake_at == pytest.approx(clock.moment + 0.4))
+    await eventually(lambda: keepalive._next_wake_at == pytest.approx(clock.moment + 0.4))
     clock.advance(0.4)
-    await tools.until(lambda: keepalive._next_wake_at > clock.moment + 0.1)  # the renewal is sent
+    await eventually(lambda: keepalive._next_wake_at > clock.moment + 0.1)  # the renewal is sent
     assert keepalive._next_wake_at == pytest.approx(clock.moment + 0.2)
     node.renewing.set()
     await lease.revoke()
@@ -131,57 +110,51 @@ async def test_a_grant_and_a_revocation_keep_to_their_time_limits(
     assert node.count("LeaseGrant") <= 4
 
 
-async def test_a_lease_is_kept_alive_by_its_id(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_a_lease_is_kept_alive_by_its_id(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
     granted = await client.grant_lease(9)
     async with client.keep_alive(granted.id) as lease:
         assert lease.state is LeaseState.HELD
         clock.advance(4)
-        await tools.until(lambda: lease.remaining() > 8)
+        await eventually(lambda: lease.remaining() > 8)
     assert node.cluster.leases == {}
     with pytest.raises(LeaseNotFound):
         await client.keep_alive(granted.id)
 
 
 async def test_a_lease_survives_if_every_confirmation_arrives_after_its_timeout(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     lease = await client.lease(60)
     node.renewing.clear()
     clock.advance(20)
-    await tools.until(lambda: node.count("KeepAlive") == 1)
+    await eventually(lambda: node.count("KeepAlive") == 1)
     for renewal_count in (2, 3):
         sent_at = clock.moment
         late_response, node.renewing = node.renewing, asyncio.Event()
         clock.advance(20)
-        await tools.until(lambda count=renewal_count: node.count("KeepAlive") == count)
+        await eventually(lambda count=renewal_count: node.count("KeepAlive") == count)
         late_response.set()
-        await tools.until(lambda moment=sent_at: lease.confirmed >= moment)
+        await eventually(lambda moment=sent_at: lease.confirmed >= moment)
         assert lease.confirmed == sent_at, "a late response must not confirm the newer renewal"
     assert lease.state is LeaseState.HELD
 
 
-async def test_a_stream_that_never_responds_is_closed(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_a_stream_that_never_responds_is_closed(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
     lease = await client.lease(0.6)
     node.renewing.clear()
     (endpoint,) = client._context.pool.endpoints
     other_streams = set(endpoint.open_streams)
     clock.advance(0.21)
-    await tools.until(lambda: node.count("KeepAlive") >= 1)
+    await eventually(lambda: node.count("KeepAlive") >= 1)
     silent_streams = endpoint.open_streams - other_streams
     assert silent_streams
     clock.advance(0.11)
-    await tools.until(lambda: not silent_streams & endpoint.open_streams)
+    await eventually(lambda: not silent_streams & endpoint.open_streams)
     clock.advance(0.3)
-    await tools.until(lease.lost.is_set)
+    await eventually(lease.lost.is_set)
 
 
-async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(
-    node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(node: LeasingNode, clock: Clock) -> None:
     followers = [LeasingNode(node.cluster, member_id) for member_id in (2, 3)]
     node.cluster.nodes += followers
     async with contextlib.AsyncExitStack() as stack:
@@ -192,13 +165,13 @@ async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(
         client = await stack.enter_async_context(AsyncClient([each.endpoint for each in node.cluster.nodes]))
         await client.put("a", "")
         pool = client._context.pool
-        await tools.until(lambda: all(each.is_ready() and each.member_id for each in pool.endpoints))
+        await eventually(lambda: all(each.is_ready() and each.member_id for each in pool.endpoints))
         for endpoint in pool.endpoints:  # a stream goes to a follower only if that follower has responded recently
             pool.router.mark_alive(endpoint)
         pool.router.clear_route_cache()
         lease = await client.lease(60)
         clock.advance(20)
-        await tools.until(lambda: any(follower.count("KeepAlive") for follower in followers))
+        await eventually(lambda: any(follower.count("KeepAlive") for follower in followers))
         clock.advance(11)
-        await tools.until(lambda: lease.confirmed == clock.moment)
+        await eventually(lambda: lease.confirmed == clock.moment)
         assert node.count("KeepAlive") == sum(follower.count("KeepAlive") for follower in followers) == 1

@@ -22,27 +22,11 @@ from raftkv.client import (
     LockTimeout,
     OutcomeUnknown,
 )
-from tests.unit.client.conftest import Tools
-from tests.unit.client.leasing import Clock, LeasingNode, MakeClient, started
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.leasing import Clock, LeasingNode, MakeClient
 
 SHORT_S = 0.3  # a ttl after a third of which keys are watched; with a clock that stands still, no lease runs out
-
-
-@pytest.fixture
-async def node() -> AsyncIterator[LeasingNode]:
-    node = await started()
-    yield node
-    await node.stop()
-
-
-@pytest.fixture
-def client(node: LeasingNode, make_client: MakeClient) -> AsyncClient:
-    return make_client(node, timeout=3)
-
-
-@pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    return Clock(monkeypatch)
 
 
 def delete(node: LeasingNode, key: bytes) -> None:
@@ -58,24 +42,24 @@ async def happens(lock: Lock) -> None:
 
 
 async def test_a_lock_is_at_risk_after_half_its_ttl_and_held_again_after_a_renewal(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     node.renewing.clear()
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(4.4)
     assert lock.state is LockState.HELD
-    await tools.until(lambda: node.count("KeepAlive") == 1)
+    await eventually(lambda: node.count("KeepAlive") == 1)
     clock.advance(0.2)
     assert lock.state is LockState.AT_RISK
     lock.check()
     node.renewing.set()
-    await tools.until(lambda: lock.state is LockState.HELD)
+    await eventually(lambda: lock.state is LockState.HELD)
     assert lock.remaining() > 4
     assert not lock.lost.is_set()
 
 
 async def test_a_lock_is_lost_at_its_deadline_and_stays_lost(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(9 * 0.99 - 0.46)
@@ -178,14 +162,14 @@ async def test_a_deleted_key_is_noticed_while_no_node_answers_reads(
     client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
 ) -> None:
     lock = await client.lock("x", ttl=SHORT_S).acquire()
-    await tools.until(lambda: node.watches == 1)
+    await eventually(lambda: node.watches == 1)
     node.script = tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
     delete(node, lock.key)
     await happens(lock)
 
 
 async def test_the_key_is_watched_again_after_no_node_answered(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     asked = asyncio.Event()
 
@@ -200,47 +184,45 @@ async def test_the_key_is_watched_again_after_no_node_answered(
     async with asyncio.timeout(10):
         await asked.wait()
     before = client.stats().failures
-    await tools.until(lambda: client.stats().failures > before)
+    await eventually(lambda: client.stats().failures > before)
     node.cluster.compacted = 0
     node.script = None
-    await tools.until(lambda: node.watches == 1)
+    await eventually(lambda: node.watches == 1)
     assert not lock.lost.is_set()
     delete(node, lock.key)
     await happens(lock)
 
 
 async def test_after_a_compaction_the_key_is_read_once_and_watched_from_there(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     lock = await client.lock("x", ttl=SHORT_S).acquire()
     await client.put("k", "1")
     node.cluster.compacted = node.cluster.revision + 1
-    await tools.until(lambda: node.watches == 1 and node.count("Watch") == 2)
+    await eventually(lambda: node.watches == 1 and node.count("Watch") == 2)
     assert node.count("Txn") == 2
     delete(node, lock.key)
     await happens(lock)
 
 
-async def test_the_lease_of_a_lost_lock_is_not_kept_alive(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_the_lease_of_a_lost_lock_is_not_kept_alive(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
     lock = await client.lock("x", ttl=SHORT_S).acquire()
     delete(node, lock.key)
     await happens(lock)
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
     await lock.acquire()
     assert len(node.cluster.leases) == 1
 
 
 async def test_acquiring_a_lost_lock_again_revokes_its_old_lease(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(9)
     async with asyncio.timeout(10):
         await lock.acquire()  # the old lease has not run out at the cluster yet
     lock.check()
-    await tools.until(lambda: len(node.cluster.leases) == 1)
+    await eventually(lambda: len(node.cluster.leases) == 1)
 
 
 async def test_a_cancellation_from_elsewhere_takes_precedence_over_the_loss(client: AsyncClient, clock: Clock) -> None:
@@ -259,7 +241,7 @@ async def test_a_cancellation_from_elsewhere_takes_precedence_over_the_loss(clie
         await task
 
 
-async def test_a_lost_lock_says_why(client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]) -> None:
+async def test_a_lost_lock_says_why(client: AsyncClient, node: LeasingNode, clock: Clock) -> None:
     async def lose(how: Callable[[Lock], object], why: str, ttl: float) -> None:
         lock = await client.lock("x", ttl=ttl).acquire()
         how(lock)
@@ -277,14 +259,14 @@ async def test_a_lost_lock_says_why(client: AsyncClient, node: LeasingNode, cloc
 
 
 async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     node.renewing.clear()
     lock = await client.lock("x", ttl=9).acquire()
     clock.advance(4)
-    await tools.until(lambda: node.count("KeepAlive") == 1)
+    await eventually(lambda: node.count("KeepAlive") == 1)
     clock.advance(2)
-    await tools.until(lambda: client._context.pool.shared_objects["keepalive"].failure != "")
+    await eventually(lambda: client._context.pool.shared_objects["keepalive"].failure != "")
     clock.advance(4)
     with pytest.raises(LockLost, match=f"no renewal was confirmed within 9 s: {node.endpoint} did not answer"):
         lock.check()
@@ -295,14 +277,14 @@ async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
 
 @pytest.mark.parametrize("serves_locks", [True, False])
 async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reached(
-    serves_locks: bool, client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    serves_locks: bool, client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     node.serves_locks = serves_locks
     await client.lock("x", ttl=60).acquire()
     waiter = asyncio.create_task(client.lock("x", ttl=9).acquire())
-    await tools.until(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
+    await eventually(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
     await node.stop()
-    await tools.until(lambda: not client._context.pool.endpoints[0].is_ready())
+    await eventually(lambda: not client._context.pool.endpoints[0].is_ready())
     clock.advance(10)
     with pytest.raises(LockLost):
         async with asyncio.timeout(10):
@@ -311,12 +293,12 @@ async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reach
 
 @pytest.mark.parametrize("serves_locks", [True, False])
 async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(
-    serves_locks: bool, client: AsyncClient, node: LeasingNode, tools: type[Tools]
+    serves_locks: bool, client: AsyncClient, node: LeasingNode
 ) -> None:
     node.serves_locks = serves_locks
     holder = await client.lock("x").acquire()
     waiter = asyncio.create_task(client.lock("x").acquire())
-    await tools.until(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
+    await eventually(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
     await holder.release()
     async with asyncio.timeout(10):
         lock = await waiter
@@ -324,9 +306,7 @@ async def test_a_waiter_gets_the_lock_when_the_holder_releases_it(
     lock.check()
 
 
-async def test_a_try_takes_a_free_lock_and_never_joins_the_queue(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
-) -> None:
+async def test_a_try_takes_a_free_lock_and_never_joins_the_queue(client: AsyncClient, node: LeasingNode) -> None:
     async with client.lock("x", timeout=0) as lock:
         seen: list[bytes] = []
 
@@ -337,22 +317,20 @@ async def test_a_try_takes_a_free_lock_and_never_joins_the_queue(
         for attempt in (client.lock("x", timeout=0).acquire(), client.lock("x").acquire(timeout=0)):
             with pytest.raises(LockTimeout, match="x is not free"):
                 await attempt
-        await tools.until(lambda: len(node.cluster.leases) == 1)
+        await eventually(lambda: len(node.cluster.leases) == 1)
         assert set(seen) == {lock.key}
     assert node.cluster.keys(b"x/") == []
     assert node.cluster.leases == {}
 
 
-async def test_a_try_whose_answer_was_lost_still_holds_the_lock(
-    client: AsyncClient, node: LeasingNode, tools: type[Tools]
-) -> None:
+async def test_a_try_whose_answer_was_lost_still_holds_the_lock(client: AsyncClient, node: LeasingNode) -> None:
     lost = False
 
     async def lose(name: str, request: Any, context: Any) -> None:
         nonlocal lost
         if name == "Txn" and not lost:
             lost = True
-            await tools.until(lambda: node.cluster.leases != {})
+            await eventually(lambda: node.cluster.leases != {})
             node.cluster.txn(request)
             await context.abort(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out")
 
@@ -385,7 +363,7 @@ async def test_a_waiter_says_that_the_lock_is_taken_only_if_the_cluster_still_an
             await client.lock("x", timeout=1.1).acquire()
     async with client.lock("y"):
         waiter = asyncio.create_task(client.lock("y", timeout=1.5).acquire())
-        await tools.until(lambda: node.count("Lock") == 2)
+        await eventually(lambda: node.count("Lock") == 2)
         node.script = tools.holding(asyncio.Event(), "Txn")
         with pytest.raises(DeadlineExceeded, match="the cluster is not responding") as caught:
             await waiter
@@ -427,13 +405,13 @@ async def test_a_release_that_is_cancelled_is_completed_in_the_background(
 ) -> None:
     node.script = tools.holding(never := asyncio.Event(), "LeaseRevoke")
     task = asyncio.create_task(leaving(client))
-    await tools.until(lambda: node.count("LeaseRevoke") == 1)
+    await eventually(lambda: node.count("LeaseRevoke") == 1)
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
     assert not never.is_set()
     node.script = None
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
 
 
 @pytest.mark.parametrize("error", [ZeroDivisionError, KeyboardInterrupt, SystemExit])
@@ -460,7 +438,7 @@ async def test_a_generator_that_is_closed_in_its_block_does_not_wait_for_the_rel
     async with asyncio.timeout(2):
         await holding.aclose()  # type: ignore[attr-defined]
     node.script = None
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
 
 
 async def test_a_release_that_timed_out_is_retried_in_the_background(
@@ -471,28 +449,26 @@ async def test_a_release_that_timed_out_is_retried_in_the_background(
     with pytest.raises(OutcomeUnknown):
         await lock.release(timeout=1)
     node.script = None
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
 
 
-async def test_no_task_is_left_after_a_release(client: AsyncClient, tools: type[Tools]) -> None:
+async def test_no_task_is_left_after_a_release(client: AsyncClient) -> None:
     def minding() -> int:
         return sum("raftkv-client lock" in task.get_name() for task in asyncio.all_tasks())
 
     for ttl in (3600, 3, 3600, 3):
         async with client.lock("x", ttl=ttl):
             if ttl == 3:  # the key is watched only after a third of the ttl
-                await tools.until(lambda: minding() == 1)
+                await eventually(lambda: minding() == 1)
             else:
                 assert minding() == 0
-        await tools.until(lambda: minding() == 0)
+        await eventually(lambda: minding() == 0)
 
 
 # --- handing it over --------------------------------------------------------------------------------------------------
 
 
-async def test_another_client_carries_on_with_a_lock(
-    make_client: MakeClient, node: LeasingNode, clock: Clock, tools: type[Tools]
-) -> None:
+async def test_another_client_carries_on_with_a_lock(make_client: MakeClient, node: LeasingNode, clock: Clock) -> None:
     giver, receiver = make_client(node, namespace="app/"), make_client(node)
     lock = await giver.lock("a b/:x", ttl=9, lock_delay=20).acquire()
     fence, key, lost = lock.fence, lock.key, lock.lost
@@ -505,16 +481,16 @@ async def test_another_client_carries_on_with_a_lock(
         assert adopted.guard().key == key
         assert 8 < adopted.remaining() < 9
         clock.advance(4)
-        await tools.until(lambda: adopted.remaining() > 8)
+        await eventually(lambda: adopted.remaining() > 8)
         with pytest.raises(LockTimeout):
             await receiver.lock("app/a b/:x", timeout=0).acquire()
-    await tools.until(lambda: node.cluster.leases == {})
+    await eventually(lambda: node.cluster.leases == {})
     with pytest.raises(LockLost, match="its lease expired or was revoked"):
         await receiver.adopt_lock(token).acquire()
 
 
 async def test_an_adoption_can_be_repeated_after_the_cluster_did_not_answer(
-    make_client: MakeClient, node: LeasingNode, tools: type[Tools]
+    make_client: MakeClient, node: LeasingNode
 ) -> None:
     token = (await make_client(node).lock("x").acquire()).hand_over()
     client = make_client(node, timeout=0.3)
@@ -547,10 +523,10 @@ async def test_closing_a_client_gives_back_what_it_holds_and_waits_for(
     await client.lease(60)
     others = await other.lock("y").acquire()
     waiters = [asyncio.create_task(client.lock("y", ttl=60).acquire()) for _ in range(2)]
-    await tools.until(lambda: node.count("Lock") == 2)
+    await eventually(lambda: node.count("Lock") == 2)
     joining = asyncio.create_task(client.lock("z", ttl=60).acquire())
     node.script = tools.holding(asked := asyncio.Event(), "LeaseGrant")
-    await tools.until(lambda: node.count("LeaseGrant") == 6)
+    await eventually(lambda: node.count("LeaseGrant") == 6)
     asyncio.get_running_loop().call_soon(asked.set)
     await client.close()
     assert list(node.cluster.leases) == [int(others.key.removeprefix(b"y/"), 16)]
@@ -566,7 +542,7 @@ async def test_a_lock_cannot_be_acquired_while_the_client_is_being_closed(
     await client.lock("x").acquire()
     node.script = tools.holding(release := asyncio.Event(), "LeaseRevoke")
     closing = asyncio.create_task(client.close())
-    await tools.until(lambda: node.count("LeaseRevoke") == 1)
+    await eventually(lambda: node.count("LeaseRevoke") == 1)
     with pytest.raises(Closed):
         await client.lock("y").acquire()
     release.set()
@@ -578,14 +554,14 @@ async def test_a_lock_cannot_be_acquired_while_the_client_is_being_closed(
 
 
 async def test_a_lock_delay_extends_the_lease_but_not_a_release(
-    client: AsyncClient, node: LeasingNode, clock: Clock, tools: type[Tools]
+    client: AsyncClient, node: LeasingNode, clock: Clock
 ) -> None:
     lock = client.lock("x", ttl=9, lock_delay=20)
     async with lock:
         assert list(node.cluster.leases.values()) == [29_000]
         assert lock.remaining() < 9
         clock.advance(4)
-        await tools.until(lambda: lock.remaining() > 8)
+        await eventually(lambda: lock.remaining() > 8)
         clock.advance(4)  # a renewal, too, extends it by the ttl without the delay
         assert lock.state is LockState.HELD
         clock.advance(0.6)

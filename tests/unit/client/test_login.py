@@ -13,7 +13,8 @@ from raftkv.client import AsyncClient, Closed, ConfigError, DeadlineExceeded, Ou
 from raftkv.client.auth import Auth
 from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.quotas import Quotas
-from tests.unit.client.conftest import FakeNode
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FakeNode
 from tests.unit.client.session_nodes import nodes_of, puts_only, refusal, with_sessions
 from tests.unit.client.twins import check_twins
 
@@ -119,12 +120,12 @@ async def test_a_node_that_refuses_every_token_is_not_flooded_with_logins(cluste
     assert logins.count < 15
 
 
-async def test_a_login_outlives_impatient_callers(make_client, logins, tools):
+async def test_a_login_outlives_impatient_callers(make_client, logins):
     logins.answers.clear()
     client = make_client(**USER)
     with pytest.raises(DeadlineExceeded):
         await client.connect(timeout=0.01)
-    await tools.until(lambda: client.state.current.value == "connected")
+    await eventually(lambda: client.state.current.value == "connected")
     for call in (client.put("k", "", timeout=0.05), client.range("k", prefix=True, timeout=0.05)):
         with pytest.raises(DeadlineExceeded, match="login"):
             await call
@@ -133,11 +134,11 @@ async def test_a_login_outlives_impatient_callers(make_client, logins, tools):
     assert logins.count == 1
 
 
-async def test_close_ends_the_calls_that_wait_for_a_login(make_client, logins, tools):
+async def test_close_ends_the_calls_that_wait_for_a_login(make_client, logins):
     logins.answers.clear()
     client = make_client(**USER)
     calls = asyncio.gather(client.put("k", ""), client.range("k", prefix=True), return_exceptions=True)
-    await tools.until(lambda: logins.count and client.state.current.value == "connected")
+    await eventually(lambda: logins.count and client.state.current.value == "connected")
     await client.close()
     assert [type(error) for error in await calls] == [Closed, Closed]
 

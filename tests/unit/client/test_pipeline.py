@@ -18,7 +18,8 @@ from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, PROBE_TIMEOUT_S, SILEN
 from raftkv.client.calls.session import WINDOW, ServerSession
 from raftkv.client.calls.session_stream import ChannelStream, DirectStream
 from raftkv.client.connections.monitor import ABANDON_AFTER_S
-from tests.unit.client.conftest import FakeCluster, FakeNode, Proxy, Tools
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
 from tests.unit.client.session_nodes import SessionNode, Table, nodes_of, puts_only, refusal, with_sessions
 
 MakeClient = Callable[..., AsyncClient]
@@ -107,7 +108,7 @@ async def test_a_request_that_grpc_refuses_is_refused_alone(
 
 
 async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     for node in nodes_of(cluster):
         await node.stop()
@@ -117,14 +118,14 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
     await client.put("a", "1")
     at = client._context.pool.shared_objects["pipeline"]
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
-    await tools.until(lambda: at._largest_call is not None)
+    await eventually(lambda: at._largest_call is not None)
     given_up.cancel()
     await asyncio.gather(client.put("large", bytes(900_000)), client.put("small", "1"))
     assert sorted(table.executed) == [b"a", b"large", b"small"]
 
 
 async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_next(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools], monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All sessions are full, and no call is in flight whose answer would wake the sender."""
     monkeypatch.setattr(sessions, "WINDOW", 1)
@@ -134,7 +135,7 @@ async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_n
         node.rule = once
     client = make_client()
     first = asyncio.create_task(client.put("first", "1", timeout=3))
-    await tools.until(lambda: client.stats().retries > 0)
+    await eventually(lambda: client.stats().retries > 0)
     following = asyncio.create_task(client.put("next", "1", timeout=20))
     with pytest.raises(DeadlineExceeded):
         await first
@@ -143,7 +144,7 @@ async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_n
 
 
 async def test_a_cancelled_call_that_was_not_sent_is_never_sent(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
@@ -157,19 +158,19 @@ async def test_a_cancelled_call_that_was_not_sent_is_never_sent(
     for node in nodes_of(cluster):
         node.rule = once
     sent = asyncio.create_task(client.put("told", "1"))
-    await tools.until(lambda: b"told" in table.executed)
+    await eventually(lambda: b"told" in table.executed)
     sent.cancel()
-    await tools.until(lambda: any(node.cancelled for node in nodes_of(cluster)))
+    await eventually(lambda: any(node.cancelled for node in nodes_of(cluster)))
 
 
 async def test_the_session_is_ended_with_the_client(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("a", "1")
     assert table.answers
     # After it has told the node, `close` cuts the stream. A busy node might not have read the message by then.
-    client._context.pool.disconnect_callbacks.append(lambda: tools.until(lambda: not table.answers))
+    client._context.pool.disconnect_callbacks.append(lambda: eventually(lambda: not table.answers))
     await client.close()
     assert not table.answers
 
@@ -179,7 +180,6 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     table: Table,
     make_client: MakeClient,
     make_proxy: Callable[[FakeNode], Awaitable[Proxy]],
-    tools: type[Tools],
 ) -> None:
     leader, *followers = nodes_of(cluster)
     proxy = await make_proxy(leader)
@@ -190,7 +190,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     while at._endpoint is not pool.router.leader():
         await client.put("before", "1")
 
-    proxy.freeze()
+    proxy.set(is_cut=True)
     for node in followers:
         node.rule = lambda request: "mute"  # they hold requests until there is a leader
         node.set_serving(False)
@@ -199,7 +199,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     def asked_for_it(node: SessionNode) -> bool:
         return any(b"meanwhile" in request.payload for request in node.requests)
 
-    await tools.until(lambda: any(map(asked_for_it, followers)))
+    await eventually(lambda: any(map(asked_for_it, followers)))
     mine, other = sorted(followers, key=asked_for_it, reverse=True)
     asked = len(mine.requests)
     await asyncio.sleep(3 * ABANDON_AFTER_S)
@@ -215,7 +215,7 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
 
 
 async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     """The old leader is alive and accepts writes, but cannot commit any of them."""
     client = make_client()
@@ -228,7 +228,7 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
     assert at._endpoint.address == old.endpoint
     old.rule = lambda request: "mute"
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
-    await tools.until(lambda: any(b"meanwhile" in request.payload for request in old.requests))
+    await eventually(lambda: any(b"meanwhile" in request.payload for request in old.requests))
     cluster.elect(2)
     async with asyncio.timeout(10):
         await waiting
@@ -236,7 +236,7 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
 
 
 async def test_a_node_that_is_only_slow_keeps_the_stream(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools], monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pipeline, "PROBE_TIMEOUT_S", 10.0)  # enough for a node on a busy machine
     client = make_client()
@@ -256,7 +256,7 @@ async def test_a_node_that_is_only_slow_keeps_the_stream(
 
 
 async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools], monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then the read raises CancelledError, although `stream.cancelled()` is False."""
     client = make_client()
@@ -267,7 +267,7 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
         monkeypatch.setattr(type(stream._call), "cancelled", lambda call: False)
     for endpoint in client._context.pool.endpoints:
         endpoint.cancel_streams()
-    await tools.until(lambda: at._stream is not stream)
+    await eventually(lambda: at._stream is not stream)
     await client.put("b", "1")
     assert table.executed == [b"a", b"b"]
 
@@ -307,8 +307,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
         """The member that everything goes to, once it is one for a while."""
         while True:
             before, start = asked(), puts
-            while puts < start + 50:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.01)
+            await eventually(lambda start=start: puts >= start + 50)
             members = [number + 1 for number, (a, b) in enumerate(zip(before, asked(), strict=True)) if b > a]
             if len(members) == 1:
                 return members[0]

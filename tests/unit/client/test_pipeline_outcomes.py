@@ -18,7 +18,8 @@ from raftkv.client import (
     Timeout,
     Unavailable,
 )
-from tests.unit.client.conftest import FakeCluster, FakeNode, Tools
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode
 from tests.unit.client.session_nodes import Table, nodes_of, puts_only, refusal, with_sessions
 
 MakeClient = Callable[..., AsyncClient]
@@ -173,7 +174,7 @@ async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
 
 @pytest.mark.parametrize("silent_about", ["OPEN", "PUT"])
 async def test_only_calls_that_were_never_sent_become_unary_calls(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools], silent_about: str
+    cluster: FakeCluster, table: Table, make_client: MakeClient, silent_about: str
 ) -> None:
     """A mixed cluster, whose only node with the stream dies at one request or the other."""
     first, *others = nodes_of(cluster)
@@ -186,9 +187,9 @@ async def test_only_calls_that_were_never_sent_become_unary_calls(
     client = make_client()
     await client.get("k", serializable=True)
     router = client._context.pool.router
-    await tools.until(lambda: getattr(router.leader(), "address", "") == first.endpoint)
+    await eventually(lambda: getattr(router.leader(), "address", "") == first.endpoint)
     writing = asyncio.create_task(client.put("k", "v", timeout=4))
-    await tools.until(lambda: any(request.method == silent for request in first.requests))
+    await eventually(lambda: any(request.method == silent for request in first.requests))
     await first.stop()
     if silent_about == "OPEN":
         await writing
@@ -220,13 +221,13 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
 
 @pytest.mark.parametrize("executed", ["no", "unknown"])
 async def test_a_client_that_is_closed_ends_calls_between_two_attempts_and_says_what_is_known(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools], executed: str
+    cluster: FakeCluster, table: Table, make_client: MakeClient, executed: str
 ) -> None:
     for node in nodes_of(cluster):
         node.rule = puts_only(refusal("TIMEOUT", 14, executed, retry_after_ms=60_000), 1)
     client = make_client()
     writing = asyncio.create_task(client.put("k", "v", timeout=None))
-    await tools.until(lambda: client.stats().retries > 0)
+    await eventually(lambda: client.stats().retries > 0)
     await client.close()
     with pytest.raises(Closed) as caught:
         async with asyncio.timeout(20):
@@ -265,14 +266,14 @@ async def test_a_broken_stream_ends_the_last_attempt(
 
 
 async def test_a_client_that_is_closed_ends_the_last_attempt_with_closed(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client(retry=Retry(attempts_max=1))
     await client.put("a", "1")
     for node in nodes_of(cluster):
         node.rule = puts_only("mute", 1)
     writing = asyncio.create_task(client.put("b", "1"))
-    await tools.until(lambda: table.executed == [b"a", b"b"])
+    await eventually(lambda: table.executed == [b"a", b"b"])
     await client.close()
     with pytest.raises(Closed) as caught:
         await writing

@@ -10,7 +10,8 @@ import pytest
 from raftkv._pb import session_pb2
 from raftkv.client import AsyncClient, Timeout
 from raftkv.client.errors import Closed, DeadlineExceeded, FutureRevision, Unavailable
-from tests.unit.client.conftest import FakeCluster, Tools
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FakeCluster
 from tests.unit.client.session_nodes import Table, nodes_of, refusal, with_sessions
 
 MakeClient = Callable[..., AsyncClient]
@@ -42,12 +43,12 @@ async def test_concurrent_reads_leave_in_one_message_and_open_no_session(
 
 
 async def test_serializable_reads_share_a_stream_to_a_follower(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("k", "v")
     router = client._context.pool.router
-    await tools.until(lambda: all(map(router._is_proven, client._context.pool.endpoints)))
+    await eventually(lambda: all(map(router._is_proven, client._context.pool.endpoints)))
     found = await asyncio.gather(*(client.get("k", serializable=True) for _ in range(50)))
     assert {item.text for item in found if item} == {"v"}
     leader, *followers = nodes_of(cluster)
@@ -66,13 +67,13 @@ async def test_reads_of_ranges_and_long_keys_are_calls_of_their_own(
 
 
 async def test_a_read_does_not_wait_for_writes_without_a_session(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     for node in nodes_of(cluster):
         node.rule = lambda request: "mute" if request.method == session_pb2.SESSION_METHOD_OPEN else None
     client = make_client()
     writing = asyncio.create_task(client.put("k", "v"))
-    await tools.until(lambda: any(node.requests for node in nodes_of(cluster)))
+    await eventually(lambda: any(node.requests for node in nodes_of(cluster)))
     assert await client.get("k") is None
     assert not writing.done()
     writing.cancel()
@@ -95,7 +96,7 @@ async def test_a_read_is_sent_again_when_its_stream_breaks(
 
 
 async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, tools: type[Tools]
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
     client = make_client()
     await client.put("k", "v")
@@ -114,7 +115,7 @@ async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
         await client.get("k", timeout=Timeout(total=0.3))
     count = len(reads_of(cluster))
     reading = asyncio.create_task(client.get("k"))
-    await tools.until(lambda: len(reads_of(cluster)) > count)
+    await eventually(lambda: len(reads_of(cluster)) > count)
     await client.close()
     with pytest.raises(Closed) as closed:
         await reading

@@ -19,7 +19,7 @@ from raftkv.client.calls.session_stream import (
     open_session_stream,
 )
 from raftkv.client.connections.addresses import is_proxied
-from tests.unit.client.conftest import FakeCluster, FakeNode, Proxy, Tools
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
 from tests.unit.client.session_nodes import Table, nodes_of, with_sessions
 
 MakeClient = Callable[..., AsyncClient]
@@ -174,7 +174,7 @@ async def test_a_node_at_the_end_of_a_slow_line_is_given_time(
     proxy = await make_proxy(nodes_of(cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")
-    proxy.delay_s = delay_s
+    proxy.set(delay_s=delay_s)
     for number in range(3):
         await client.put(f"k{number}", "v")
     assert table.executed == [b"a", b"k0", b"k1", b"k2"]

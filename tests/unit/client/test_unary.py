@@ -30,6 +30,7 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.connections import monitor
+from tests.support.waiting import eventually
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 NOT_DONE = ("raftkv-executed", "no")
@@ -41,7 +42,7 @@ async def settled(client, tools):
     pool = client._context.pool
     pool.ensure_open()
     router = pool.router
-    await tools.until(
+    await eventually(
         lambda: (
             router.leader_id
             and all(c.member_id and c.alive_generation == router.generation for c in pool.endpoints if c.is_ready())
@@ -103,7 +104,7 @@ async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, m
     assert cluster.nodes[0].count("Put") == 1  # to the leader, see docs/build/client.md
     cluster.elect(2)
     await client.get("k")
-    await tools.until(lambda: client._context.pool.router.leader_id == 2)
+    await eventually(lambda: client._context.pool.router.leader_id == 2)
     await client.get("k")
     assert cluster.nodes[1].count("Range") == 1
 
@@ -115,7 +116,7 @@ async def test_one_endpoint_gets_everything(cluster, make_client):
     assert await client.get("none") is None
 
 
-async def test_a_node_of_another_cluster_is_not_used(cluster, make_client, tools, caplog):
+async def test_a_node_of_another_cluster_is_not_used(cluster, make_client, caplog):
     client = make_client(cluster.nodes[0], cluster.nodes[1])
     original = cluster.nodes[1].fill
 
@@ -126,7 +127,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster, make_client, tools
     cluster.nodes[1].fill = foreign
     await client.connect()
     pool = client._context.pool
-    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
+    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
     for _ in range(5):
         await client.put("k", "v")
     used = [node.count("Put") for node in cluster.nodes[:2]]
@@ -154,11 +155,11 @@ async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(
     first = asyncio.Event()  # our cluster has answered first
     foreign.script = tools.holding(first, "Status")
     pool.ensure_open()
-    await tools.until(lambda: pool.cluster_id)
+    await eventually(lambda: pool.cluster_id)
     move_to_another_cluster(foreign, term=50)
     first.set()
-    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
-    await tools.until(lambda: pool.router.leader_id)
+    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
+    await eventually(lambda: pool.router.leader_id)
     assert [each.status.cluster_id for each in await client.cluster.status()] == [7, 99]
     assert (pool.router.term, pool.router.leader_id) == (2, 1)
     assert pool.router.leader().address == ours.endpoint
@@ -171,18 +172,18 @@ async def test_the_term_of_a_node_is_forgotten_if_it_proves_to_be_of_another_clu
     client = make_client(ours, foreign)
     pool = client._context.pool
     pool.ensure_open()
-    await tools.until(
+    await eventually(
         lambda: pool.router.leader_id == 1 and all(pool.router._is_proven(each) for each in pool.endpoints)
     )
     await client.put("k", "v")  # to the node that does not lead
     assert pool.router.term == 50
     foreign.script = None
     pool.find_leader()
-    await tools.until(lambda: (pool.router.term, pool.router.leader_id) == (2, 1))
+    await eventually(lambda: (pool.router.term, pool.router.leader_id) == (2, 1))
     assert pool.router.leader().address == ours.endpoint
 
 
-async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(cluster, make_client, tools, caplog):
+async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(cluster, make_client, caplog):
     # This node was started with a wrong list of members, and answers first.
     stray, *others = cluster.nodes
     original = stray.fill
@@ -193,7 +194,7 @@ async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(clust
 
     async def not_first(name, request, context):
         if name == "Status":
-            await tools.until(lambda: any(c.cluster_id == 99 for c in pool.endpoints))
+            await eventually(lambda: any(c.cluster_id == 99 for c in pool.endpoints))
 
     stray.fill, stray.knows_leader = fill, False
     for node in others:
@@ -201,7 +202,7 @@ async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(clust
     client = make_client(*cluster.nodes)
     pool = client._context.pool
     pool.ensure_open()
-    await tools.until(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
+    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
     assert [c.address for c in pool.endpoints if c.is_in_other_cluster] == [stray.endpoint]
     await client.put("k", "v")
     assert stray.count("Put") == 0
@@ -242,7 +243,7 @@ async def test_a_server_that_dies_under_a_write_leaves_its_outcome_unknown(clust
     for node in cluster.nodes:
         node.script = tools.holding(held, "Put")
     writing = asyncio.create_task(client.put("k", "v"))
-    await tools.until(lambda: any(node.count("Put") for node in cluster.nodes))
+    await eventually(lambda: any(node.count("Put") for node in cluster.nodes))
     victim = next(node for node in cluster.nodes if node.count("Put"))
     await victim.stop()
     with pytest.raises(OutcomeUnknown) as caught:
@@ -261,7 +262,7 @@ async def test_a_server_that_dies_under_a_read_is_not_noticed(cluster, make_clie
     await client.put("k", "v")
     cluster.nodes[0].script = tools.holding(asyncio.Event(), "Range")
     reads = [asyncio.create_task(client.get("k", timeout=Timeout(total=5, attempt=None))) for _ in range(20)]
-    await tools.until(lambda: cluster.nodes[0].count("Range") == 20)
+    await eventually(lambda: cluster.nodes[0].count("Range") == 20)
     await cluster.nodes[0].stop()
     assert all(item.text == "v" for item in await asyncio.gather(*reads))
 
@@ -272,7 +273,7 @@ async def test_reads_leave_a_frozen_leader(cluster, make_client, make_proxy, too
     client = make_client(proxy, cluster.nodes[1], cluster.nodes[2])
     await settled(client, tools)
     await client.put("k", "v")
-    proxy.freeze()
+    proxy.set(is_cut=True)
     assert (await client.get("k")).text == "v"
     # Later calls avoid the node at once, without an attempt that times out.
     retries = client.stats().retries
@@ -284,14 +285,14 @@ async def test_reads_leave_a_frozen_leader(cluster, make_client, make_proxy, too
     # The leader may only now get the first read, so the reads of the others are counted.
     followers = cluster.nodes[1:]
     before = [node.count("Range") for node in followers]
-    proxy.thaw()
+    proxy.set(is_cut=False)
     pool = client._context.pool
-    await tools.until(lambda: not any(c.suspect for c in pool.endpoints))
+    await eventually(lambda: not any(c.suspect for c in pool.endpoints))
     await client.get("k")
     assert [node.count("Range") for node in followers] == before
 
 
-async def test_a_socket_that_accepts_and_never_answers_is_never_used(cluster, make_client, tools):
+async def test_a_socket_that_accepts_and_never_answers_is_never_used(cluster, make_client):
     with socket.create_server(("127.0.0.1", 0)) as mute:
         client = make_client(f"127.0.0.1:{mute.getsockname()[1]}", cluster.nodes[0], cluster.nodes[1])
         await client.put("k", "v")
@@ -439,7 +440,7 @@ async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_clien
     writer = next(node for node in cluster.nodes if node.count("Put"))
     pool = client._context.pool
     writer.set_serving(False)
-    await tools.until(
+    await eventually(
         lambda: any(c.health.name == "NOT_SERVING" and pool.router.has_other_proven_node(c) for c in pool.endpoints)
     )
     for _ in range(5):
@@ -448,7 +449,7 @@ async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_clien
     # If no node can serve, one is asked all the same, because it holds requests until there is a leader.
     for node in cluster.nodes:
         node.set_serving(False)
-    await tools.until(lambda: all(c.health.name == "NOT_SERVING" for c in pool.endpoints))
+    await eventually(lambda: all(c.health.name == "NOT_SERVING" for c in pool.endpoints))
     await client.put("k", "v")
 
 
@@ -474,13 +475,13 @@ async def test_repeated_breaks_open_the_breaker_and_a_new_connection_closes_it(c
     held = asyncio.Event()
     cluster.nodes[0].script = tools.holding(held, "Put")
     writes = [asyncio.create_task(client.put("k", "v")) for _ in range(4)]
-    await tools.until(lambda: cluster.nodes[0].count("Put") == 4)
+    await eventually(lambda: cluster.nodes[0].count("Put") == 4)
     changes = []
     client._context.pool.on_state_change(changes.append)
-    proxy.cut()
+    proxy.reset()
     assert all(isinstance(e, OutcomeUnknown) for e in await asyncio.gather(*writes, return_exceptions=True))
     assert client.stats().breakers_opened == 1
-    await tools.until(lambda: changes)  # a call may fail just before its connection is known to be broken
+    await eventually(lambda: changes)  # a call may fail just before its connection is known to be broken
     held.set()
     started = time.monotonic()
     await client.put("k", "v")
@@ -489,7 +490,7 @@ async def test_repeated_breaks_open_the_breaker_and_a_new_connection_closes_it(c
     assert [event.state for event in events] == [BreakerState.OPEN, BreakerState.HALF_OPEN, BreakerState.CLOSED]
 
 
-async def test_the_state_is_connected_suspended_lost(cluster, make_client, tools):
+async def test_the_state_is_connected_suspended_lost(cluster, make_client):
     states = []
     client = make_client(cluster.nodes[0], lost_after_s=0.2)
     assert client.state.current is ConnectionState.LOST
@@ -497,9 +498,9 @@ async def test_the_state_is_connected_suspended_lost(cluster, make_client, tools
     await client.put("k", "v")
     assert client.state.current is ConnectionState.CONNECTED
     await cluster.nodes[0].stop()
-    await tools.until(lambda: client.state.current is ConnectionState.LOST)
+    await eventually(lambda: client.state.current is ConnectionState.LOST)
     await cluster.nodes[0].start()
-    await tools.until(lambda: client.state.current is ConnectionState.CONNECTED)
+    await eventually(lambda: client.state.current is ConnectionState.CONNECTED)
     assert [state.name for state in states] == ["CONNECTED", "SUSPENDED", "LOST", "CONNECTED"]
     stop()
     await client.close()
@@ -518,7 +519,7 @@ async def test_closing_ends_everything(cluster, make_client, tools):
     for node in cluster.nodes:
         node.script = tools.holding(never, "Put", "Range")
     calls = [asyncio.create_task(client.put("k", "v")), asyncio.create_task(client.get("k"))]
-    await tools.until(lambda: sum(node.count("Put") + node.count("Range") for node in cluster.nodes) == 2)
+    await eventually(lambda: sum(node.count("Put") + node.count("Range") for node in cluster.nodes) == 2)
     await client.close()
     assert [type(e) for e in await asyncio.gather(*calls, return_exceptions=True)] == [Closed, Closed]
     with pytest.raises(Closed):
@@ -551,7 +552,7 @@ async def test_a_call_that_ends_with_its_client_counts_all_attempts(cluster, mak
     node.script = script
     writing = asyncio.create_task(client.put("k", "v"))
     retries = 2 if during == "attempt" else 3
-    await tools.until(lambda: node.count("Put") == 3 and client.stats().retries == retries)
+    await eventually(lambda: node.count("Put") == 3 and client.stats().retries == retries)
     await client.close()
     with pytest.raises(Closed) as caught:
         await writing
@@ -584,7 +585,7 @@ async def test_cancelling_a_call_cancels_it_on_the_server(cluster, make_client, 
 
     cluster.nodes[0].script = script
     call = asyncio.create_task(client.put("k", "v"))
-    await tools.until(lambda: cluster.nodes[0].count("Put") == 1)
+    await eventually(lambda: cluster.nodes[0].count("Put") == 1)
     call.cancel()
     with pytest.raises(asyncio.CancelledError):
         await call
@@ -776,7 +777,7 @@ async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, ma
     writer.freeze()
     stuck = asyncio.create_task(client.put("stuck", "v"))
     pool = client._context.pool
-    await tools.until(lambda: any(c.suspect for c in pool.endpoints), timeout_s=6)  # long before its time is up
+    await eventually(lambda: any(c.suspect for c in pool.endpoints), timeout_s=6)  # long before its time is up
     await client.put("k", "v")
     assert not stuck.done()
     with pytest.raises(OutcomeUnknown):
@@ -814,27 +815,27 @@ async def test_when_no_node_serves_a_read_says_that_there_is_no_leader(cluster, 
     assert caught.value.attempts > 1
 
 
-async def test_no_stream_outlives_its_client_or_its_connection(cluster, make_client, make_proxy, tools):
+async def test_no_stream_outlives_its_client_or_its_connection(cluster, make_client, make_proxy):
     """grpc.aio does not cancel streams that are merely dropped (grpc #43462), so the client must do it."""
     proxy = await make_proxy(cluster.nodes[0])
     client = make_client(proxy)
     await client.put("k", "v")
     node = cluster.nodes[0]
-    await tools.until(lambda: node.watching == 1)
+    await eventually(lambda: node.watching == 1)
     states = []
     client.state.on_change(states.append)
     for breaks in range(1, 6):
-        proxy.cut()
-        await tools.until(lambda breaks=breaks: states.count(ConnectionState.SUSPENDED) == breaks)
+        proxy.reset()
+        await eventually(lambda breaks=breaks: states.count(ConnectionState.SUSPENDED) == breaks)
         await client.put("k", "v")
-    await tools.until(lambda: node.watching == 1)
+    await eventually(lambda: node.watching == 1)
     await client.close()
-    await tools.until(lambda: node.watching == 0)
+    await eventually(lambda: node.watching == 0)
     for _ in range(20):
         short = make_client()
         await short.put("k", "v")
         await short.close()
-    await tools.until(lambda: all(node.watching == 0 for node in cluster.nodes))
+    await eventually(lambda: all(node.watching == 0 for node in cluster.nodes))
 
 
 async def test_a_node_that_says_it_is_stopping_gets_no_more(cluster, make_client, tools):

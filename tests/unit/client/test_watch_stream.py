@@ -14,7 +14,8 @@ import pytest
 from raftkv._pb import common_pb2, watch_pb2
 from raftkv.client import AsyncClient, Compacted, Watch
 from raftkv.client.coordination.watch_stream import QUEUE_BATCHES_MAX
-from tests.unit.client.conftest import FakeCluster, FakeNode, Tools
+from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode
 
 MakeClient = Callable[..., AsyncClient]
 
@@ -108,16 +109,16 @@ async def read(watch: Watch, count: int) -> list[int]:
         return [int((await anext(watch)).value) for _ in range(count)]
 
 
-async def test_equal_watches_share_one_stream(node: WatchedNode, client: AsyncClient, tools: type[Tools]) -> None:
+async def test_equal_watches_share_one_stream(node: WatchedNode, client: AsyncClient) -> None:
     async with client.watch("k") as first, client.watch("k") as second, client.watch("k", prev=True) as other:
-        await tools.until(lambda: node.open == 2)
+        await eventually(lambda: node.open == 2)
         for number in range(5):
             node.write("k", number)
         for watch in (first, second, other):
             assert await read(watch, 5) == [0, 1, 2, 3, 4]
         assert first.endpoint == second.endpoint == node.endpoint
         assert first.revision == second.revision == node.cluster.revision
-    await tools.until(lambda: node.open == 0)
+    await eventually(lambda: node.open == 0)
 
 
 async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
@@ -135,11 +136,11 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
 
 
 async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools]
+    node: WatchedNode, client: AsyncClient
 ) -> None:
     count = 5 * QUEUE_BATCHES_MAX
     async with client.watch("k") as quick, client.watch("k") as slow:
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         for number in range(count):
             node.write("k", number)
             assert await read(quick, 1) == [number]
@@ -148,33 +149,29 @@ async def test_a_watch_that_does_not_read_holds_up_no_other_and_misses_nothing(
         # It has caught up, so it shares a stream again from the next event on.
         node.write("k", count)
         assert await read(quick, 1) == await read(slow, 1) == [count]
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         node.write("k", count + 1)
         assert await read(quick, 1) == await read(slow, 1) == [count + 1]
 
 
-async def test_a_stream_with_one_watch_waits_for_its_reader(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools]
-) -> None:
+async def test_a_stream_with_one_watch_waits_for_its_reader(node: WatchedNode, client: AsyncClient) -> None:
     count = 5 * QUEUE_BATCHES_MAX
     async with client.watch("k") as slow:
         for number in range(count):
             node.write("k", number)
         stream = slow._queue.stream
         assert stream is not None
-        await tools.until(lambda: slow._queue.full)
+        await eventually(lambda: slow._queue.full)
         async with client.watch("k") as quick:  # must not be behind the other
             node.write("k", count)
             assert await read(quick, 1) == [count]
         assert await read(slow, count + 1) == list(range(count + 1))
         assert slow._queue.stream is stream
-    await tools.until(lambda: node.open == 0)
+    await eventually(lambda: node.open == 0)
 
 
 @pytest.mark.parametrize("number", range(3))
-async def test_each_watch_begins_at_its_own_revision(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools], number: int
-) -> None:
+async def test_each_watch_begins_at_its_own_revision(node: WatchedNode, client: AsyncClient, number: int) -> None:
     revisions = [node.write("k", value) for value in range(10)]
     starts = [revisions[4], revisions[-1] + 1, revisions[-1] + 3]
     starts = starts[number:] + starts[:number]
@@ -190,15 +187,13 @@ async def test_each_watch_begins_at_its_own_revision(
         assert await read(last, 10) == list(range(10, 20))
         for watch, start in zip((first, second, third), starts, strict=True):
             assert await read(watch, 20 - expected[start]) == list(range(expected[start], 20))
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
 
 
-async def test_a_watch_that_ends_leaves_the_shared_stream_to_the_others(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools]
-) -> None:
+async def test_a_watch_that_ends_leaves_the_shared_stream_to_the_others(node: WatchedNode, client: AsyncClient) -> None:
     async with client.watch("k") as last:
         async with client.watch("k") as first, client.watch("k") as second:
-            await tools.until(lambda: node.open == 1)
+            await eventually(lambda: node.open == 1)
             waiting = asyncio.ensure_future(anext(second, None))
             first.stop()
             node.write("k", 1)
@@ -211,23 +206,21 @@ async def test_a_watch_that_ends_leaves_the_shared_stream_to_the_others(
             assert await waiting is None
         forgotten = client.watch("k")
         await forgotten.__aenter__()
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         stream = last._queue.stream
         assert stream is not None
         assert len(stream._queues) == 2
         del forgotten
         gc.collect()
-        await tools.until(lambda: len(stream._queues) == 1)
+        await eventually(lambda: len(stream._queues) == 1)
         node.write("k", 2)
         assert await read(last, 2) == [1, 2]
-    await tools.until(lambda: node.open == 0)
+    await eventually(lambda: node.open == 0)
 
 
-async def test_all_watches_continue_after_their_stream_breaks(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools]
-) -> None:
+async def test_all_watches_continue_after_their_stream_breaks(node: WatchedNode, client: AsyncClient) -> None:
     async with client.watch("k") as first, client.watch("k") as second:
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         for number in range(20):
             cut(client)
             node.write("k", number)
@@ -235,12 +228,10 @@ async def test_all_watches_continue_after_their_stream_breaks(
         assert node.open == 1
 
 
-async def test_a_watch_that_needs_no_compacted_history_continues(
-    node: WatchedNode, client: AsyncClient, tools: type[Tools]
-) -> None:
+async def test_a_watch_that_needs_no_compacted_history_continues(node: WatchedNode, client: AsyncClient) -> None:
     begin = node.cluster.revision
     async with client.watch("k") as first, client.watch("k", start_revision=begin + 100) as later:
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         waiting = asyncio.ensure_future(read(later, 1))
         await asyncio.sleep(0)
         cut(client)
@@ -256,9 +247,9 @@ async def test_a_watch_that_needs_no_compacted_history_continues(
         assert await waiting == [1]
 
 
-async def test_closing_the_client_ends_all_watches(node: WatchedNode, client: AsyncClient, tools: type[Tools]) -> None:
+async def test_closing_the_client_ends_all_watches(node: WatchedNode, client: AsyncClient) -> None:
     async with client.watch("k") as first, client.watch("k") as second:
-        await tools.until(lambda: node.open == 1)
+        await eventually(lambda: node.open == 1)
         waiting = [asyncio.ensure_future(anext(watch, None)) for watch in (first, second)]
         await asyncio.sleep(0)
         await client.close()

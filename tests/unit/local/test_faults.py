@@ -15,6 +15,7 @@ from raftkv.chaos.drivers import make_node_fault
 from raftkv.chaos.errors import ChaosError
 from raftkv.local import LocalClusterError
 from raftkv.local.faults.proxy import Conditions, Proxy
+from tests.support import ROOT
 
 NAMES = ("a", "b", "c")
 
@@ -50,7 +51,7 @@ async def test_a_wrong_fault_is_explained(kind: str, target: str, amount: str | 
 
 
 async def test_the_scenarios_of_the_checkout_are_in_the_package_and_can_be_drawn() -> None:
-    assert sorted(path.stem for path in Path(__file__).parents[3].glob("cluster/chaos/*.toml")) == scenario.names()
+    assert sorted(path.stem for path in ROOT.glob("cluster/chaos/*.toml")) == scenario.names()
     chance = random.Random(0)
     for step in (step for name in scenario.names() for step in scenario.load(name).steps):
         target = "a" if step.target == scenario.CLIENTS_TARGET else step.draw_target(NAMES, "a", 0, chance)

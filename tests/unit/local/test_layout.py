@@ -14,8 +14,9 @@ from raftkv.local.layout import (
     read_state_file,
     read_topology,
 )
+from tests.support import ROOT
 
-SHIPPED = Path(__file__).parents[3] / "cluster" / "local.toml"
+SHIPPED = ROOT / "cluster" / "local.toml"
 
 
 def test_the_shipped_topology_is_read() -> None:

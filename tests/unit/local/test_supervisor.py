@@ -10,7 +10,6 @@ import socket
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import pytest
@@ -30,7 +29,9 @@ from raftkv.local.errors import ClusterUnreachable
 from raftkv.local.layout import LOCK_FILE, UPGRADE_LOCK_FILE, Layout, nodes_from_port
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import remove_cluster, take_lock
+from tests.support.commands import wait_gone
 from tests.support.ports import free_row
+from tests.support.waiting import eventually
 
 STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 
@@ -42,13 +43,6 @@ def gone(pid: int) -> bool:
         return True
     # A zombie whose new parent has not reaped it yet runs no more.
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-
-
-def wait_gone(pids: list[int], timeout_s: float = 20.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not all(gone(pid) for pid in pids):
-        assert time.monotonic() < deadline, f"still there: {[pid for pid in pids if not gone(pid)]}"
-        time.sleep(0.02)
 
 
 def pids_of(rows: list[NodeRow]) -> list[int]:
@@ -151,7 +145,7 @@ async def test_a_cancelled_start_leaves_nothing(tmp_path: Path) -> None:
         2, directory=tmp_path / "c", command=(sys.executable, "-c", "import time; time.sleep(60)")
     )
     task = asyncio.create_task(cluster.start())
-    await asyncio.sleep(0.2)
+    await eventually(lambda: sum(node.pid is not None for node in cluster._processes.values()) == 2)
     pids = [cluster.process(name).pid for name in cluster.names]
     task.cancel()
     with pytest.raises(asyncio.CancelledError):

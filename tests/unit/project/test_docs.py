@@ -20,8 +20,8 @@ from raftkv.cli.node import etcd_flags
 from raftkv.replica.admission import standing
 from raftkv.server.health import read_probe
 from raftkv.server.settings.config import NodeConfig
+from tests.support import ROOT
 
-ROOT = Path(__file__).parents[3]
 PAGES = sorted([ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("*/README.md")])
 OPERATING = (ROOT / "docs" / "operate" / "configuration.md").read_text()
 MONITORING = (ROOT / "docs" / "operate" / "monitoring.md").read_text()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from google.protobuf.descriptor import ServiceDescriptor
@@ -23,8 +22,8 @@ from raftkv._pb import (
     state_pb2,
     watch_pb2,
 )
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 PUBLIC = (
     common_pb2,
     kv_pb2,

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT
+
 PAGE = ROOT / "docs" / "internals" / "invariants.md"
 RULE = re.compile(r"\b(?:[ACDHKLRSVWXZ])[0-9]{1,2}\b")
 NAMED = re.compile(r"`([a-z_/]+\.py)::(\w+)`( °)?")

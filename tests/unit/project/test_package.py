@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from tests.support import ROOT
 
-ROOT = Path(__file__).resolve().parents[3]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 HEAVY = ("asyncio", "grpc", "google.protobuf", "plyvel", "plyvel_next", "structlog", "stamina", "rich", "psutil")
 

@@ -422,3 +422,14 @@ class Cluster:
         _, index = leader.raft.propose([data.encode()])
         self.settle()
         return index
+
+
+def recorded(size: int = 3, config: RaftConfig = FAST) -> Cluster:
+    """A cluster led by node 1. All stores are on record, and all nodes know the record."""
+    cluster = Cluster(size, stores=True, config=config)
+    cluster.elect(1)
+    cluster.tick(3)
+    cluster.propose("first")
+    cluster.tick()
+    assert all(len(node.raft.store_records) == size for node in cluster)
+    return cluster

@@ -6,24 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from raftkv.raft.config import RaftConfig
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Role, Store
-from tests.unit.raft.harness import FAST, Cluster, Node
+from tests.unit.raft.harness import FAST, Cluster, Node, recorded
 
 JOIN = ConfChangeKind.JOIN
-
-
-def recorded(size: int = 3, config: RaftConfig = FAST) -> Cluster:
-    """A cluster led by node 1. All stores are on record, and all nodes know the record."""
-    cluster = Cluster(size, stores=True, config=config)
-    cluster.elect(1)
-    cluster.tick(3)
-    cluster.propose("first")
-    cluster.tick()
-    assert all(len(node.raft.store_records) == size for node in cluster)
-    return cluster
 
 
 def stores(node: Node) -> dict[int, int]:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 import pytest
 
-from tests.unit.recipes.store import BACKGROUND, FakeClient, Store
+from tests.unit.recipes.store import FakeClient, Store
 
 
 @pytest.fixture
@@ -18,11 +17,3 @@ async def store() -> Store:
 @pytest.fixture
 def make(store: Store) -> Callable[[], FakeClient]:
     return lambda: FakeClient(store)
-
-
-async def quiet(turns: int = 60) -> None:
-    """Let all tasks run until they wait for something else."""
-    for _ in range(turns):
-        await asyncio.sleep(0)
-    if BACKGROUND:
-        await asyncio.wait(set(BACKGROUND))

@@ -312,3 +312,11 @@ class FakeClient(AsyncClient):
         from raftkv.recipes import ReadWriteLock
 
         return ReadWriteLock(self, to_bytes(name, "name").replace(b".", b""), ttl).write()
+
+
+async def quiet(turns: int = 60) -> None:
+    """Let all tasks run until they wait for something else."""
+    for _ in range(turns):
+        await asyncio.sleep(0)
+    if BACKGROUND:
+        await asyncio.wait(set(BACKGROUND))

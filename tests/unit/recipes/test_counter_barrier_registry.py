@@ -23,8 +23,8 @@ from raftkv.client import (
 )
 from raftkv.client.txn import Branches
 from raftkv.recipes import Barrier, Counter, Instance, LeaderTask, PriorityQueue, Queue, Registry, Semaphore, blocking
-from tests.unit.recipes.conftest import quiet
-from tests.unit.recipes.store import FakeClient, Store
+from tests.support.waiting import eventually
+from tests.unit.recipes.store import FakeClient, Store, quiet
 
 Make = Callable[[], FakeClient]
 KEY = b"services/.registry/billing/1"
@@ -253,8 +253,7 @@ async def test_a_refused_registration_is_reported_and_retried(store: Store, capl
         client.refusing = True
         await store.leases[store.items[KEY].lease].expire()
         async with asyncio.timeout(10):
-            while registration.failure is None:  # noqa: ASYNC110 - there is no event for it
-                await asyncio.sleep(0.005)
+            await eventually(lambda: registration.failure is not None)
             before = client.reads
             assert isinstance(registration.failure, InvalidRequest)
             assert registration.lost.is_set()

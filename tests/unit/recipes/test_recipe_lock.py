@@ -24,8 +24,8 @@ from raftkv.client import (
 )
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore
 from raftkv.recipes.coordination.recipe_lock import RecipeLock
-from tests.unit.recipes.conftest import quiet
-from tests.unit.recipes.store import FakeClient, FakeLease, Store
+from tests.support.waiting import eventually
+from tests.unit.recipes.store import FakeClient, FakeLease, Store, quiet
 
 Make = Callable[[], FakeClient]
 KINDS: dict[str, Callable[[AsyncClient], RecipeLock]] = {
@@ -330,8 +330,7 @@ async def test_a_deleted_key_is_noticed_after_a_time_without_answers(failure: Ra
     client.failure = failure
     before = client.reads
     async with asyncio.timeout(10):
-        while client.reads == before:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.005)
+        await eventually(lambda: client.reads != before)
         client.failure = None
         await client.delete(held.key)
         await held.lost.wait()

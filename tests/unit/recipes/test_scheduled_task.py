@@ -15,8 +15,8 @@ from raftkv.client import ConditionFailed, ConfigError, LockLost
 from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
 from raftkv.recipes.coordination import scheduled_task
 from raftkv.recipes.coordination.timetables import timetable
-from tests.unit.recipes.conftest import quiet
-from tests.unit.recipes.store import FakeClient, Store
+from tests.support.waiting import eventually
+from tests.unit.recipes.store import FakeClient, Store, quiet
 
 Make = Callable[[], FakeClient]
 Work = Callable[[ScheduledRun], Coroutine[Any, Any, object]]
@@ -64,12 +64,6 @@ async def running(client: FakeClient, work: Work, **settings: Any) -> AsyncItera
     await asyncio.wait((task,))
 
 
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.001)
-
-
 class Runs:
     """Work that only writes down its scheduled times, in seconds since midnight."""
 
@@ -86,10 +80,10 @@ async def test_each_time_is_done_once_by_one_of_all(make: Make, clock: Clock) ->
         assert runs.times == []  # times before the first start count as done
         for count in (1, 2):
             await clock.advance(60)
-            await until(lambda: len(runs.times) >= count)  # noqa: B023 - awaited in the loop
+            await eventually(lambda: len(runs.times) >= count)  # noqa: B023 - awaited in the loop
         first.cancel()
         await clock.advance(180)  # of three times, the latest is made up for
-        await until(lambda: len(runs.times) >= 3)
+        await eventually(lambda: len(runs.times) >= 3)
     assert runs.times == [10, 70, 250]
 
 
@@ -97,11 +91,11 @@ async def test_a_schedule_that_is_moved_does_not_run_twice_in_one_period(make: M
     runs = Runs()
     async with running(make(), runs):
         await clock.advance(60)
-        await until(lambda: runs.times)
+        await eventually(lambda: runs.times)
     await clock.advance(10)
     async with running(make(), runs, offset=5):
         await clock.advance(60)
-        await until(lambda: len(runs.times) == 2)
+        await eventually(lambda: len(runs.times) == 2)
     assert runs.times == [60, 125]
 
 
@@ -109,12 +103,12 @@ async def test_a_new_leader_with_a_slower_clock_repeats_nothing(make: Make, cloc
     runs = Runs()
     async with running(make(), runs):
         await clock.advance(60)
-        await until(lambda: runs.times)
+        await eventually(lambda: runs.times)
     clock.now -= timedelta(seconds=30)
     async with running(make(), runs):
         await clock.advance(29)
         await clock.advance(60)
-        await until(lambda: len(runs.times) == 2)
+        await eventually(lambda: len(runs.times) == 2)
     assert runs.times == [60, 120]
 
 
@@ -128,11 +122,11 @@ async def test_work_that_was_interrupted(at_least_once: bool, make: Make, clock:
 
     async with running(make(), endless, at_least_once=at_least_once):
         await clock.advance(60)
-        await until(lambda: started.times)
+        await eventually(lambda: started.times)
     runs = Runs()
     async with running(make(), runs, at_least_once=at_least_once):
         await clock.advance(60 if not at_least_once else 0)
-        await until(lambda: runs.times)
+        await eventually(lambda: runs.times)
     assert started.times == [60]
     assert runs.times == [60 if at_least_once else 120]
 
@@ -148,10 +142,10 @@ async def test_a_failure_is_logged_and_its_time_counts_as_done(
 
     async with running(make(), fail, at_least_once=True):
         await clock.advance(60)
-        await until(lambda: store.items[KEY].version == 2)
+        await eventually(lambda: store.items[KEY].version == 2)
         store.lose = 2  # the same time may be marked again
         await clock.advance(60)
-        await until(lambda: store.items[KEY].version == 5)
+        await eventually(lambda: store.items[KEY].version == 5)
     assert runs.times == [60, 120]
     assert caplog.text.count("the work for 2026-01-01 00:01:00+00:00 failed") == 1
     assert "ZeroDivisionError" in caplog.text
@@ -171,7 +165,7 @@ async def test_writes_of_a_former_leader_are_refused(make: Make, clock: Clock) -
 
     async with running(client, work):
         await clock.advance(60)
-        await until(lambda: refused)
+        await eventually(lambda: refused)
 
 
 async def test_a_key_with_another_value_is_not_overwritten(make: Make, clock: Clock) -> None:
@@ -185,7 +179,7 @@ async def test_a_key_with_another_value_is_not_overwritten(make: Make, clock: Cl
 async def test_a_time_in_the_future_is_reported(make: Make, clock: Clock, caplog: pytest.LogCaptureFixture) -> None:
     await make().put(KEY, (MIDNIGHT + timedelta(days=400)).isoformat())
     async with running(make(), Runs()):
-        await until(lambda: "whose clock was ahead" in caplog.text)
+        await eventually(lambda: "whose clock was ahead" in caplog.text)
 
 
 @pytest.mark.parametrize(

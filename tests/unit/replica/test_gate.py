@@ -31,7 +31,7 @@ from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
-from tests.unit.raft.test_stores import recorded
+from tests.unit.raft.harness import recorded
 
 FORMED = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
 FORMING = ConfState((1, 2, 3), founders=(1, 2))

@@ -5,14 +5,17 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from typing import Any
 
 import grpc
+import grpc.aio
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 from h2.events import DataReceived, Event
 
 from raftkv.rpc.call import Call, CallStatus
-from raftkv.rpc.limits import Limits
+from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import OverloadCheck, Server
 
 SMALL = Limits(call_window_bytes=1 << 16, window_bytes=1 << 16, frame_bytes=1 << 14)
@@ -90,3 +93,44 @@ async def client_of(limits: Limits = SMALL, echo_check: OverloadCheck | None = N
 
 def message(size: int) -> bytes:
     return size.to_bytes(5, "big") + bytes(size)
+
+
+class Wire(asyncio.Transport):
+    """Keeps what the connection writes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.written = bytearray()
+        self.closed = False
+
+    def write(self, data: Any) -> None:
+        assert not self.closed, "written after the end"
+        self.written += data
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return default
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
+
+    def is_closing(self) -> bool:
+        return self.closed
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        self.closed = True
+
+    abort = write_eof = close
+
+
+@asynccontextmanager
+async def connected(address: str, limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[Connection]:
+    connection = await dial(address, 5.0, limits)
+    try:
+        yield connection
+    finally:
+        connection.abort("the test has ended")

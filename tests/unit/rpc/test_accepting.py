@@ -17,7 +17,8 @@ from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.server import Server
 from tests.support.ports import own_port
-from tests.unit.rpc.test_rpc import ECHO, connected, echo
+from tests.support.waiting import eventually
+from tests.unit.rpc.raw_client import ECHO, connected, echo
 
 HEALTH = "/test.Health/Check"
 
@@ -54,8 +55,7 @@ async def test_one_too_many_is_told_so_and_may_ask_for_health() -> None:
                 assert await said(probe, HEALTH) == b"x"
             assert await said(first) == b"x"
         async with asyncio.timeout(30):
-            while serving._connections:  # noqa: ASYNC110 - nobody tells
-                await asyncio.sleep(0.01)
+            await eventually(lambda: not serving._connections)
         async with connected(address) as again:
             assert await said(again) == b"x"
 

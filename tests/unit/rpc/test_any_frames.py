@@ -30,7 +30,7 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.limits import Limits
-from tests.unit.rpc.raw_client import ECHO, head, message
+from tests.unit.rpc.raw_client import ECHO, Wire, head, message
 
 RUNS = 60
 LIMITS = Limits(frame_bytes=1 << 14, calls_max=1000, keepalive_s=600, batches_writes=True)
@@ -41,38 +41,6 @@ RESPONSE = ((":status", "200"), ("content-type", "application/grpc"))
 def raw(kind: int, flags: int, number: int, body: bytes) -> bytes:
     """Any frame, right or wrong."""
     return len(body).to_bytes(3, "big") + bytes([kind, flags]) + number.to_bytes(4, "big") + body
-
-
-class Wire(asyncio.Transport):
-    """Keeps what the connection writes."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.written = bytearray()
-        self.closed = False
-
-    def write(self, data: Any) -> None:
-        assert not self.closed, "written after the end"
-        self.written += data
-
-    def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return default
-
-    def get_write_buffer_size(self) -> int:
-        return 0
-
-    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None: ...
-
-    def is_closing(self) -> bool:
-        return self.closed
-
-    def can_write_eof(self) -> bool:
-        return True
-
-    def close(self) -> None:
-        self.closed = True
-
-    abort = write_eof = close
 
 
 class Peer:

@@ -17,6 +17,7 @@ from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, C
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import Limits
 from tests.support.ports import own_port
+from tests.support.waiting import eventually
 
 LIMITS = Limits(message_bytes_max=1 << 30)
 
@@ -131,20 +132,20 @@ async def test_a_deadline_ends_the_call_here_and_there(peer: Peer, open_channel:
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await echo(channel)(b"hold", timeout=0.2)
     assert failed.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-    await until(lambda: not peer.running)
+    await eventually(lambda: not peer.running)
 
 
 async def test_a_cancelled_call_ends_at_the_server(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     by_task = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
     by_call = channel.unary_unary("/T/Echo", bytes, bytes)(b"hold")
-    await until(lambda: peer.running == 2)
+    await eventually(lambda: peer.running == 2)
     by_task.cancel()
     by_call.cancel()
     for each in (by_task, by_call):
         with pytest.raises(asyncio.CancelledError):
             await each
-    await until(lambda: not peer.running)
+    await eventually(lambda: not peer.running)
 
 
 async def test_streams(peer: Peer, open_channel: Any) -> None:
@@ -175,13 +176,13 @@ async def test_streams(peer: Peer, open_channel: Any) -> None:
 async def test_the_channel_reconnects_and_says_why_it_cannot(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
-    await until(lambda: peer.running == 1)
+    await eventually(lambda: peer.running == 1)
     await peer.stop()
     with pytest.raises(grpc.aio.AioRpcError) as broken:
         await holding
     assert broken.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
     await reach(channel, TRANSIENT_FAILURE)
-    await until(lambda: "refused" in channel.connect_error)  # the first attempt may have met the closing listener
+    await eventually(lambda: "refused" in channel.connect_error)  # the first attempt may have met the closing listener
     with pytest.raises(grpc.aio.AioRpcError, match="refused") as failed:
         await echo(channel)(b"a")
     assert failed.value.code() is grpc.StatusCode.UNAVAILABLE
@@ -197,7 +198,7 @@ async def test_calls_beyond_the_servers_limit_wait_for_room(peer: Peer, open_cha
     channel = open_channel(peer.address)
     await echo(channel)(b"a")
     calls = [asyncio.ensure_future(wait_for(echo(channel)(b"hold"))) for _ in range(10)]
-    await until(lambda: peer.running == 3)
+    await eventually(lambda: peer.running == 3)
     peer.release.set()
     assert await asyncio.gather(*calls) == [b"hold"] * 10
     assert peer.most_running == 3
@@ -273,7 +274,7 @@ async def test_an_address_that_is_silent_holds_up_no_other(
 async def test_a_closed_channel_ends_its_calls(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
-    await until(lambda: peer.running == 1)
+    await eventually(lambda: peer.running == 1)
     await channel.close()
     with pytest.raises(grpc.aio.AioRpcError):
         await holding
@@ -285,10 +286,10 @@ async def test_a_closed_channel_ends_its_calls(peer: Peer, open_channel: Any) ->
 async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
-    await until(lambda: peer.running == 1)
+    await eventually(lambda: peer.running == 1)
     earlier = channel._connection
     earlier.closed_to_new_calls.set()
-    await until(lambda: channel._connection not in (None, earlier))
+    await eventually(lambda: channel._connection not in (None, earlier))
     await channel.close()
     assert earlier._transport is None
     with pytest.raises(grpc.aio.AioRpcError, match="closed"):
@@ -298,7 +299,7 @@ async def test_a_closed_channel_closes_its_earlier_connections_too(peer: Peer, o
 async def test_calls_get_time_to_end_when_the_channel_is_closed(peer: Peer, open_channel: Any) -> None:
     channel = open_channel(peer.address)
     holding = asyncio.ensure_future(wait_for(echo(channel)(b"hold")))
-    await until(lambda: peer.running == 1)
+    await eventually(lambda: peer.running == 1)
     closing = asyncio.create_task(channel.close(20))
     await asyncio.sleep(0)
     peer.release.set()
@@ -321,9 +322,3 @@ def test_an_event_loop_may_end_with_an_open_channel(recwarn: pytest.WarningsReco
 
 async def wait_for(call: Awaitable[bytes]) -> bytes:
     return await call
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    async with asyncio.timeout(20):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.005)

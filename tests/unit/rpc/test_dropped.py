@@ -11,8 +11,8 @@ from hyperframe.frame import GoAwayFrame
 from raftkv.rpc.connection import dial
 from raftkv.rpc.dropped import LINES_MAX, PERIOD_S, DroppedConnectionLog
 from raftkv.rpc.server import Server
+from tests.support.waiting import eventually
 from tests.unit.rpc.raw_client import IDLE, client_of, idle
-from tests.unit.server.fake_node import until
 
 
 def test_each_reason_is_logged_once_a_minute(caplog: pytest.LogCaptureFixture) -> None:
@@ -50,11 +50,11 @@ async def test_who_connects_and_leaves_is_not_logged(
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     address = "{}:{}".format(*writer.get_extra_info("sockname"))
     writer.write(sent)
-    await until(lambda: server._connections)
+    await eventually(lambda: server._connections)
     if reason is not None:
         await reader.read()
     writer.close()
-    await until(lambda: not server._connections)
+    await eventually(lambda: not server._connections)
     await server.stop(0)
     expected = [] if reason is None else [f"raftkv: the connection from {address} was dropped: {reason}"]
     assert caplog.messages == expected
@@ -68,7 +68,7 @@ async def test_a_connection_that_breaks_with_calls_is_logged(caplog: pytest.LogC
     await connection.open(IDLE, ()).wait_for_response_headers()
     (theirs,) = server._connections
     theirs._transport._force_close(ConnectionResetError("reset by peer"))
-    await until(lambda: not server._connections)
+    await eventually(lambda: not server._connections)
     connection.abort("the test has ended")
     await server.stop(0)
     assert caplog.messages == [f"raftkv: the connection from {theirs.peer_address} was dropped: reset by peer"]
@@ -84,5 +84,5 @@ async def test_an_error_that_the_client_reports_is_logged(
         await client.send(GoAwayFrame(0, last_stream_id=0, error_code=3, additional_data=sent).serialize())
         client.writer.close()
         await client.writer.wait_closed()
-        await until(lambda: caplog.messages)
+        await eventually(lambda: caplog.messages)
     assert caplog.messages[0].endswith(f"was dropped: the peer reported HTTP/2 error 3: {logged}")

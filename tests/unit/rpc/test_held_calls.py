@@ -13,8 +13,7 @@ from raftkv.rpc import held_calls
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
 from raftkv.rpc.trailers import LIMIT_TRAILER
-from tests.unit.rpc.raw_client import ECHO, client_of, head, message
-from tests.unit.rpc.test_any_frames import Wire
+from tests.unit.rpc.raw_client import ECHO, Wire, client_of, head, message
 
 STREAMS = range(3, 203, 2)
 

@@ -31,8 +31,8 @@ from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Server
 from raftkv.rpc.trailers import EXECUTED_TRAILER
+from tests.support.waiting import eventually
 from tests.unit.rpc.raw_client import ECHO, IDLE, SMALL, Client, client_of, head, message
-from tests.unit.server.fake_node import until
 
 
 async def echoes(client: Client) -> None:
@@ -137,7 +137,7 @@ async def test_more_calls_than_the_server_accepts_are_not_begun() -> None:
         server.h2.update_settings({SettingCodes.MAX_CONCURRENT_STREAMS: 1})
         server.send()
         first = connection.open("/a", ())
-        await until(lambda: not connection.has_free_stream)
+        await eventually(lambda: not connection.has_free_stream)
         ended = await connection.open("/b", ()).wait_end()
         assert (ended.code, ended.trailers) == (grpc.StatusCode.UNAVAILABLE, ((EXECUTED_TRAILER, "no"),))
         await server.begun(1)
@@ -308,7 +308,7 @@ async def test_a_small_answer_does_not_wait_for_a_large_one() -> None:
             client.h2.send_headers(client.h2.get_next_available_stream_id(), head(ECHO))
         client.h2.send_data(1, (5).to_bytes(5, "big") + b"large")
         await client.send()
-        await until(lambda: any(each.is_paused for each in server._connections))
+        await eventually(lambda: any(each.is_paused for each in server._connections))
         client.h2.send_data(3, message(1))
         await client.send()
         await client.until(lambda: 3 in {each.stream_id for each in client.of(DataReceived)})  # type: ignore[attr-defined]

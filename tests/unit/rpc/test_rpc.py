@@ -13,19 +13,12 @@ import grpc.aio
 import pytest
 
 from raftkv.rpc.call import Call, CallStatus, Metadata
-from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.connection import Connection
 from raftkv.rpc.limits import NODE_TO_NODE_LIMITS, Limits
 from raftkv.rpc.server import Handler, Server
 from tests.support.ports import own_port
-
-ECHO = "/test.Echo/Echo"
-
-
-async def echo(call: Call) -> None:
-    call.send_response_headers()
-    while (message := await call.read()) is not None:
-        call.send(message)
-        await call.drain()
+from tests.support.waiting import eventually
+from tests.unit.rpc.raw_client import ECHO, connected, echo
 
 
 @asynccontextmanager
@@ -38,15 +31,6 @@ async def serving(handlers: Mapping[str, Handler], limits: Limits = NODE_TO_NODE
         yield address
     finally:
         await server.stop(0)
-
-
-@asynccontextmanager
-async def connected(address: str, limits: Limits = NODE_TO_NODE_LIMITS) -> AsyncIterator[Connection]:
-    connection = await dial(address, 5.0, limits)
-    try:
-        yield connection
-    finally:
-        connection.abort("the test has ended")
 
 
 @asynccontextmanager
@@ -138,8 +122,7 @@ async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that
             await call.wait_for_response_headers()
         call.send(*sent)
         async with asyncio.timeout(10):
-            while not left:  # noqa: ASYNC110 - nobody says so
-                await asyncio.sleep(0.001)
+            await eventually(lambda: left)
         await asyncio.sleep(0.05)
         assert taken == [b"1", b"2"]
         go_on.set()

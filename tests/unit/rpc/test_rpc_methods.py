@@ -21,7 +21,8 @@ from raftkv.rpc import connection
 from raftkv.rpc.connection import dial
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
-from tests.unit.server.fake_node import failure, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import failure, trailers
 
 LIMITS = Limits(
     message_bytes_max=1 << 20,
@@ -233,9 +234,9 @@ async def test_who_reads_or_writes_for_a_client_that_is_gone_is_told() -> None:
     async with serving(bidi_s=stubborn) as (server, address):
         caller = await dial(address, 5.0)
         caller.open("/t.T/s", ()).send(b"x")
-        await until(lambda: server._tasks)
+        await eventually(lambda: server._tasks)
         caller.abort("the test pulls the plug")
-        await until(lambda: not server._tasks)
+        await eventually(lambda: not server._tasks)
     assert told == ["gone", "gone"]
 
 
@@ -377,7 +378,7 @@ async def test_who_floods_with_pings_and_reads_no_answer_is_sent_away(monkeypatc
     async with serving(replace(LIMITS, stops_reading_when_blocked=False), unary_echo=echo) as (server, address):
         raw = Raw()
         await raw.connect(address)
-        await until(lambda: server._connections)
+        await eventually(lambda: server._connections)
         flood = b"".join((b"\0\0\x08\x06\0\0\0\0\0" + b"raftkv??",) * 10_000)
         while server._connections:
             raw.writer.write(flood)

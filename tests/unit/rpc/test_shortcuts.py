@@ -20,8 +20,7 @@ from raftkv.rpc.header_codec import HeaderDecoder
 from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.http2 import Http2
 from raftkv.rpc.limits import Limits
-from tests.unit.rpc.raw_client import ECHO, head, message
-from tests.unit.rpc.test_any_frames import Wire
+from tests.unit.rpc.raw_client import ECHO, Wire, head, message
 
 LIMITS = Limits(calls_max=6, keepalive_s=600, window_bytes=1 << 16, call_window_bytes=1 << 16)
 

@@ -79,6 +79,7 @@ class FakeNode:
         self.expectations: list[bool] = []  # what `local_readers` has reported
         self.freshness = Freshness(lambda waiter: waiter.set_result(None))
         self.local_readers = LocalReaders(asyncio.get_running_loop(), self.expectations.append)
+        self.waits = 0  # calls that `hold` has made wait
         self.abandoned = 0
         self.fault: Exception | None = None  # raised by the next calls
         self.bytes_on_disk = 4096
@@ -196,6 +197,7 @@ class FakeNode:
             return
         loop = asyncio.get_running_loop()
         until = loop.time() + self.config.request_timeout_s
+        self.waits += 1
         try:
             async with asyncio.timeout_at(until if deadline is None else min(until, deadline)):
                 await self._open.wait()
@@ -344,10 +346,3 @@ async def failure(call: Any) -> grpc.aio.AioRpcError:
 def trailers(error: grpc.aio.AioRpcError) -> dict[str, str]:
     """The trailers of an error."""
     return {key: str(value) for key, value in error.trailing_metadata() or ()}
-
-
-async def until(condition: Callable[[], object], timeout_s: float = 20.0) -> None:
-    """Poll until the condition holds."""
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.005)

@@ -8,7 +8,8 @@ from typing import Any
 from raftkv._pb import election_pb2, kv_pb2, lease_pb2, lock_pb2
 from raftkv.state.commands import CommandKind
 from tests.support.stubs import stub
-from tests.unit.server.fake_node import Served, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served
 
 
 def locks(served: Served):
@@ -45,7 +46,7 @@ async def lock_now(served: Served, name: bytes, lease: int, **options: Any) -> l
 
 async def waiting(served: Served, name: bytes, count: int) -> None:
     """Wait until the queue has `count` keys and all calls but the first wait."""
-    await until(lambda: len(served.services.watches) >= 2 * (count - 1))
+    await eventually(lambda: len(served.services.watches) >= 2 * (count - 1))
     assert len(keys(served, name + b"/")) == count
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -12,9 +10,9 @@ import grpc
 import pytest
 
 from raftkv._pb import kv_pb2
-from raftkv.local.ports import reserve_free
 from raftkv.state import validate
 from raftkv.state.results import Refusal, RefusalCode
+from tests.support.clusters import running_cluster
 from tests.unit.state.driver import Driver
 from tests.unit.state.ops import Chooser, Ops
 
@@ -43,32 +41,10 @@ TEXTS = {
 
 
 class Etcd:
-    """An etcd process, called with our own messages."""
+    """A real etcd, called with our own messages."""
 
-    def __init__(self, folder: Path) -> None:
-        self._reserved = reserve_free(2)
-        client, peer = self._reserved.ports
-        url = f"http://127.0.0.1:{client}"
-        peer_url = f"http://127.0.0.1:{peer}"
-        self._log = (folder / "etcd.log").open("wb")
-        self._process = subprocess.Popen(
-            [
-                "etcd", "--name", "one", "--data-dir", str(folder / "data"),
-                "--listen-client-urls", url, "--advertise-client-urls", url,
-                "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url,
-                "--initial-cluster", f"one={peer_url}",
-            ],
-            stdout=self._log, stderr=self._log,
-        )  # fmt: skip
-        self._channel = grpc.insecure_channel(f"127.0.0.1:{client}")
-        try:
-            deadline = time.monotonic() + 60
-            while isinstance(self.call(kv_pb2.RangeRequest(key=b"ready")), str):
-                assert time.monotonic() < deadline, "etcd does not come up"
-                time.sleep(0.1)
-        except BaseException:
-            self.close()
-            raise
+    def __init__(self, channel: grpc.Channel) -> None:
+        self._channel = channel
 
     def call(self, request: Any) -> Any:
         name, response_type = METHODS[type(request)]
@@ -85,21 +61,11 @@ class Etcd:
             response.header.ClearField(field)
         return response
 
-    def close(self) -> None:
-        self._channel.close()
-        self._process.kill()
-        self._process.wait()
-        self._log.close()
-        self._reserved.release()
-
 
 @pytest.fixture
 def etcd(tmp_path: Path) -> Iterator[Etcd]:
-    server = Etcd(tmp_path)
-    try:
-        yield server
-    finally:
-        server.close()
+    with running_cluster("etcd", tmp_path / "etcd", 1) as cluster, grpc.insecure_channel(cluster.leader()) as channel:
+        yield Etcd(channel)
 
 
 def ours(driver: Driver, request: Any) -> Any:

@@ -17,10 +17,9 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone, Refusal, RefusalCode, Result, encode_result
 from raftkv.state.sessions import ANSWERS_MAX, SessionAnswers, Sessions
 from raftkv.state.store import KeyValueStore, MemoryStore
+from tests.support.mutants import mutation_tests
 from tests.unit.state.driver import SessionCall
 
-Check = Callable[[], None]
-Patch = Callable[[pytest.MonkeyPatch], None]
 Request = PutRequest | DeleteRangeRequest | TxnRequest
 
 KINDS: dict[type, CommandKind] = {
@@ -187,26 +186,15 @@ def forgets_what_was_acknowledged(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SessionAnswers, "forget", forget)
 
 
-CHECKS: list[Check] = [
+CHECKS = [
     repeated_calls_are_done_once,
     calls_of_an_ended_session_are_never_done,
     what_is_acknowledged_is_not_done_again,
 ]
-MUTANTS: list[tuple[Patch, Check]] = [
+MUTANTS = [
     (keeps_no_answers, repeated_calls_are_done_once),
     (keeps_answers_in_memory_only, repeated_calls_are_done_once),
     (knows_every_session, calls_of_an_ended_session_are_never_done),
     (forgets_what_was_acknowledged, what_is_acknowledged_is_not_done_again),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_sound(check: Check) -> None:
-    check()
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-def test_mutant_is_found(mutant: Patch, check: Check, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises(AssertionError):
-        check()
+test_sound, test_mutant_is_found = mutation_tests(CHECKS, MUTANTS)

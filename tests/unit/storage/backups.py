@@ -5,8 +5,12 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from raftkv.raft.types import SnapshotMeta
+from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.storage.log.keys import Identity
+from raftkv.storage.restoring import restore_data_dir
+from raftkv.storage.snapshots.backup import open_backup
 from raftkv.storage.snapshots.format import Records, write_snapshot
+from raftkv.storage.state_store import StateStore
 
 
 def write_backup(path: Path, records: Records, meta: SnapshotMeta) -> Path:
@@ -22,3 +26,18 @@ def write_backup(path: Path, records: Records, meta: SnapshotMeta) -> Path:
 def sealed(content: bytes) -> bytes:
     """Append the right checksum to any content, so that only the content itself can reveal damage."""
     return content + hashlib.sha256(content).digest()
+
+
+NODE = Identity(cluster_id=0xC2, node_id=5, name="n5")
+CONF = ConfState((5, 6, 7))
+BEGIN = (10_000_000_120, 10_000_000_007)
+
+
+def renew(state: StateStore) -> tuple[int, int]:
+    state.write([(b"renewed", b"yes")], [b"00000"])
+    return BEGIN
+
+
+def restore(file: Path, data_dir: Path, identity: Identity = NODE) -> None:
+    with open_backup(file) as backup:
+        restore_data_dir(data_dir, backup, identity, CONF, renew)

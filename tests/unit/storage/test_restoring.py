@@ -20,13 +20,10 @@ from raftkv.storage.log.store import LogStore
 from raftkv.storage.restoring import restore_data_dir
 from raftkv.storage.snapshots.backup import open_backup
 from raftkv.storage.state_store import StateStore
-from tests.unit.storage.backups import sealed, write_backup
+from tests.support import ROOT
+from tests.unit.storage.backups import BEGIN, CONF, NODE, renew, restore, sealed, write_backup
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))
-NODE = Identity(cluster_id=0xC2, node_id=5, name="n5")
-CONF = ConfState((5, 6, 7))
-BEGIN = (10_000_000_120, 10_000_000_007)
-ROOT = Path(__file__).parents[3]
 
 
 @pytest.fixture
@@ -39,16 +36,6 @@ def file(tmp_path: Path, content: dict[bytes, bytes]) -> Path:
     store = MemoryStore()
     store.write(content.items(), ())
     return write_backup(tmp_path / "backup", store.view(), META)
-
-
-def renew(state: StateStore) -> tuple[int, int]:
-    state.write([(b"renewed", b"yes")], [b"00000"])
-    return BEGIN
-
-
-def restore(file: Path, data_dir: Path, identity: Identity = NODE) -> None:
-    with open_backup(file) as backup:
-        restore_data_dir(data_dir, backup, identity, CONF, renew)
 
 
 def read(file: Path) -> dict[bytes, bytes]:
@@ -290,7 +277,7 @@ def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, file: Path) -> None:
 import resource, sys
 from pathlib import Path
 from raftkv.storage.errors import NodeFatal, StoreUnusable
-from tests.unit.storage.test_restoring import restore
+from tests.unit.storage.backups import restore
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]), resource.RLIM_INFINITY))
 try:
     restore(Path(sys.argv[1]), Path(sys.argv[2]))

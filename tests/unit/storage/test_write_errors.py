@@ -16,10 +16,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.unit.storage.contracts import everything
 from tests.unit.storage.stores import open_log
-
-ROOT = Path(__file__).parents[3]
 
 PRELUDE = """
 import os, resource, sys

@@ -10,8 +10,8 @@ import pytest
 from raftkv.cli.node.command import command as node
 from raftkv.state.restoring import BUMP_MIN
 from raftkv.storage.set_aside import mark, set_aside
-from tests.unit.cli.admin.test_restore import run
-from tests.unit.server.recovery.test_recover import CLUSTER, history, newest_entry, survivor
+from tests.support.survivors import CLUSTER, history, newest_entry, survivor
+from tests.unit.cli.running import run
 
 
 @pytest.fixture

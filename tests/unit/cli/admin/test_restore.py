@@ -18,6 +18,8 @@ from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
 from raftkv.state.restoring import BUMP_MIN
+from tests.support.commands import environment
+from tests.unit.cli.running import run
 from tests.unit.storage.backups import write_backup
 
 META = SnapshotMeta(9, 2, ConfState((7,)))
@@ -35,16 +37,13 @@ def write(path: Path, values: int = 3, value_bytes: int = 10) -> Path:
     return write_backup(path, Records(), META)
 
 
-def environment(**variables: str) -> dict[str, str]:
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-    return {**kept, **variables}
-
-
 # Code that writes a backup into a named pipe.
 FEED = "pathlib.Path({name!r}).write_bytes(pathlib.Path({file!r}).read_bytes())"
 
 
-def run(*arguments: object, prelude: str = "", stdin: str = "", **variables: str) -> subprocess.CompletedProcess[str]:
+def run_process(
+    *arguments: object, prelude: str = "", stdin: str = "", **variables: str
+) -> subprocess.CompletedProcess[str]:
     code = f"import sys\n{prelude}\nfrom raftkv.cli import main; main(sys.argv[1:])"
     return subprocess.run(
         [sys.executable, "-c", code, *map(str, arguments)],
@@ -83,11 +82,11 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
     for name in ("-", str(tmp_path / "pipe")):
         feeding = "" if name == "-" else f"import threading, pathlib\nthreading.Thread(target=lambda: {FEED}).start()"
         feeding = feeding.format(name=name, file=str(file))
-        assert run("snapshot", "status", name, prelude=feeding, stdin=data).stdout == told
-        done = run("snapshot", "restore", name, *options(tmp_path / "a" / "data"), prelude=feeding, stdin=data)
+        assert run_process("snapshot", "status", name, prelude=feeding, stdin=data).stdout == told
+        done = run_process("snapshot", "restore", name, *options(tmp_path / "a" / "data"), prelude=feeding, stdin=data)
         assert done.stdout.endswith("(of the backup: 42)\n"), done.stderr
         shutil.rmtree(tmp_path / "a")
-    cut = run("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
+    cut = run_process("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
     assert (cut.returncode, cut.stdout) == (1, "")
     assert cut.stderr == "Error: -: invalid backup size (444 bytes): the file is truncated or has extra data\n"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "pipe"]
@@ -198,7 +197,7 @@ def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path, pac
     file = write(tmp_path / "backup")
     missing = f"sys.modules[{package!r}] = None\nsys.modules['plyvel_next'] = None"
     for words in (["status", file], ["restore", file, *options(tmp_path / "data")]):
-        done = run("snapshot", *words, prelude=missing)
+        done = run_process("snapshot", *words, prelude=missing)
         assert done.returncode == 1
         assert done.stderr.endswith("pip install 'raftkv[server]'\n")
         assert len(done.stderr.splitlines()) == 1

@@ -31,6 +31,8 @@ from raftkv.cli.keys.watch import watch
 from raftkv.cli.keys.watch_runner import show
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import Guard
+from tests.support.commands import run_raftkv
+from tests.support.waiting import eventually
 
 NOWHERE = ["--endpoints", "127.0.0.1:1", "--timeout", "300ms"]
 
@@ -89,9 +91,7 @@ def test_an_unreachable_cluster_is_an_error_of_one_line() -> None:
         ["elect", "n", "v"],
         ["elect", "n", "-l"],
     ):
-        done = subprocess.run(
-            [sys.executable, "-m", "raftkv", *words, *NOWHERE], capture_output=True, text=True, timeout=30, check=False
-        )
+        done = run_raftkv(*words, *NOWHERE)
         assert (done.returncode, done.stdout) == (1, ""), words
         assert done.stderr.startswith("Error: "), words
         assert done.stderr.count("\n") == 1, words
@@ -233,8 +233,7 @@ async def test_a_child_gets_what_a_shell_would_give_it(tmp_path: Path) -> None:
 
 
 async def appears(path: Path) -> None:
-    while not path.exists():  # noqa: ASYNC110, ASYNC240 - no event tells when a file appears
-        await asyncio.sleep(0.02)
+    await eventually(lambda: path.exists())
 
 
 async def test_a_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:

@@ -26,9 +26,8 @@ from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode, Result
 from raftkv.state.sessions import SessionEvent
 from raftkv.state.store import MemoryStore
+from tests.support.mutants import mutation_tests
 
-Check = Callable[[], None]
-Patch = Callable[[pytest.MonkeyPatch], None]
 Then = Callable[[Result | None], None]
 
 NODES = (1, 2, 3)
@@ -399,12 +398,12 @@ def knows_only_what_it_has_applied(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaseManager, "on_request", on_request)
 
 
-CHECKS: list[Check] = [
+CHECKS = [
     no_lease_ends_early_and_none_that_is_gone_is_renewed,
     leases_end_however_often_leaders_change,
     a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted,
 ]
-MUTANTS: list[tuple[Patch, Check]] = [
+MUTANTS = [
     (expiry_counts_in_any_term, no_lease_ends_early_and_none_that_is_gone_is_renewed),
     (answers_without_a_round, no_lease_ends_early_and_none_that_is_gone_is_renewed),
     (tells_before_the_checkpoint_is_undone, no_lease_ends_early_and_none_that_is_gone_is_renewed),
@@ -419,15 +418,4 @@ MUTANTS: list[tuple[Patch, Check]] = [
     (forgets_checkpoints_with_each_leader, leases_end_however_often_leaders_change),
     (knows_only_what_it_has_applied, a_lease_can_be_kept_alive_by_any_node_as_soon_as_it_is_granted),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_sound(check: Check) -> None:
-    check()
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-def test_mutant_is_found(mutant: Patch, check: Check, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises(AssertionError):
-        check()
+test_sound, test_mutant_is_found = mutation_tests(CHECKS, MUTANTS)

@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.server.disk import file_pins
 from raftkv.server.disk.file_pins import START_BYTES, FilePins
+from tests.support.waiting import eventually
 
 
 class Database:
@@ -40,8 +41,7 @@ class Database:
 
     async def wait_for_open(self, *names):
         async with asyncio.timeout(30):
-            while self.open_names() != set(names):  # noqa: ASYNC110 - descriptors have no event
-                await asyncio.sleep(0.005)
+            await eventually(lambda: self.open_names() == set(names))
 
 
 @pytest.fixture

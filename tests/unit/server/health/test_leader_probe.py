@@ -16,6 +16,7 @@ from raftkv.server.health import leader_probe
 from raftkv.server.health.leader_probe import LeaderProbe, is_process_gone
 from raftkv.server.peers.incoming import IncomingStreams
 from tests.support.ports import own_port
+from tests.support.waiting import eventually
 
 
 async def is_gone(port: int) -> bool:
@@ -38,8 +39,7 @@ async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.Mo
     server = socket.create_server(("127.0.0.1", own_port()))
     probing = asyncio.create_task(is_gone(server.getsockname()[1]))
     async with asyncio.timeout(10):
-        while not select.select([server], [], [], 0)[0]:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.001)
+        await eventually(lambda: select.select([server], [], [], 0)[0])
     server.close()  # and with it the connection that was never accepted
     assert await probing
 

@@ -14,7 +14,8 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
-from tests.unit.server.fake_node import Served, failure, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served, failure
 
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 NAMES = (
@@ -77,7 +78,7 @@ async def test_watchers_see_changes_also_after_another_has_left(served: Served) 
     assert (await anext(aiter(leaves))).status == SERVING
     assert (await anext(seen)).status == SERVING
     leaves.cancel()
-    await until(lambda: served.health._watchers.total == 1)
+    await eventually(lambda: served.health._watchers.total == 1)
     served.health.update(frozenset(("no leader",)))
     assert (await anext(seen)).status == NOT_SERVING
     served.health.update(frozenset(("no leader", "disk stalled")))  # the status stays the same, so watchers get nothing

@@ -7,14 +7,11 @@ import random
 import grpc
 import pytest
 
-from raftkv._pb.common_pb2 import KeyValue
-from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
-from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
+from raftkv._pb.watch_pb2 import WatchResponse
 from raftkv.rpc import opening
-from raftkv.rpc.call import CallStatus
-from raftkv.rpc.server import Server
-from raftkv.server.http import connection, gateway, probes
-from raftkv.server.http.router import HttpRouter
+from raftkv.server.http import connection, gateway
+from tests.support.waiting import eventually
+from tests.unit.server.http.port import Port
 
 VERSION = b"GET /version HTTP/1.1\r\nHost: a\r\n\r\n"
 WATCH = b"POST /v3/watch HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -28,48 +25,6 @@ def chunk(data):
     return b"%x\r\n%b\r\n" % (len(data), data)
 
 
-async def until(condition):
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.005)
-
-
-class Port:
-    """Range answers with its key and a value of `limit` bytes. Watch answers with each id, and fails for 13."""
-
-    def __init__(self):
-        self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
-        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
-        self.server.http1_factory = HttpRouter(
-            {"/version": probes.version}, self.gateway, ["https://app.example"]
-        ).create_connection
-        self.calls, self.writers = [], []
-
-    async def range(self, call):
-        self.calls.append(call)
-        request = RangeRequest.FromString(await call.read())
-        call.send(RangeResponse(kvs=[KeyValue(key=request.key, value=bytes(request.limit))]).SerializeToString())
-
-    async def watch(self, call):
-        self.calls.append(call)
-        while (raw := await call.read()) is not None:
-            if (number := WatchRequest.FromString(raw).create_request.watch_id) == 13:
-                raise CallStatus(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
-            call.send(WatchResponse(watch_id=number).SerializeToString())
-        await call.wait_end()
-
-    async def open(self, data=b""):
-        reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
-        self.writers.append(writer)
-        writer.write(data)
-        return reader, writer
-
-    async def exchange(self, data):
-        reader, writer = await self.open(data)
-        writer.write_eof()
-        return await reader.read()
-
-
 @pytest.fixture
 async def port(caplog):
     port = Port()
@@ -78,7 +33,7 @@ async def port(caplog):
     yield port
     for writer in port.writers:
         writer.transport.abort()
-    await until(
+    await eventually(
         lambda: (
             not port.server.connection_count and not port.server._tasks and port.gateway._free_buffer_bytes == 200_000
         )
@@ -160,16 +115,16 @@ async def test_a_client_that_falls_silent_is_dropped(port, monkeypatch, limit, s
 async def test_a_client_that_does_not_read_gets_no_further_answers_and_is_dropped(port, monkeypatch):
     monkeypatch.setattr(connection, "WRITE_TIMEOUT_S", 0.05)
     await port.open(post(b'{"limit":10000000}') * 5)
-    await until(lambda: port.calls and not port.server.connection_count)
+    await eventually(lambda: port.calls and not port.server.connection_count)
     assert len(port.calls) == 1
 
 
 async def test_a_stream_that_is_not_read_is_dropped(port, monkeypatch):
     monkeypatch.setattr(connection, "WRITE_TIMEOUT_S", 0.05)
     await port.open(post(b"{}", path=b"watch"))
-    await until(lambda: port.calls)
+    await eventually(lambda: port.calls)
     port.calls[0].send(WatchResponse(cancel_reason="x" * 10_000_000).SerializeToString())
-    await until(lambda: port.calls[0].final_status)
+    await eventually(lambda: port.calls[0].final_status)
 
 
 async def test_a_last_answer_is_not_left_to_a_closed_transport(port):
@@ -192,7 +147,7 @@ async def test_the_work_of_parsing_is_bounded_for_each_message(port):
 async def test_large_bodies_share_a_budget_and_small_ones_pass(port):
     large = post(b" " * 150_000 + b"{}")
     reader, writer = await port.open(large[:-1])
-    await until(lambda: port.gateway._free_buffer_bytes < 50_000)
+    await eventually(lambda: port.gateway._free_buffer_bytes < 50_000)
     assert b"Retry-After: 1" in await port.exchange(large)
     assert b"200 OK" in await port.exchange(post(b"{}"))
     writer.write(large[-1:])
@@ -220,7 +175,7 @@ async def test_a_full_port_answers_pages_only(port):
 
 async def test_a_malformed_request_is_not_quoted(port, caplog):
     answer = await port.exchange(post(b"{}", b"Authorization secret\r\n"))
-    await until(lambda: caplog.text)
+    await eventually(lambda: caplog.text)
     assert answer.startswith(b"HTTP/1.1 400")
     assert "secret" not in answer.decode() + caplog.text
     assert b" 431 " in await port.exchange(VERSION[:-2] + b"Long: " + b"x" * 400_000)

@@ -11,7 +11,8 @@ from h2.connection import H2Connection
 from raftkv.rpc.buffers import Buffers
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
-from tests.unit.server.http.test_connection import Port, until
+from tests.support.waiting import eventually
+from tests.unit.server.http.port import Port
 
 
 class Client:
@@ -65,7 +66,7 @@ async def client():
     client = Client(port, *await port.open())
     yield client
     client.writer.transport.abort()
-    await until(lambda: not port.server.connection_count and not port.server._tasks)
+    await eventually(lambda: not port.server.connection_count and not port.server._tasks)
     assert (port.gateway._free_buffer_bytes, buffers.incoming.bytes, buffers.outgoing.bytes) == (200_000, 0, 0)
     await port.server.stop(0)
     port.gateway.close()
@@ -130,7 +131,7 @@ async def test_a_blocked_stream_resumes_and_a_reset_ends_its_call(client):
     await client.until(lambda: client.bodies[stream].count(b"\n") == 10_001)
     client.h2.reset_stream(stream)
     await client.until(lambda: True)
-    await until(lambda: call.final_status is not None)
+    await eventually(lambda: call.final_status is not None)
 
 
 async def test_a_client_may_leave_in_the_middle(client):

@@ -21,7 +21,8 @@ from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListServ
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import CommandKind, context_with_command
-from tests.unit.server.fake_node import FakeNode, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode
 
 OWN_ADDRESS = "127.0.0.1:2580"
 
@@ -63,7 +64,7 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -
     async with listing(node) as address, asyncio.timeout(20):
         config = added(tmp_path, address)
         joined = asyncio.create_task(join(config, NodeTls(config)))
-        await until(lambda: node.barriers or joined.done())
+        await eventually(lambda: node.barriers or joined.done())
         await add(node)
         node.release()
         assert (await joined).node_id == 99

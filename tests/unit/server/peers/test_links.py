@@ -24,6 +24,7 @@ from raftkv.server.peers import codec, link_log, links
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import Link, Peers
 from tests.support.ports import own_port
+from tests.support.waiting import eventually
 
 
 def test_a_long_message_is_a_sign_of_life_while_it_arrives() -> None:
@@ -156,14 +157,12 @@ async def test_the_log_names_the_peer_the_address_and_the_error_once(monkeypatch
         link = Link(0xAB, [address, "not-there.invalid:2380"], lambda: (), cast("Any", Named()))
         running = asyncio.create_task(link.run())
         async with asyncio.timeout(30):
-            while len(lines) < 2:  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0.01)
+            await eventually(lambda: len(lines) >= 2)
             await asyncio.sleep(1)  # some more tries
             server = Server({links.STREAM_PATH: take})
             await server.bind(address)
             await server.start()
-            while len(lines) < 3:  # noqa: ASYNC110 - as above
-                await asyncio.sleep(0.01)
+            await eventually(lambda: len(lines) >= 3)
         running.cancel()
         await asyncio.wait([running])
         server.close()
@@ -205,8 +204,7 @@ async def until_connected(link: Link) -> None:
     running = asyncio.create_task(link.run())
     try:
         async with asyncio.timeout(10):
-            while not link.is_connected:  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0.01)
+            await eventually(lambda: link.is_connected)
     finally:
         running.cancel()
         await asyncio.wait([running])
@@ -281,8 +279,7 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
             return tasks[-1]
 
         peers.update(spawn, {2: [address]})
-        while not peers.is_connected(2):  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.01)
+        await eventually(lambda: peers.is_connected(2))
         peers.update(spawn, {})
         peers.update(spawn, {2: [address]})  # the member is there again, and is removed once more
         peers.update(spawn, {})

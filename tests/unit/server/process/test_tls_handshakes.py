@@ -21,7 +21,7 @@ from raftkv.server.process import tls as tls_module
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings import cipher_suites
 from raftkv.server.settings.config import NodeConfig
-from tests.unit.server.http.test_connection import until
+from tests.support.waiting import eventually
 
 TLS_1_2, TLS_1_3 = ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3
 
@@ -156,7 +156,7 @@ async def test_a_damaged_certificate_in_the_chain_is_rejected_with_a_reason(port
     damaged = ssl.DER_cert_to_PEM_cert(spare.replace(b"abcdef", b"ab\xff\xfeef"))
     ports.user.file.write_bytes(ports.user.chain + damaged.encode())
     assert not await ports.session()
-    await until(lambda: "cannot be decoded" in caplog.text)
+    await eventually(lambda: "cannot be decoded" in caplog.text)
 
 
 def test_openssl_knows_every_suite():

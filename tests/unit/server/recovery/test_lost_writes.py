@@ -21,8 +21,8 @@ from raftkv.server.recovery.preserved import compare, save_loss
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.storage.set_aside import mark, set_aside, unreported
-from tests.unit.cli.admin.test_recover import run
-from tests.unit.server.recovery.test_recover import entry, history, survivor
+from tests.support.survivors import entry, history, survivor
+from tests.unit.cli.running import run
 from tests.unit.state.driver import Driver, group
 
 

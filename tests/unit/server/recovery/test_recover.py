@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Any, NoReturn
 
 import pytest
 
-from raftkv._pb.kv_pb2 import PutRequest
-from raftkv._pb.lease_pb2 import LeaseGrantRequest
-from raftkv._pb.state_pb2 import MemberAttributes, SessionOpen
-from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord
-from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.raft.types import ConfState, Entry, StoreRecord
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery import survivors as server_surviving
 from raftkv.server.recovery.restore import RecoverConfig, Recovered, RestoreFailed, recover
-from raftkv.server.settings.config import NodeConfig, founding_conf
-from raftkv.state.commands import Command, CommandKind, Group, decode_batch, encode_batch
+from raftkv.server.settings.config import founding_conf
+from raftkv.state.commands import decode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.state.store import MemoryStore
@@ -33,71 +28,14 @@ from raftkv.storage.log import keys
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.store import LOG_OPTIONS
 from raftkv.storage.surviving import lock_survivor
+from tests.support import ROOT
+from tests.support.survivors import CLUSTER, TOKEN, config, files, history, newest_entry, put, started, survivor
 from tests.unit.storage.stores import cut, flip, newest_log_file, place
-
-CLUSTER = {"n1": "127.0.0.1:1", "n2": "127.0.0.1:2", "n3": "127.0.0.1:3"}
-TOKEN = "raftkv-cluster"
-ROOT = Path(__file__).parents[4]
-
-
-@contextmanager
-def started(data_dir: Path, name: str, members: dict[str, str] | None = None) -> Iterator[NodeStorage]:
-    """As `raftkv node` opens it."""
-    cluster = CLUSTER if members is None else members
-    node = NodeConfig(name=name, data_dir=data_dir, listen_peer=cluster[name], initial_cluster=cluster)
-    with closing(NodeStorage(node)) as storage, closing(storage.log):
-        yield storage
-
-
-def entry(index: int, term: int, *requests: tuple[CommandKind, Any]) -> Entry:
-    commands = tuple(Command(seq, kind, r.SerializeToString()) for seq, (kind, r) in enumerate(requests))
-    return Entry(index, term, EntryKind.NORMAL, encode_batch([Group(1, 1, commands)]) if requests else b"")
-
-
-def put(index: int, term: int = 1) -> Entry:
-    return entry(index, term, (CommandKind.PUT, PutRequest(key=b"k%03d" % index, value=b"%d" % index + bytes(300))))
-
-
-def history(name: str, last: int, term: int = 1) -> list[Entry]:
-    """A leader's first entry, the node's published attributes, a session, a lease, a member change, and puts."""
-    published = MemberAttributes(
-        id=7, name=name, peer_urls=[f"http://{CLUSTER[name]}"], client_urls=["http://127.0.0.1:9"]
-    )
-    begin = [
-        entry(1, 1),
-        entry(2, 1, (CommandKind.MEMBER_ATTR, published)),
-        entry(
-            3, 1, (CommandKind.SESSION_OPEN, SessionOpen()), (CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=9))
-        ),
-        Entry(4, 1, EntryKind.CONF_CHANGE, b"not a batch of commands"),
-        Entry(5, 1, EntryKind.NORMAL, b"malformed, as every node finds"),
-    ]
-    return begin + [put(index, term) for index in range(6, last + 1)]
-
-
-def survivor(
-    data_dir: Path, name: str, entries: Sequence[Entry], *, applied: int, commit: int, cut_at: int = 0
-) -> Path:
-    """The data directory of a node that had applied `applied` entries and knew that `commit` were committed."""
-    with started(data_dir, name) as storage:
-        for each in entries:
-            storage.log.append(HardState(each.term, 0, min(commit, each.index - 1)), [each])
-        for each in entries[:applied]:
-            groups = decode_batch(each.data) if each.kind is EntryKind.NORMAL and each.index != 5 else []
-            storage.machine.apply(each.index, each.term, groups)
-        if cut_at:
-            storage.state.sync()
-            storage.log.compact(SnapshotMeta(cut_at, entries[cut_at - 1].term, storage.log.snapshot().conf))
-    return data_dir
 
 
 @pytest.fixture
 def old(tmp_path: Path) -> Path:
     return survivor(tmp_path / "old", "n3", history("n3", 60), applied=40, commit=50)
-
-
-def config(data_dir: Path, **settings: Any) -> RecoverConfig:
-    return RecoverConfig(data_dir=data_dir, **({"initial_cluster": {}, "initial_cluster_token": TOKEN} | settings))
 
 
 def expected(entries: Sequence[Entry]) -> StateMachine:
@@ -107,13 +45,6 @@ def expected(entries: Sequence[Entry]) -> StateMachine:
         machine.apply(each.index, each.term, decode_batch(each.data) if each.index not in (4, 5) else [])
     convert_for_new_cluster(machine.store, BUMP_MIN)
     return StateMachine(machine.store)
-
-
-def files(directory: Path) -> dict[Path, tuple[str, int]]:
-    return {
-        path: (hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else "", path.stat().st_mtime_ns)
-        for path in [directory, *directory.rglob("*")]
-    }
 
 
 def dump_of(data_dir: Path, name: str, members: dict[str, str]) -> list[bytes]:
@@ -232,7 +163,7 @@ def test_a_directory_in_use_is_refused_and_cannot_be_used_meanwhile(tmp_path: Pa
     script = """
 import sys
 from pathlib import Path
-from tests.unit.server.recovery.test_recover import started
+from tests.support.survivors import started
 try:
     with started(Path(sys.argv[1]), "n3"):
         print("started", flush=True)
@@ -280,7 +211,7 @@ def test_a_disk_that_is_full_leaves_nothing(tmp_path: Path, old: Path, limit: in
 import resource, sys
 from pathlib import Path
 from raftkv.server.recovery.restore import RestoreFailed, recover
-from tests.unit.server.recovery.test_recover import config
+from tests.support.survivors import config
 resource.setrlimit(resource.RLIMIT_FSIZE, (int(sys.argv[3]), resource.RLIM_INFINITY))
 try:
     recover([Path(sys.argv[1])], config(Path(sys.argv[2])))
@@ -309,11 +240,6 @@ def test_nothing_is_left_of_what_was_interrupted(
 
 
 # --- damage
-
-
-def newest_entry(old: Path) -> None:
-    file = newest_log_file(old / "log")
-    flip(file, place(file, b"30" + bytes(300)) + 100)
 
 
 def lost_end(old: Path) -> None:

@@ -12,7 +12,8 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from raftkv._pb import cluster_pb2, kv_pb2
 from raftkv._pb import maintenance_pb2 as pb
-from tests.unit.server.fake_node import FakeNode, FakeSpool, Served, failure, serve, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, FakeSpool, Served, failure, serve, trailers
 
 Code = grpc.StatusCode
 
@@ -161,7 +162,7 @@ async def test_a_cancelled_snapshot_is_closed(served: Served) -> None:
     stream = served.maintenance.Snapshot(pb.SnapshotRequest())
     await anext(aiter(stream))
     stream.cancel()
-    await until(lambda: served.node.spool.closed)
+    await eventually(lambda: served.node.spool.closed)
 
 
 @pytest.mark.parametrize(

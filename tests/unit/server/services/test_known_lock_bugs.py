@@ -21,11 +21,10 @@ from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
 from raftkv.state.commands import CommandKind
+from tests.support.mutants import mutation_tests
 from tests.support.stubs import stub
-from tests.unit.server.fake_node import Served, failure, until
-
-Check = Callable[[Served], Awaitable[None]]
-Patch = Callable[[pytest.MonkeyPatch], None]
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served, failure
 
 
 def locks(served: Served):
@@ -59,11 +58,11 @@ def queue(served: Served) -> list[common_pb2.KeyValue]:
 
 async def waiting(served: Served, count: int) -> None:
     """Wait until the queue has `count` keys and all calls but the first wait."""
-    await until(lambda: len(queue(served)) == count and len(served.services.watches) >= count - 1)
+    await eventually(lambda: len(queue(served)) == count and len(served.services.watches) >= count - 1)
     await asyncio.sleep(0.05)
 
 
-async def left_to_itself(check: Check, served: Served) -> None:
+async def left_to_itself(check: Callable[[Served], Awaitable[None]], served: Served) -> None:
     """Run a check with an SDK that waits with watches, as it must if the server is etcd."""
 
     async def no(self: Contender) -> bool:
@@ -250,7 +249,7 @@ def guards_are_not_looked_at(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(state_txn, "guards_hold", lambda *arguments: True)
 
 
-CHECKS: list[Check] = [
+CHECKS = [
     a_waiter_whose_lease_has_ended_gets_nothing,
     an_sdk_waiter_whose_lease_has_ended_gets_nothing,
     the_same_by_watches,
@@ -260,7 +259,7 @@ CHECKS: list[Check] = [
     an_sdk_waiter_by_watches_whose_lease_ends_is_told,
     a_guarded_write_of_a_former_holder_is_refused,
 ]
-MUTANTS: list[tuple[Patch, Check]] = [
+MUTANTS = [
     (does_not_look_at_its_own_key, a_waiter_whose_lease_has_ended_gets_nothing),
     (does_not_look_at_its_own_key, an_sdk_waiter_whose_lease_has_ended_gets_nothing),
     (the_sdk_does_not_look_at_its_own_key, the_same_by_watches),
@@ -269,15 +268,6 @@ MUTANTS: list[tuple[Patch, Check]] = [
     (the_sdk_waits_only_for_the_one_before, an_sdk_waiter_by_watches_whose_lease_ends_is_told),
     (guards_are_not_looked_at, a_guarded_write_of_a_former_holder_is_refused),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-async def test_sound(check: Check, served: Served) -> None:
-    await check(served)
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-async def test_mutant_is_found(mutant: Patch, check: Check, served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await check(served)
+test_sound, test_mutant_is_found = mutation_tests(
+    CHECKS, MUTANTS, fixtures=["served"], failures=(AssertionError, pytest.fail.Exception)
+)

@@ -29,7 +29,8 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.mvcc import Reader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import CorruptRecord
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
 
 Code = grpc.StatusCode
 PREFIX = b"\0"
@@ -169,7 +170,7 @@ async def test_a_cancelled_range_stream_no_longer_counts(served: Served) -> None
         stream = served.kv.RangeStream(pb.RangeRequest(key=b"key/", range_end=b"key0"))
         await anext(aiter(stream))
         stream.cancel()
-    await until(lambda: not served.services.inflight.requests and not served.services.inflight.bytes)
+    await eventually(lambda: not served.services.inflight.requests and not served.services.inflight.bytes)
 
 
 async def test_a_physical_compaction_waits_for_the_sweep(served: Served) -> None:
@@ -178,7 +179,7 @@ async def test_a_physical_compaction_waits_for_the_sweep(served: Served) -> None
     assert served.node.machine.compact_revision == 3
     assert served.node.machine.sweeping
     call = asyncio.ensure_future(served.kv.Compact(pb.CompactionRequest(revision=4, physical=True)))
-    await until(lambda: served.node.machine.compact_revision == 4)
+    await eventually(lambda: served.node.machine.compact_revision == 4)
     await asyncio.sleep(0.1)
     assert not call.done()
     while served.node.machine.sweep(100):
@@ -553,10 +554,10 @@ async def test_without_a_deadline_the_node_decides(served: Served) -> None:
 async def test_a_cancelled_call_leaves_nothing_behind(served: Served) -> None:
     served.node.hold()
     call = served.kv.Put(pb.PutRequest(key=b"k"))
-    await until(lambda: served.services.inflight.requests == 1 and served.node.deadlines)
+    await eventually(lambda: served.services.inflight.requests == 1 and served.node.deadlines)
     call.cancel()
-    await until(lambda: not served.services.inflight.requests)
-    await until(lambda: served.node.abandoned == 1)
+    await eventually(lambda: not served.services.inflight.requests)
+    await eventually(lambda: served.node.abandoned == 1)
     assert served.services.counts["raftkv.v1.KV/Put"].failed[Code.CANCELLED] == 1
     served.node.release()
     assert served.node.proposed == []
@@ -576,7 +577,7 @@ async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Pa
         served.node.hold()
         if outcome == "rejected":
             admitted = served.kv.Put(pb.PutRequest(key=b"k"))
-            await until(lambda: served.node.deadlines)
+            await eventually(lambda: served.node.deadlines)
         gc.disable()
         try:
             request = pb.PutRequest(key=b"" if outcome == "invalid" else b"k")
@@ -584,12 +585,12 @@ async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Pa
                 request, metadata=[("outcome", outcome)], timeout=0.2 if outcome == "timed out" else 30
             )
             if outcome == "cancelled":
-                await until(lambda: served.node.deadlines)
+                await eventually(lambda: served.node.deadlines)
                 assert count_live_calls() == 1
                 call.cancel()
             else:
                 await failure(call)
-            await until(lambda: count_live_calls() == 0)
+            await eventually(lambda: count_live_calls() == 0)
         finally:
             gc.enable()
         if outcome == "rejected":
@@ -600,7 +601,7 @@ async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> N
     async with serve(FakeNode(tmp_path, inflight_requests_max=5)) as served:
         served.node.hold()
         taken = [asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"%d" % n))) for n in range(5)]
-        await until(lambda: served.services.inflight.requests == 5)
+        await eventually(lambda: served.services.inflight.requests == 5)
         error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))  # while the others wait for ever
         assert error.code() is Code.RESOURCE_EXHAUSTED
         assert trailers(error)["raftkv-limit"] == "inflight_requests_max"
@@ -622,7 +623,7 @@ async def test_a_burst_fills_the_limit_exactly(tmp_path: Path, method: str, limi
         served.node.hold()
         send, request = getattr(served.kv, method), getattr(pb, f"{method}Request")(key=b"k")
         calls = [asyncio.ensure_future(send(request, metadata=traced if n == 49 else ())) for n in range(50)]
-        await until(lambda: sum(call.done() for call in calls) == 50 - room)
+        await eventually(lambda: sum(call.done() for call in calls) == 50 - room)
         errors = [call.exception() for call in calls if call.done()]
         seen = {(error.code(), error.details(), trailers(error)["raftkv-limit"], *trailers(error)) for error in errors}
         assert [each[:3] for each in seen] == [(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", limit)]
@@ -636,7 +637,7 @@ async def test_requests_above_the_limit_of_bytes_are_refused(tmp_path: Path) -> 
     async with serve(FakeNode(tmp_path, inflight_bytes_max=1_600_000)) as served:
         served.node.hold()
         taken = asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"big", value=bytes(1_500_000))))
-        await until(lambda: served.services.inflight.requests)
+        await eventually(lambda: served.services.inflight.requests)
         error = await failure(served.kv.Put(pb.PutRequest(key=b"k", value=bytes(200_000))))
         assert trailers(error)["raftkv-limit"] == "inflight_bytes_max"
         served.node.release()

@@ -20,7 +20,8 @@ from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
 from raftkv.state.commands import CommandKind
 from raftkv.state.leases import LeaseRecord
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
 
 Code = grpc.StatusCode
 
@@ -244,7 +245,7 @@ async def test_a_timeout_of_two_requests_together_is_answered_and_not_logged(
     monkeypatch.setattr(node, "read_barrier", ask)
     async with serve(node) as served:
         call = asyncio.ensure_future(failure(served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7, keys=True))))
-        await until(lambda: len(pending) == 2)
+        await eventually(lambda: len(pending) == 2)
         while pending:
             pending.pop().set_exception(RequestTimeout())
         assert (await call).code() is Code.UNAVAILABLE
@@ -259,12 +260,12 @@ async def test_a_client_that_leaves_its_stream_leaves_nothing(tmp_path: Path) ->
         call = served.lease.LeaseKeepAlive()
         for lease in range(50):
             await call.write(pb.LeaseKeepAliveRequest(ID=lease + 1))
-        await until(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
-        await asyncio.sleep(0.05)
+        await eventually(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
+        await eventually(lambda: node.waits == 50)
         call.cancel()
-        await until(lambda: node.abandoned == 50)
+        await eventually(lambda: node.abandoned == 50)
         counts = served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"]
-        await until(lambda: counts.failed[Code.CANCELLED] == 1)
+        await eventually(lambda: counts.failed[Code.CANCELLED] == 1)
 
 
 async def test_a_stream_that_wants_a_leader_ends_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,8 @@ from raftkv._pb import election_pb2, kv_pb2, lock_pb2
 from raftkv.server.errors import RequestTimeout
 from raftkv.server.services import lock_queue
 from raftkv.state.commands import CommandKind
-from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import campaign, elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 Code = grpc.StatusCode
@@ -104,22 +105,22 @@ async def test_a_cancelled_call_withdraws_its_key(served: Served) -> None:
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)
     second.cancel()
-    await until(lambda: len(served.services.watches) == 0)
-    await until(lambda: keys(served, b"l/") == [b"l/1"])
+    await eventually(lambda: len(served.services.watches) == 0)
+    await eventually(lambda: keys(served, b"l/") == [b"l/1"])
     late = await failure(lock_now(served, b"l", 2, timeout=0.3))
     assert late.code() is Code.DEADLINE_EXCEEDED
-    await until(lambda: keys(served, b"l/") == [b"l/1"])
+    await eventually(lambda: keys(served, b"l/") == [b"l/1"])
 
 
 async def test_a_call_that_is_cancelled_while_its_key_is_created_withdraws_it(served: Served) -> None:
     await grant(served, 1)
     served.node.hold()
     call = lock(served, b"l", 1, timeout=20)
-    await until(lambda: served.node.deadlines and served.node.deadlines[-1] is not None)
+    await eventually(lambda: served.node.deadlines and served.node.deadlines[-1] is not None)
     call.cancel()
     await asyncio.sleep(0.1)
     served.node.release()
-    await until(lambda: [kind for kind, _ in served.node.proposed].count(CommandKind.TXN) == 2)
+    await eventually(lambda: [kind for kind, _ in served.node.proposed].count(CommandKind.TXN) == 2)
     assert keys(served, b"l/") == []
 
 
@@ -129,9 +130,9 @@ async def test_a_cancelled_call_leaves_the_key_to_another_call_for_it(served: Se
     calls = [lock(served, b"l", 2)]
     await waiting(served, b"l", 2)
     calls.append(lock(served, b"l", 2))
-    await until(lambda: len(served.services.watches) == 4)
+    await eventually(lambda: len(served.services.watches) == 4)
     calls[0].cancel()
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     assert keys(served, b"l/") == [b"l/1", b"l/2"], "the other still waits for it"
     await locks(served).Unlock(lock_pb2.UnlockRequest(key=b"l/1"))
     assert (await asyncio.wait_for(calls[1], 20)).key == b"l/2"
@@ -159,12 +160,12 @@ async def test_a_key_that_the_client_created_keeps_its_place_when_the_call_is_ca
     before = served.node.machine.applied_index
     assert (await turn(served, 1, first)).fence == first
     waiter = asyncio.ensure_future(turn(served, 2, second))
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     assert served.node.machine.applied_index == before, "waiting writes nothing"
     waiter.cancel()
-    await until(lambda: len(served.services.watches) == 0)
+    await eventually(lambda: len(served.services.watches) == 0)
     waiter = asyncio.ensure_future(turn(served, 2, second))
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     assert keys(served, b"l/") == [b"l/1", b"l/2"]
     await revoke(served, 1)
     response = await asyncio.wait_for(waiter, 20)
@@ -318,7 +319,7 @@ async def test_observers_see_every_leader(served: Served) -> None:
     observed = elections(served).Observe(election_pb2.LeaderRequest(name=b"e"))
     seen = aiter(observed)
     following = asyncio.ensure_future(anext(seen))
-    await until(lambda: len(served.services.watches) == 1)
+    await eventually(lambda: len(served.services.watches) == 1)
     first = await campaign(served, election_pb2.CampaignRequest(name=b"e", lease=await grant(served, 1), value=b"one"))
     assert (await asyncio.wait_for(following, 20)).kv.value == b"one"
     await elections(served).Proclaim(election_pb2.ProclaimRequest(leader=first.leader, value=b"one more"))
@@ -332,7 +333,7 @@ async def test_observers_see_every_leader(served: Served) -> None:
     await asyncio.wait_for(second, 20)
     assert (await asyncio.wait_for(anext(seen), 20)).kv.value == b"two"
     observed.cancel()
-    await until(lambda: len(served.services.watches) == 0)
+    await eventually(lambda: len(served.services.watches) == 0)
     ended = elections(served).Observe(election_pb2.LeaderRequest(name=b"e"))
     assert (await asyncio.wait_for(anext(aiter(ended)), 20)).kv.value == b"two"
     served.services.end_streams()

@@ -17,7 +17,8 @@ from raftkv.server.services.lock_queue import HeldKey, LockQueue
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
-from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
 
 both = pytest.mark.parametrize("value", [None, b"v"], ids=["Lock", "Campaign"])
@@ -45,7 +46,7 @@ def transactions(served: Served) -> int:
 
 async def asked(served: Served, count: int) -> None:
     """Wait until this many proposals wait for a leader."""
-    await until(lambda: len(served.node.deadlines) == count)
+    await eventually(lambda: len(served.node.deadlines) == count)
 
 
 async def cancel(task: asyncio.Task[HeldKey]) -> None:
@@ -55,7 +56,7 @@ async def cancel(task: asyncio.Task[HeldKey]) -> None:
 
 async def settled(at: LockQueue) -> None:
     """Wait until no key is left to be deleted."""
-    await until(lambda: not at._withdrawal_tasks and not at._calls_by_key)
+    await eventually(lambda: not at._withdrawal_tasks and not at._calls_by_key)
 
 
 async def queue_of_two(served: Served) -> int:
@@ -109,9 +110,9 @@ async def test_a_slow_node_notices_late_that_its_client_has_gone(served: Served,
     slow, other = node_of(served, deaf=True), node_of(served)
     fence = await queue_of_two(served)
     first = hold(slow, 2, value)
-    await until(lambda: len(keys(served, b"l/")) == 2)
+    await eventually(lambda: len(keys(served, b"l/")) == 2)
     second = hold(other, 2, value)
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     await other.release(Caller(other._node), b"l/1", fence, None)
     held = await second
     await cancel(first)
@@ -126,9 +127,9 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_its_holder_at_anoth
     slow, other = node_of(served, deaf=True), node_of(served)
     fence = await queue_of_two(served)
     first = hold(other, 2, value)
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     second = hold(slow, 2, value)  # adopts the key, and waits
-    await until(lambda: transactions(served) == 3)
+    await eventually(lambda: transactions(served) == 3)
     await other.release(Caller(other._node), b"l/1", fence, None)
     held = await first
     await cancel(second)
@@ -144,9 +145,9 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits
     await served.node.propose(CommandKind.PUT, put, None)
     created = served.node.machine.revision
     adopting = hold(slow, 2, None)
-    await until(lambda: transactions(served) == 2)
+    await eventually(lambda: transactions(served) == 2)
     waiter = asyncio.ensure_future(other.wait_for_existing_key(Caller(other._node), b"l", 2, created, None))
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     await revoke(served, 1)
     held = await waiter
     await cancel(adopting)
@@ -159,9 +160,9 @@ async def test_after_failed_calls_at_two_nodes_no_key_is_left(served: Served, va
     one, other = node_of(served), node_of(served)
     await queue_of_two(served)
     first = hold(one, 2, value)
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     second = hold(other, 2, value)
-    await until(lambda: len(served.services.watches) == 4)
+    await eventually(lambda: len(served.services.watches) == 4)
     await cancel(first)
     await settled(one)
     assert len(keys(served, b"l/")) == 2, "the second still waits for it"
@@ -192,9 +193,9 @@ async def test_a_cancelled_call_does_not_withdraw_a_key_that_another_call_holds(
     at = node_of(served)
     await queue_of_two(served)
     first = hold(at, 2, value)
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     second = hold(at, 2, value)
-    await until(lambda: len(served.services.watches) == 4)
+    await eventually(lambda: len(served.services.watches) == 4)
     await revoke(served, 1)
     held = await first
     await cancel(second)
@@ -237,7 +238,7 @@ async def test_a_waiter_that_fails_says_that_it_may_have_created_its_key_and_wit
     at = node_of(served)
     await queue_of_two(served)
     waiter = hold(at, 2, value, asyncio.get_running_loop().time())  # its deadline is over before it needs a quorum
-    await until(lambda: len(served.services.watches) == 2)
+    await eventually(lambda: len(served.services.watches) == 2)
     await revoke(served, 1)
     served.node.fault = fault  # the waiter is awake by now, but has not read yet
     with pytest.raises(type(fault)) as raised:
@@ -370,11 +371,11 @@ async def test_waiters_and_observers_are_bounded_in_bytes_and_number(served: Ser
     await lock_now(served, b"n" * 50, 1)
     services.observers.calls.limit = 1
     observer = elections(served).Observe(election_pb2.LeaderRequest(name=b"e"))
-    await until(lambda: services.observers.calls.total == 1)
+    await eventually(lambda: services.observers.calls.total == 1)
     error = await failure(anext(aiter(elections(served).Observe(election_pb2.LeaderRequest(name=b"e")))))
     assert trailers(error)["raftkv-limit"] == "election_observers_max"
     observer.cancel()
-    await until(lambda: services.observers.calls.total == 0)
+    await eventually(lambda: services.observers.calls.total == 0)
     services.observers.bytes.limit = 10
     error = await failure(anext(aiter(elections(served).Observe(election_pb2.LeaderRequest(name=b"e" * 20)))))
     assert trailers(error)["raftkv-limit"] == "election_observers_bytes_max"

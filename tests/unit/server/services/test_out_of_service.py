@@ -7,7 +7,8 @@ import asyncio
 import grpc
 
 from raftkv._pb import cluster_pb2, election_pb2, kv_pb2, lease_pb2, session_pb2, watch_pb2
-from tests.unit.server.fake_node import Served, failure, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, waiting
 
 REASON = "not a member"
@@ -64,4 +65,4 @@ async def test_open_streams_and_waiting_locks_end(served: Served) -> None:
         await assert_refused(stream.read())
     await assert_refused(waiter, executed="unknown")
     assert len(keys(served, b"l/")) == 2  # a retry at another node keeps its place
-    await until(lambda: not len(served.services.watches))
+    await eventually(lambda: not len(served.services.watches))

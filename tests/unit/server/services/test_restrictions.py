@@ -24,7 +24,8 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone
 from raftkv.state.store import MemoryStore
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, under
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
 
 TOO_MANY = "etcdserver: too many requests"
 KEEP_ALIVE = [{"method": session_pb2.SESSION_METHOD_LEASE_KEEP_ALIVE}]
@@ -68,7 +69,7 @@ async def test_streams_from_before_authentication_get_nothing_more(served: Serve
     watch, session, observe = anonymous("Watch"), anonymous("Stream"), anonymous("Observe", name=b"e")
     await watch.write({"create_request": {"key": b"k"}})
     await session.write({"requests": PUT})
-    await asyncio.gather(watch.read(), session.read(), until(lambda: len(served.services.watches) == 2))
+    await asyncio.gather(watch.read(), session.read(), eventually(lambda: len(served.services.watches) == 2))
     await anonymous.enable()
     assert (await watch.read()).cancel_reason.endswith(NO_USER)
     assert (await failure(observe.read())).details() == NO_USER
@@ -82,10 +83,10 @@ async def test_a_role_disappears_under_a_holder_and_a_waiter(served: Served, roo
         await app("LeaseGrant", ID=lease, TTL=60)
     held = await app("Lock", name=b"app/l", lease=1)
     waiter = app("Lock", name=b"app/l", lease=2)
-    await until(lambda: len(served.services.watches))
+    await eventually(lambda: len(served.services.watches))
     await root("RoleDelete", role="app")
     assert (await failure(waiter)).details() == DENIED
-    await until(lambda: not served.node.machine.lease_keys(2))
+    await eventually(lambda: not served.node.machine.lease_keys(2))
     assert await app.outcome("Unlock", key=held.key) == await app.outcome("LeaseKeepAlive", ID=1) == DENIED
     assert served.node.machine.lease_keys(1) == [held.key], "the holder relies on it until the lease ends"
 
@@ -205,12 +206,12 @@ async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Serv
     caller = Login(served.channel)
     served.node.hold()
     calls = [caller("Range", key=b"k") for _ in range(3)]
-    await until(lambda: served.services.inflight.requests == 3)
+    await eventually(lambda: served.services.inflight.requests == 3)
     assert await caller.outcome("Range", key=b"k") == TOO_MANY
     calls.append(caller("Put", key=b"k"))
-    await until(lambda: served.services.inflight.requests == 4)
+    await eventually(lambda: served.services.inflight.requests == 4)
     renewal = asyncio.create_task(caller.outcome("Stream", requests=KEEP_ALIVE))
-    await until(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
+    await eventually(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
     served.node.release()
     assert (await asyncio.gather(renewal, *calls))[0] == OK
     assert served.services.inflight.requests == 0

@@ -22,7 +22,8 @@ from raftkv.server.services import session_stream
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.state.commands import CommandKind, decode_session_call
 from raftkv.state.results import Refusal, RefusalCode, Result
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, Served, failure, serve
 
 Code = grpc.StatusCode
 PUT = pb.SESSION_METHOD_PUT
@@ -292,10 +293,9 @@ async def test_each_request_has_a_deadline_of_its_own(served: Served, talk: Talk
 async def test_cancelled_requests_are_dropped_and_not_answered(served: Served, talk: Talk) -> None:
     served.node.hold()
     await talk.send(put(1), get(2, b"k"), get(3, b"k", range_end=b"l"), put(4), put(5), cancelled=[5])
-    await until(lambda: served.services.inflight.requests == 4)
-    await asyncio.sleep(0.02)
+    await eventually(lambda: served.services.inflight.requests == 4 and served.node.waits >= 4)
     await talk.send(cancelled=[1, 2, 3, 77])
-    await until(lambda: served.node.abandoned == 3)
+    await eventually(lambda: served.node.abandoned == 3)
     served.node.release()
     await talk.receive(1)
     assert list(talk.answers) == [4]
@@ -311,7 +311,7 @@ async def test_a_second_request_with_the_id_of_an_unanswered_one_ends_the_stream
     error = await failure(talk.receive(1))
     assert error.code() is Code.INVALID_ARGUMENT
     assert "under way" in (error.details() or "")
-    await until(lambda: served.services.inflight.requests == 0)
+    await eventually(lambda: served.services.inflight.requests == 0)
 
 
 async def test_bytes_that_are_no_message_end_the_stream(served: Served, talk: Talk) -> None:
@@ -322,9 +322,9 @@ async def test_bytes_that_are_no_message_end_the_stream(served: Served, talk: Ta
 async def test_the_requests_of_a_cancelled_stream_are_abandoned(served: Served, talk: Talk) -> None:
     served.node.hold()
     await talk.send(*(put(each) for each in range(1, 101)))
-    await until(lambda: served.services.inflight.requests == 100)
+    await eventually(lambda: served.services.inflight.requests == 100)
     talk.call.cancel()
-    await until(lambda: served.node.abandoned == 100)
+    await eventually(lambda: served.node.abandoned == 100)
     assert served.services.inflight.requests == 0
     assert served.services.inflight.bytes == 0
 
@@ -347,9 +347,9 @@ async def test_no_read_begins_for_a_client_that_leaves_while_others_are_under_wa
     request = kv_pb2.RangeRequest(key=b"a", range_end=b"b", serializable=True).SerializeToString()
     count = 2 * session_stream.RANGE_READS_MAX
     await talk.send(*(pb.SessionRequest(id=each, method=RANGE, payload=request) for each in range(1, count + 1)))
-    await until(lambda: begun == session_stream.RANGE_READS_MAX)
+    await eventually(lambda: begun == session_stream.RANGE_READS_MAX)
     talk.call.cancel()
-    await until(lambda: not served.services.inflight.requests)
+    await eventually(lambda: not served.services.inflight.requests)
     await asyncio.sleep(0.05)
     assert begun == session_stream.RANGE_READS_MAX
     assert not faults
@@ -377,7 +377,7 @@ async def test_unanswered_requests_are_answered_after_a_half_close(served: Serve
 async def test_unanswered_requests_are_answered_when_the_node_stops(served: Served, talk: Talk) -> None:
     served.node.hold()
     await talk.send(put(1))
-    await until(lambda: served.services.inflight.requests == 1)
+    await eventually(lambda: served.services.inflight.requests == 1)
     served.services.end_streams()
     await asyncio.sleep(0.05)
     served.node.release()
@@ -392,7 +392,7 @@ async def test_a_stream_has_a_bounded_number_of_unanswered_requests(
     monkeypatch.setattr(session_stream, "REQUESTS_MAX", 10)
     served.node.hold()
     await talk.send(*(put(each) for each in range(1, 26)))
-    await until(lambda: served.services.inflight.requests == 10)
+    await eventually(lambda: served.services.inflight.requests == 10)
     await asyncio.sleep(0.05)
     assert served.services.inflight.requests == 10
     served.node.release()
@@ -416,7 +416,7 @@ async def test_answers_that_are_not_read_hold_up_reads(
 
     monkeypatch.setattr(served.services._background_reads, "single_key", counted)
     await talk.send(*(get(each, b"big") for each in range(1, 101)))
-    await until(lambda: read)
+    await eventually(lambda: read)
     await asyncio.sleep(0.3)
     assert read < 60, "most wait until the client reads"
     answers = await talk.receive(100)

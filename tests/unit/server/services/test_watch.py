@@ -20,7 +20,8 @@ from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
-from tests.unit.server.fake_node import FakeNode, Served, serve, trailers, until
+from tests.support.waiting import eventually
+from tests.unit.server.fake_node import FakeNode, Served, serve, trailers
 
 Code = grpc.StatusCode
 
@@ -169,7 +170,7 @@ async def test_many_watches_on_a_stream(served: Served) -> None:
         assert (await stream.next()).watch_id == 1
         await stream.nothing()
         assert len(served.services.watches) == 2
-    await until(lambda: not len(served.services.watches))
+    await eventually(lambda: not len(served.services.watches))
 
 
 async def test_a_compacted_start_is_created_and_then_cancelled(served: Served) -> None:
@@ -265,7 +266,7 @@ async def test_after_a_half_close_the_watches_go_on_until_the_client_cancels(ser
             await put(served, b"k", value)
             (event,) = (await stream.next()).events
             assert event.kv.value == value
-    await until(lambda: not len(served.services.watches))
+    await eventually(lambda: not len(served.services.watches))
 
 
 async def test_a_node_that_stops_ends_half_closed_streams(served: Served) -> None:
@@ -321,7 +322,7 @@ async def test_watched_keys_are_bounded_together(served: Served) -> None:
         await stream.send(cancel={"watch_id": first.watch_id})
         assert (await stream.next()).canceled
         assert not (await stream.create(key=b"m")).canceled
-    await until(lambda: served.services.watch_service.watches.bytes.total == 0)
+    await eventually(lambda: served.services.watch_service.watches.bytes.total == 0)
 
 
 async def test_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,7 @@ A mutant is our own code with the bug added; the check for that bug must fail wi
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -25,10 +25,8 @@ from raftkv.server.watch.buffers import StreamBuffer
 from raftkv.server.watch.hub import Matcher, Watcher, WatchHub
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
-from tests.unit.server.watch.test_hub import Client, Node
-
-Check = Callable[[], None]
-Patch = Callable[[pytest.MonkeyPatch], None]
+from tests.support.mutants import mutation_tests
+from tests.unit.server.watch.stepped import Client, Node
 
 
 def values(client: Client, watch_id: int = 0) -> list[tuple[int, bytes]]:
@@ -365,7 +363,7 @@ def takes_0_for_none(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(_Watches, "_cancel", lambda self, watch_id: original(self, watch_id) if watch_id else None)
 
 
-CHECKS: list[Check] = [
+CHECKS = [
     a_slow_watch_gets_everything_or_is_told_that_history_has_gone,
     deletes_are_seen_whatever_revision_is_compacted,
     an_installed_snapshot_neither_repeats_nor_skips,
@@ -374,7 +372,7 @@ CHECKS: list[Check] = [
     an_event_comes_once_whatever_ways_lead_to_it,
     watch_0_and_negative_revisions_are_as_others,
 ]
-MUTANTS: list[tuple[Patch, Check]] = [
+MUTANTS = [
     (goes_on_where_history_begins, a_slow_watch_gets_everything_or_is_told_that_history_has_gone),
     (drops_it_silently, a_slow_watch_gets_everything_or_is_told_that_history_has_gone),
     (has_no_tombstone_at_the_compact_revision, deletes_are_seen_whatever_revision_is_compacted),
@@ -386,15 +384,4 @@ MUTANTS: list[tuple[Patch, Check]] = [
     (finds_a_watch_by_each_way, an_event_comes_once_whatever_ways_lead_to_it),
     (takes_0_for_none, watch_0_and_negative_revisions_are_as_others),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-async def test_sound(check: Check) -> None:
-    check()
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-async def test_mutant_is_found(mutant: Patch, check: Check, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises(AssertionError):
-        check()
+test_sound, test_mutant_is_found = mutation_tests(CHECKS, MUTANTS)

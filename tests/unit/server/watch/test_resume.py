@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -20,10 +19,8 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.server.logs.unexpected import internal_errors
 from raftkv.state.commands import CommandKind
+from tests.support.mutants import mutation_tests
 from tests.unit.server.fake_node import Served
-
-Check = Callable[[Served], Awaitable[None]]
-Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 async def apply(served: Served, kind: CommandKind, request: PutRequest | TxnRequest) -> None:
@@ -167,26 +164,17 @@ def skips_one_revision(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WatchStream, "_watch_at", watch_at)
 
 
-CHECKS: list[Check] = [
+CHECKS = [
     nothing_is_lost_or_repeated_when_streams_break,
     a_stream_that_ends_before_it_has_begun_is_followed_by_another,
     a_watch_whose_history_went_while_it_was_away_says_so,
 ]
-MUTANTS: list[tuple[Patch, Check]] = [
+MUTANTS = [
     (waits_for_its_first_write, a_stream_that_ends_before_it_has_begun_is_followed_by_another),
     (goes_on_from_now, nothing_is_lost_or_repeated_when_streams_break),
     (begins_anew, nothing_is_lost_or_repeated_when_streams_break),
     (skips_one_revision, nothing_is_lost_or_repeated_when_streams_break),
 ]
-
-
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-async def test_sound(check: Check, served: Served) -> None:
-    await check(served)
-
-
-@pytest.mark.parametrize(("mutant", "check"), MUTANTS, ids=lambda each: each.__name__)
-async def test_mutant_is_found(mutant: Patch, check: Check, served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
-    mutant(monkeypatch)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await check(served)
+test_sound, test_mutant_is_found = mutation_tests(
+    CHECKS, MUTANTS, fixtures=["served"], failures=(AssertionError, pytest.fail.Exception)
+)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
 
 import pytest
 
@@ -17,9 +16,9 @@ from raftkv.client import AsyncClient, Watch
 from raftkv.client.coordination.watch_stream import WatchQueue, WatchStream
 from raftkv.client.results import WatchBatch
 from raftkv.state.commands import CommandKind
+from tests.support.mutants import Patch, named
 from tests.unit.server.fake_node import Served
 
-Patch = Callable[[pytest.MonkeyPatch], None]
 WRITES = 400
 END = b"end"
 
@@ -114,7 +113,7 @@ async def test_sound(seed: int, served: Served) -> None:
     await each_has_all_from_its_start_on(served, seed)
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda each: each.__name__)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 async def test_mutant_is_found(mutant: Patch, served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     async def check() -> None:
         for seed in range(5):

@@ -19,6 +19,7 @@ from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.log import keys
 from raftkv.storage.log.index import RECENT_BYTES_MAX
 from raftkv.storage.log.store import LogStore
+from tests.support import ROOT
 from tests.unit.storage.contracts import CONF, MISTAKES, entries, entry, everything, prepare_for_mistakes
 from tests.unit.storage.stores import IDENTITY, fill, image, new_log, open_log
 
@@ -369,9 +370,7 @@ def test_a_second_opener_is_refused(tmp_path: Path) -> None:
     )
     command = [sys.executable, "-c", code, str(tmp_path)]
     for _ in range(2):  # the first attempt must not have released our lock
-        result = subprocess.run(
-            command, capture_output=True, text=True, timeout=60, cwd=Path(__file__).parents[4], check=True
-        )
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=ROOT, check=True)
         assert f"{tmp_path / 'log'}: open in another process; stop that process" in result.stdout
     fill(log, 1)
     log.close()

@@ -1,0 +1,51 @@
+"""A client port with the gateway and two small services behind it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+
+from raftkv._pb.common_pb2 import KeyValue
+from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
+from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
+from raftkv.rpc.call import CallStatus
+from raftkv.rpc.server import Server
+from raftkv.server.http import gateway, probes
+from raftkv.server.http.router import HttpRouter
+
+
+class Port:
+    """Range answers with its key and a value of `limit` bytes. Watch answers with each id, and fails for 13."""
+
+    def __init__(self):
+        self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
+        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
+        self.server.http1_factory = HttpRouter(
+            {"/version": probes.version}, self.gateway, ["https://app.example"]
+        ).create_connection
+        self.calls, self.writers = [], []
+
+    async def range(self, call):
+        self.calls.append(call)
+        request = RangeRequest.FromString(await call.read())
+        call.send(RangeResponse(kvs=[KeyValue(key=request.key, value=bytes(request.limit))]).SerializeToString())
+
+    async def watch(self, call):
+        self.calls.append(call)
+        while (raw := await call.read()) is not None:
+            if (number := WatchRequest.FromString(raw).create_request.watch_id) == 13:
+                raise CallStatus(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
+            call.send(WatchResponse(watch_id=number).SerializeToString())
+        await call.wait_end()
+
+    async def open(self, data=b""):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.number)
+        self.writers.append(writer)
+        writer.write(data)
+        return reader, writer
+
+    async def exchange(self, data):
+        reader, writer = await self.open(data)
+        writer.write_eof()
+        return await reader.read()
