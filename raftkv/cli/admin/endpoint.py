@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
-from raftkv.cli.printing import fields
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
     from raftkv.client.errors import RaftkvError
@@ -33,23 +34,12 @@ _cluster_option = click.option(
 def status(settings: Settings, all_members: bool) -> int:
     """Show the state of each endpoint."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.printing import output
     from raftkv.client.methods import STATUS
 
     responses, exit_code = _call_each_endpoint(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
     for address, response in responses:
         if response.exposure:  # a warning that the node is reachable from the network without protection
             click.echo(f"Warning: {address}: {response.exposure}", err=True)
-    if settings.output == "json":
-        output.print_json(
-            [{"Endpoint": endpoint, "Status": output.as_json(response)} for endpoint, response in responses]
-        )
-        return exit_code
-    if settings.output == "fields":
-        fields.print_lines(
-            line for endpoint, response in responses for line in fields.format_status(endpoint, response)
-        )
-        return exit_code
     rows = [
         (
             endpoint,
@@ -65,11 +55,13 @@ def status(settings: Settings, all_members: bool) -> int:
         )
         for endpoint, response in responses
     ]
-    if settings.output == "table":
-        output.print_table(_STATUS_COLUMNS, rows)
-    else:
-        for row in rows:
-            click.echo(", ".join(row))
+    print_answer(
+        settings.output,
+        simple=map(", ".join, rows),
+        json=[{"Endpoint": endpoint, "Status": response} for endpoint, response in responses],
+        fields=(line for endpoint, response in responses for line in fields.format_status(endpoint, response)),
+        table=(_STATUS_COLUMNS, rows),
+    )
     return exit_code
 
 
@@ -80,7 +72,6 @@ def health(settings: Settings, all_members: bool) -> int:
     """Check the health of each endpoint with a linearizable read."""
     from raftkv._pb import cluster_pb2, kv_pb2
     from raftkv.cli.common.calls import NodeClient, query_endpoints
-    from raftkv.cli.printing import output
     from raftkv.client.errors import AuthError, RaftkvError
     from raftkv.client.methods import MEMBER_LIST, RANGE
 
@@ -106,22 +97,22 @@ def health(settings: Settings, all_members: bool) -> int:
         else:
             entry |= {"health": True, "took": f"{latency_or_error * 1000:.6f}ms"}
         entries.append(entry)
-    if settings.output == "json":
-        output.print_json(entries)
-    elif settings.output == "table":
-        rows = [
-            (entry["endpoint"], str(entry["health"]).lower(), entry["took"], entry.get("error", ""))
-            for entry in entries
-        ]
-        output.print_table(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows)
-    elif settings.output == "fields":
-        fields.print_lines(line for entry in entries for line in fields.format_health(entry))
-    else:
+
+    def print_simple() -> None:
         for entry in entries:
             if entry["health"]:
                 click.echo(f"{entry['endpoint']} is healthy: a linearizable read took {entry['took']}")
             else:
                 click.echo(f"{entry['endpoint']} is unhealthy: {entry['error']}", err=True)
+
+    rows = [(each["endpoint"], str(each["health"]).lower(), each["took"], each.get("error", "")) for each in entries]
+    print_answer(
+        settings.output,
+        simple=print_simple,
+        json=entries,
+        fields=(line for entry in entries for line in fields.format_health(entry)),
+        table=(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows),
+    )
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
@@ -137,25 +128,19 @@ def health(settings: Settings, all_members: bool) -> int:
 def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.printing import output
     from raftkv.client.methods import HASH_KV
 
     responses, exit_code = _call_each_endpoint(
         settings, all_members, HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
     )
-    if settings.output == "json":
-        output.print_json(
-            [{"Endpoint": endpoint, "HashKV": output.as_json(response)} for endpoint, response in responses]
-        )
-    elif settings.output == "table":
-        output.print_table(("ENDPOINT", "HASH"), [(endpoint, str(response.hash)) for endpoint, response in responses])
-    elif settings.output == "fields":
-        fields.print_lines(
-            line for endpoint, response in responses for line in fields.format_hash_kv(endpoint, response)
-        )
-    else:
-        for endpoint, response in responses:
-            click.echo(f"{endpoint}, {response.hash}")
+    rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
+    print_answer(
+        settings.output,
+        simple=map(", ".join, rows),
+        json=[{"Endpoint": endpoint, "HashKV": response} for endpoint, response in responses],
+        fields=(line for endpoint, response in responses for line in fields.format_hash_kv(endpoint, response)),
+        table=(("ENDPOINT", "HASH"), rows),
+    )
     return exit_code
 
 

@@ -8,16 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from raftkv.cli.admin import restore
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
-from raftkv.cli.printing import fields
-
-if TYPE_CHECKING:
-    from raftkv._pb import maintenance_pb2
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 
 
 @click.group(cls=ClientGroup)
@@ -43,7 +40,6 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
     """Print the active alarms. With `disarm`, clear them and print the cleared alarms."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import ALARM
 
@@ -52,28 +48,18 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
         request.action = maintenance_pb2.AlarmRequest.DEACTIVATE
     # `ALARM` is the RPC. The `RoutingPurpose` determines which node gets the request.
     response = call_cluster(settings, ALARM, request, RoutingPurpose.WRITE if disarm else RoutingPurpose.READ)
-    if settings.output == "json":
-        document = output.as_json(response)  # it has only etcd's fields
-        for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
-            if entry.lost_writes:
-                shown["lost_writes"] = [output.as_json(loss) for loss in entry.lost_writes]
-        output.print_json(document)
-        return
-    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
-        fields.print_lines(
-            fields.format_alarms(response.header, ((entry.memberID, _alarm_name(entry)) for entry in response.alarms))
-        )
-        return
-    for entry in response.alarms:
-        click.echo(f"memberID:{entry.memberID} alarm:{_alarm_name(entry)} ")
-        for loss in entry.lost_writes:
-            click.echo(f"  {loss.detail}")
-
-
-def _alarm_name(alarm: maintenance_pb2.AlarmMember) -> str:
-    from raftkv._pb import maintenance_pb2
-
-    return maintenance_pb2.AlarmType.Name(alarm.alarm)
+    document = output.as_json(response)  # it has only etcd's fields
+    alarm_names = {number: name for name, number in maintenance_pb2.AlarmType.items()}
+    lines, member_alarms = [], []
+    for entry, shown in zip(response.alarms, document.get("alarms", ()), strict=True):
+        name = alarm_names.get(entry.alarm, str(entry.alarm))  # a newer node may know more alarms
+        member_alarms.append((entry.memberID, name))
+        lines += [f"memberID:{entry.memberID} alarm:{name} ", *(f"  {loss.detail}" for loss in entry.lost_writes)]
+        if entry.lost_writes:
+            shown["lost_writes"] = list(entry.lost_writes)
+    print_answer(
+        settings.output, simple=lines, json=document, fields=fields.format_alarms(response.header, member_alarms)
+    )
 
 
 @click.command(cls=ClientCommand)

@@ -14,7 +14,8 @@ import click
 from raftkv.cli.common import completers
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
 from raftkv.cli.common.user_input import not_empty
-from raftkv.cli.printing import fields
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.host_port import split_host_port
 
 if TYPE_CHECKING:
@@ -33,15 +34,7 @@ def member() -> None:
 @client_command
 def member_list(settings: Settings) -> None:
     """Show the members."""
-    from raftkv.cli.printing import output
-
     response = _fetch_members(settings)
-    if settings.output == "json":
-        output.print_json(output.as_json(response))
-        return
-    if settings.output == "fields":  # etcdctl's format with one `"Name" : value` line per field
-        fields.print_lines(fields.format_members(response))
-        return
     rows = [
         (
             f"{member_info.ID:x}",
@@ -56,14 +49,11 @@ def member_list(settings: Settings) -> None:
     # A member's "standing" is the reason why it cannot vote yet, such as "joining" for a learner that is still
     # catching up. etcdctl has no such column, so omit the column if no member has a standing.
     standings = [member_info.standing or ("joining" if member_info.joining else "") for member_info in response.members]
-    if settings.output != "table":
-        for row, standing in zip(rows, standings, strict=True):
-            click.echo(", ".join((*row, standing) if standing else row))
-    elif any(standings):
-        rows_with_standing = [(*row, standing) for row, standing in zip(rows, standings, strict=True)]
-        output.print_table((*_COLUMNS, "STANDING"), rows_with_standing)
-    else:
-        output.print_table(_COLUMNS, rows)
+    lines = [", ".join((*row, standing) if standing else row) for row, standing in zip(rows, standings, strict=True)]
+    table: output.Table = _COLUMNS, rows
+    if any(standings):
+        table = (*_COLUMNS, "STANDING"), [(*row, standing) for row, standing in zip(rows, standings, strict=True)]
+    print_answer(settings.output, simple=lines, json=response, fields=fields.format_members(response), table=table)
 
 
 _peer_option = click.option(
@@ -87,22 +77,23 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     from raftkv.client.methods import MEMBER_ADD
 
     request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
-    response = _call_and_print_json(settings, MEMBER_ADD, request)
-    if settings.output == "json":
-        return
+    response = _write(settings, MEMBER_ADD, request)
     peer_address = response.member.peerURLs[0].removeprefix("http://")
     # The new node may join through any member that serves clients.
     join_url = next((url for member_info in response.members for url in member_info.clientURLs), settings.endpoints[0])
-    click.echo(f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}")
-    click.echo(
-        "Start its node, with a free address for clients:\n"
-        f"  raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
+    node_command = (
+        f"raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
         f"--join {join_url.removeprefix('http://')}"
     )
+    lines = [
+        f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}",
+        f"Start its node, with a free address for clients:\n  {node_command}",
+    ]
     if "https://" in peer_address + join_url:
-        click.echo("Also pass its certificates, as for the other nodes: --cert-file, --peer-cert-file and so on.")
+        lines.append("Also pass its certificates, as for the other nodes: --cert-file, --peer-cert-file and so on.")
     if learner:
-        click.echo(f"When it has caught up: raftkv member promote {name}")
+        lines.append(f"When it has caught up: raftkv member promote {name}")
+    print_answer(settings.output, simple=lines, json=response)
 
 
 @member.command("remove")
@@ -114,10 +105,10 @@ def member_remove(settings: Settings, target: str) -> None:
     from raftkv.client.methods import MEMBER_REMOVE
 
     request = cluster_pb2.MemberRemoveRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _call_and_print_json(settings, MEMBER_REMOVE, request)
-    if settings.output != "json":
-        click.echo(f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}")
-        click.echo("Stop its node; its data directory is no longer needed.")
+    response = _write(settings, MEMBER_REMOVE, request)
+    done = f"Member {request.ID:x} removed from cluster {response.header.cluster_id:x}"
+    hint = "Stop its node; its data directory is no longer needed."
+    print_answer(settings.output, simple=[done, hint], json=response)
 
 
 @member.command("update")
@@ -132,10 +123,10 @@ def member_update(settings: Settings, target: str, peer: str) -> None:
     request = cluster_pb2.MemberUpdateRequest(
         ID=_resolve_member_id(settings, target, "MEMBER"), peerURLs=_parse_peer_urls(peer)
     )
-    response = _call_and_print_json(settings, MEMBER_UPDATE, request)
-    if settings.output != "json":
-        click.echo(f"Member {request.ID:x} updated in cluster {response.header.cluster_id:x}")
-        click.echo("Restart its node with that address as --listen-peer or --advertise-peer.")
+    response = _write(settings, MEMBER_UPDATE, request)
+    done = f"Member {request.ID:x} updated in cluster {response.header.cluster_id:x}"
+    hint = "Restart its node with that address as --listen-peer or --advertise-peer."
+    print_answer(settings.output, simple=[done, hint], json=response)
 
 
 @member.command("promote")
@@ -147,9 +138,9 @@ def member_promote(settings: Settings, target: str) -> None:
     from raftkv.client.methods import MEMBER_PROMOTE
 
     request = cluster_pb2.MemberPromoteRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _call_and_print_json(settings, MEMBER_PROMOTE, request)
-    if settings.output != "json":
-        click.echo(f"Member {request.ID:x} promoted in cluster {response.header.cluster_id:x}")
+    response = _write(settings, MEMBER_PROMOTE, request)
+    done = f"Member {request.ID:x} promoted in cluster {response.header.cluster_id:x}"
+    print_answer(settings.output, simple=[done], json=response)
 
 
 @member.command("replace")
@@ -161,10 +152,10 @@ def member_replace(settings: Settings, target: str) -> None:
     from raftkv.client.methods import MEMBER_REPLACE
 
     request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
-    response = _call_and_print_json(settings, MEMBER_REPLACE, request)
-    if settings.output != "json":
-        click.echo(f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}")
-        click.echo("It will vote again once its node is running and has caught up; see `raftkv member list`.")
+    response = _write(settings, MEMBER_REPLACE, request)
+    done = f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}"
+    hint = "It will vote again once its node is running and has caught up; see `raftkv member list`."
+    print_answer(settings.output, simple=[done, hint], json=response)
 
 
 @click.command(cls=ClientCommand)
@@ -174,7 +165,6 @@ def move_leader(settings: Settings, target: str) -> None:
     """Transfer leadership to TARGET: a member's name, or its id in hexadecimal."""
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import MOVE_LEADER
 
@@ -182,10 +172,7 @@ def move_leader(settings: Settings, target: str) -> None:
     response = call_cluster(
         settings, MOVE_LEADER, maintenance_pb2.MoveLeaderRequest(targetID=target_id), RoutingPurpose.LEADER
     )
-    if settings.output == "json":
-        output.print_json(output.as_json(response))
-    else:
-        click.echo(f"Leadership transferred to {target_id:x}")
+    print_answer(settings.output, simple=[f"Leadership transferred to {target_id:x}"], json=response)
 
 
 def _resolve_member_id(settings: Settings, target: str, argument_name: str) -> int:
@@ -213,16 +200,11 @@ def _parse_peer_urls(peer: str) -> list[str]:
     return urls
 
 
-def _call_and_print_json(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
-    """Send a write request and return the response. Also print the response if the output format is `json`."""
+def _write(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
 
-    response = call_cluster(settings, method, request, RoutingPurpose.WRITE)
-    if settings.output == "json":
-        output.print_json(output.as_json(response))  # type: ignore[arg-type]  # always a protobuf message
-    return response
+    return call_cluster(settings, method, request, RoutingPurpose.WRITE)
 
 
 def _fetch_members(settings: Settings) -> cluster_pb2.MemberListResponse:

@@ -17,6 +17,8 @@ import click
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.common.options import output_option, resolve_output_format
 from raftkv.cli.printing import fields  # etcdctl's "fields" output format
+from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.output import format_size
 from raftkv.private_files import temporary_umask
 
 if TYPE_CHECKING:
@@ -65,7 +67,6 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
     with explain_missing_package("reading a snapshot"):
         from raftkv.server.recovery.restore import inspect
     from raftkv.cli.admin.backup_input import seekable_backup
-    from raftkv.cli.printing.output import format_size, print_json, print_table
     from raftkv.cli.printing.progress import progress
 
     # `seekable_backup` copies the backup to a temporary file if it comes from a pipe.
@@ -75,15 +76,13 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
     ):
         info = inspect(backup, show_progress, skip_hash_check=skip_hash_check)
     row = (f"{info.hash:x}", str(info.revision), str(info.keys), format_size(info.size))
-    match resolve_output_format(output):
-        case "json":
-            print_json({"hash": info.hash, "revision": info.revision, "totalKey": info.keys, "totalSize": info.size})
-        case "table":
-            print_table(("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"), [row])
-        case "fields":
-            fields.print_lines(fields.format_backup(info.hash, info.revision, info.keys, info.size))
-        case _:
-            click.echo(", ".join(row))
+    print_answer(
+        resolve_output_format(output),
+        simple=[", ".join(row)],
+        json={"hash": info.hash, "revision": info.revision, "totalKey": info.keys, "totalSize": info.size},
+        fields=fields.format_backup(info.hash, info.revision, info.keys, info.size),
+        table=(("HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"), [row]),
+    )
 
 
 @click.command("restore")
@@ -182,7 +181,6 @@ def export(backup: Path, file: Path, overwrite: bool) -> None:
 
 
 def _contents(converted: Converted) -> str:
-    from raftkv.cli.printing.output import format_size
 
     counts = {"key": converted.keys, "lease": converted.leases, "user": converted.users, "role": converted.roles}
     parts = [f"{count} {noun}{'s' * (count != 1)}" for noun, count in counts.items()]

@@ -22,6 +22,7 @@ from raftkv.cli.common.completers import complete_keys
 from raftkv.cli.common.options import ClientCommand, Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.client.calls.tracing import estimate_request_delay_us, traceparent
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import PUT, RANGE, TXN, Method
@@ -71,11 +72,12 @@ async def _trace_request(settings: Settings, method: Method[Any, Any], request: 
     for step in header.steps:
         step.start_us += estimate_request_delay_us(header.steps, latency_us)
     steps = [TraceStep(name=method.name, node="client", duration_us=latency_us), *header.steps]
-    if settings.output == "json":
-        rows = [{field.name: getattr(step, field.name) for field in step.DESCRIPTOR.fields} for step in steps]
-        output.print_json({"trace_id": trace_id, "revision": header.revision, "steps": rows})
-    else:
-        click.echo(f"trace {trace_id}, revision {header.revision}\n{waterfall(steps)}")
+    rows = [{field.name: getattr(step, field.name) for field in step.DESCRIPTOR.fields} for step in steps]
+    print_answer(
+        settings.output,
+        simple=[f"trace {trace_id}, revision {header.revision}", waterfall(steps)],
+        json={"trace_id": trace_id, "revision": header.revision, "steps": rows},
+    )
     if not header.steps:
         click.echo("raftkv: this server reports no steps: it is etcd, or an older raftkv", err=True)
 

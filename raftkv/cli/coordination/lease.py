@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.common.options import ClientCommand, LeaseId, Settings, SuggestingGroup, TimeToLive, client_command
-from raftkv.cli.printing import fields  # etcdctl's output format "fields"
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
     from raftkv._pb import lease_pb2
@@ -52,24 +53,19 @@ def grant(settings: Settings, ttl: float) -> None:
     """Grant a lease of TTL seconds (or 2m, 1h). A TTL below the cluster's minimum is increased to it."""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import LEASE_GRANT
 
     # Send the TTL in both units: etcd reads only `TTL` (whole seconds), while raftkv prefers `ttl_ms`.
     request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl), ttl_ms=math.ceil(ttl * 1000))
     response = call_cluster(settings, LEASE_GRANT, request, RoutingPurpose.WRITE)
-    match settings.output:
-        case "json":
-            output.print_json(
-                {**output.header_as_json(response), "ID": response.ID, "TTL": response.TTL, "Error": response.error}
-            )
-        case "table":
-            output.print_table(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))])
-        case "fields":
-            fields.print_lines(fields.format_lease(response))
-        case _:
-            click.echo(f"lease {response.ID:016x} granted with TTL({response.TTL}s)")
+    print_answer(
+        settings.output,
+        simple=[f"lease {response.ID:016x} granted with TTL({response.TTL}s)"],
+        json={**output.as_json(response.header), "ID": response.ID, "TTL": response.TTL, "Error": response.error},
+        fields=fields.format_lease(response),
+        table=(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))]),
+    )
 
 
 @lease.command()
@@ -79,20 +75,17 @@ def revoke(settings: Settings, lease_id: int) -> None:
     """Revoke a lease and delete its keys."""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import LEASE_REVOKE
 
     response = call_cluster(settings, LEASE_REVOKE, lease_pb2.LeaseRevokeRequest(ID=lease_id), RoutingPurpose.WRITE)
-    match settings.output:
-        case "json":
-            output.print_json(output.as_json(response))
-        case "table":
-            output.print_table(("REVOKED", "REVISION"), [(f"{lease_id:016x}", str(response.header.revision))])
-        case "fields":
-            fields.print_lines(fields.format_header(response.header))
-        case _:
-            click.echo(f"lease {lease_id:016x} revoked")
+    print_answer(
+        settings.output,
+        simple=[f"lease {lease_id:016x} revoked"],
+        json=response,
+        fields=fields.format_header(response.header),
+        table=(("REVOKED", "REVISION"), [(f"{lease_id:016x}", str(response.header.revision))]),
+    )
 
 
 @lease.command("keep-alive")
@@ -105,7 +98,6 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
     Renews the lease every TTL/3, through any available node. Exits with code 1 if the lease expires or is revoked.
     """
     from raftkv.cli.coordination.lease_renewal import renewals
-    from raftkv.cli.printing import output
 
     for response in renewals(settings, lease_id):  # renews the lease periodically, and yields each response
         is_alive = response.TTL > 0 or response.ttl_ms > 0  # `TTL` is 0 for a sub-second lease
@@ -115,15 +107,13 @@ def keep_alive(settings: Settings, lease_id: int, once: bool) -> int:
             # etcdctl prints the same text, but exits with code 0.
             click.echo(f"lease {lease_id:016x} expired or revoked.", err=settings.output != "simple")
             return 1
-        match settings.output:
-            case "json":
-                output.print_json({**output.header_as_json(response), "ID": response.ID, "TTL": response.TTL})
-            case "table":
-                output.print_table(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))])
-            case "fields":
-                fields.print_lines(fields.format_lease(response))
-            case _:
-                click.echo(f"lease {response.ID:016x} keepalived with TTL({response.TTL})")
+        print_answer(
+            settings.output,
+            simple=[f"lease {response.ID:016x} keepalived with TTL({response.TTL})"],
+            json={**output.as_json(response.header), "ID": response.ID, "TTL": response.TTL},
+            fields=fields.format_lease(response),
+            table=(("LEASE", "TTL"), [(f"{response.ID:016x}", str(response.TTL))]),
+        )
         if once:
             return 0
     raise AssertionError("unreachable: `renewals` stops only after reporting that the lease no longer exists")
@@ -137,32 +127,25 @@ def timetolive(settings: Settings, lease_id: int, keys: bool) -> None:
     """Show the remaining time to live of a lease. (Alias: lease ttl.)"""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.methods import LEASE_TIME_TO_LIVE
 
     response = call_cluster(settings, LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=lease_id, keys=keys))
-    match settings.output:
-        case "json":
-            output.print_json(_time_to_live_json(response))
-        case "table":
-            keys_text = " ".join(output.printable_text(key, hex_=settings.hex) for key in response.keys)
-            row = (f"{response.ID:016x}", str(response.grantedTTL), str(response.TTL))
-            output.print_table(
-                ("LEASE", "GRANTED", "REMAINING", "KEYS")[: 4 if keys else 3],
-                [(*row, keys_text) if keys else row],
-            )
-        case "fields":
-            fields.print_lines(fields.format_time_to_live(response))
-        case _:
-            click.echo(_time_to_live_text(response, keys=keys, hex_=settings.hex))
+    row = [f"{response.ID:016x}", str(response.grantedTTL), str(response.TTL)]
+    if keys:
+        row.append(" ".join(output.printable_text(key, hex_=settings.hex) for key in response.keys))
+    print_answer(
+        settings.output,
+        simple=[_time_to_live_text(response, keys=keys, hex_=settings.hex)],
+        json=_time_to_live_json(response),
+        fields=fields.format_time_to_live(response),
+        table=(("LEASE", "GRANTED", "REMAINING", "KEYS")[: len(row)], [row]),
+    )
 
 
 def _time_to_live_json(response: lease_pb2.LeaseTimeToLiveResponse) -> dict[str, Any]:
     """Convert the response to etcdctl's JSON format, whose field names differ from the protobuf names."""
-    from raftkv.cli.printing import output
-
     return {
-        **output.header_as_json(response),
+        **output.as_json(response.header),
         "id": response.ID,
         "ttl": response.TTL,
         "granted-ttl": response.grantedTTL,
@@ -171,8 +154,6 @@ def _time_to_live_json(response: lease_pb2.LeaseTimeToLiveResponse) -> dict[str,
 
 
 def _time_to_live_text(response: lease_pb2.LeaseTimeToLiveResponse, *, keys: bool, hex_: bool) -> bytes:
-    from raftkv.cli.printing import output
-
     if response.TTL < 0:
         return b"lease %016x already expired" % response.ID
     text = b"lease %016x granted with TTL(%ds), remaining(%ds)" % (response.ID, response.grantedTTL, response.TTL)
@@ -187,19 +168,14 @@ def list_(settings: Settings) -> None:
     """Show the ids of all leases."""
     from raftkv._pb import lease_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.methods import LEASE_LEASES
 
     response = call_cluster(settings, LEASE_LEASES, lease_pb2.LeaseLeasesRequest())
-    match settings.output:
-        case "json":
-            leases = [{"id": lease_status.ID} for lease_status in response.leases]
-            output.print_json({**output.header_as_json(response), "leases": leases})
-        case "table":
-            output.print_table(("LEASE",), [(f"{lease_status.ID:016x}",) for lease_status in response.leases])
-        case "fields":
-            fields.print_lines(fields.format_leases(response))
-        case _:
-            click.echo(f"found {len(response.leases)} leases")
-            for lease_status in response.leases:
-                click.echo(f"{lease_status.ID:016x}")
+    ids = [f"{lease_status.ID:016x}" for lease_status in response.leases]
+    print_answer(
+        settings.output,
+        simple=[f"found {len(ids)} leases", *ids],
+        json={**output.as_json(response.header), "leases": [{"id": each.ID} for each in response.leases]},
+        fields=fields.format_leases(response),
+        table=(["LEASE"], ([each] for each in ids)),
+    )

@@ -28,6 +28,7 @@ from raftkv.cli.common.child import Child
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import Settings  # the options that all client commands share
 from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import (
     AsyncClient,
@@ -113,15 +114,13 @@ async def _release(lock: Lock) -> None:
 
 
 def _print_holder(response: kv_pb2.RangeResponse, settings: Settings) -> None:
-    match settings.output:
-        case "json":
-            output.print_json(output.as_json(response))
-        case "table":
-            output.print_kv_table(response.kvs, hex_=settings.hex)
-        case "fields":  # etcdctl's format with one field per line
-            fields.print_lines(fields.format_get(response))
-        case _:
-            output.print_range(response, hex_=settings.hex)
+    print_answer(
+        settings.output,
+        simple=output.kv_lines(response.kvs, hex_=settings.hex),
+        json=response,
+        fields=fields.format_get(response),
+        table=output.kv_table(response.kvs, hex_=settings.hex),
+    )
 
 
 # ---- lock with a command ----

@@ -22,7 +22,8 @@ from raftkv.cli.common.options import ClientCommand, LeaseId, Settings, TimeToLi
 from raftkv.cli.common.ranges import argument_bytes, parse_key_range
 from raftkv.cli.common.user_input import confirm_delete_all, stdin_bytes
 from raftkv.cli.keys.guards import guard_option
-from raftkv.cli.printing import fields  # etcdctl's `fields` output format
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
     from raftkv._pb import kv_pb2
@@ -67,7 +68,6 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
     an empty value, pass '' as VALUE, or pass "-" with an empty stdin. If VALUE starts with "-", put "--" before it.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import PUT
 
@@ -80,15 +80,13 @@ def put(settings: Settings, key: str, value: str | None, **options: Any) -> None
         response = _guarded_put(settings, request, options["guards"])
     else:
         response = call_cluster(settings, PUT, request, RoutingPurpose.WRITE)
-    match settings.output:
-        case "json":
-            output.print_json(output.as_json(response))
-        case "table":
-            output.print_table(("KEY", "REVISION"), [(key, str(response.header.revision))])
-        case "fields":
-            fields.print_lines(fields.format_put(response))
-        case _:
-            output.print_put(response, hex_=settings.hex)
+    print_answer(
+        settings.output,
+        simple=output.put_lines(response, hex_=settings.hex),
+        json=response,
+        fields=fields.format_put(response),
+        table=(("KEY", "REVISION"), [(key, str(response.header.revision))]),
+    )
 
 
 def _grant_lease(settings: Settings, ttl_s: float) -> int:
@@ -189,7 +187,6 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     With --raw, the exit code is 1 if the key does not exist.
     """
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import RANGE
 
@@ -206,19 +203,15 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
             raise click.ClickException(f"there is no key {key!r}")
         click.echo(response.kvs[0].value, nl=False)
         return
-    match settings.output:
-        case "json":
-            output.print_json(output.as_json(response))
-        case "table" if request.count_only:
-            output.print_table(("COUNT",), [(str(response.count),)])
-        case "table":
-            output.print_kv_table(response.kvs, hex_=settings.hex)
-        case "fields":
-            fields.print_lines(fields.format_get(response))
-        case _ if request.count_only:
-            click.echo(str(response.count))
-        case _:
-            output.print_range(response, hex_=settings.hex, value_only=options["print_value_only"])
+    lines = output.kv_lines(response.kvs, hex_=settings.hex, value_only=options["print_value_only"])
+    count = [str(response.count)]
+    print_answer(
+        settings.output,
+        simple=count if request.count_only else lines,
+        json=response,
+        fields=fields.format_get(response),
+        table=(["COUNT"], [count]) if request.count_only else output.kv_table(response.kvs, hex_=settings.hex),
+    )
 
 
 def _check_raw(settings: Settings, range_end: str | None, options: dict[str, Any]) -> None:
@@ -256,7 +249,6 @@ def delete_request(key: str, range_end: str | None, options: dict[str, Any]) -> 
 def delete(settings: Settings, key: str, range_end: str | None, **options: Any) -> None:
     """Delete a key, or the range from KEY up to RANGE_END. Prints how many keys were deleted."""
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import DELETE_RANGE
 
@@ -267,17 +259,14 @@ def delete(settings: Settings, key: str, range_end: str | None, **options: Any) 
         response = _guarded_delete(settings, request, options["guards"])
     else:
         response = call_cluster(settings, DELETE_RANGE, request, RoutingPurpose.WRITE)
-    match settings.output:
-        case "json":
-            output.print_json(output.as_json(response))
-        case "table" if options["prev_kv"]:
-            output.print_kv_table(response.prev_kvs, hex_=settings.hex)
-        case "table":
-            output.print_table(("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))])
-        case "fields":
-            fields.print_lines(fields.format_delete(response))
-        case _:
-            output.print_deleted(response, hex_=settings.hex)
+    summary = ("DELETED", "REVISION"), [(str(response.deleted), str(response.header.revision))]
+    print_answer(
+        settings.output,
+        simple=output.delete_lines(response, hex_=settings.hex),
+        json=response,
+        fields=fields.format_delete(response),
+        table=output.kv_table(response.prev_kvs, hex_=settings.hex) if options["prev_kv"] else summary,
+    )
 
 
 def _guarded_delete(
@@ -306,13 +295,9 @@ def compact(settings: Settings, revision: int, physical: bool) -> None:
     """Discard the history before REVISION. The latest value of every key is kept."""
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.cli.printing import output
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import COMPACT
 
     request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
     response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
-    if settings.output == "json":
-        output.print_json(output.as_json(response))
-    else:
-        click.echo(f"compacted revision {revision}")
+    print_answer(settings.output, simple=[f"compacted revision {revision}"], json=response)

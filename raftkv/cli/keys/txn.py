@@ -28,7 +28,8 @@ from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.user_input import stdin_bytes
 from raftkv.cli.keys import kv
 from raftkv.cli.keys.guards import commit_guarded, guard_option
-from raftkv.cli.printing import fields
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.user_text import as_utf8
 
 if TYPE_CHECKING:
@@ -65,20 +66,14 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
         get greeting
     Targets: value, version (ver), create (c), mod (m), lease. Commands: put, get, del with their options.
     """
-    from raftkv.cli.printing import output
-
     source = stdin_bytes()  # None if stdin is closed
     if source is None or not (source.isatty() or source.peek(1)):
         raise click.UsageError("stdin is empty, so there is no transaction to run; nothing was done")
     request = read_txn(source, interactive=interactive or source.isatty())
     # Each --guard option names a lock. The transaction runs only if all those locks are still held.
     response = commit_guarded(settings, request, guards) if guards else _commit(settings, request)
-    if settings.output == "json":
-        output.print_json(output.as_json(response))
-    elif settings.output == "fields":  # etcdctl's format with one field per line
-        fields.print_lines(fields.format_txn(response))
-    else:
-        output.print_txn(response, hex_=settings.hex)
+    lines = output.txn_lines(response, hex_=settings.hex)
+    print_answer(settings.output, simple=lines, json=response, fields=fields.format_txn(response))
 
 
 def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:

@@ -7,6 +7,7 @@ field, so this module subclasses the SDK's stream and batch classes to keep the 
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -16,6 +17,7 @@ from raftkv._pb import common_pb2, watch_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.options import Settings  # the values of the shared options, such as --output and --hex
 from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.client import Compacted, RaftkvError, WatchBatch
 from raftkv.client.coordination.watch import WATCH_ID, Watch, WatchStream
 
@@ -76,10 +78,8 @@ async def show_events(
                         for event in batch.messages:
                             await on_event(event, batch.header)
         except Compacted as error:
-            if settings.output == "json":
-                output.print_json(_response_json([], stream.header, compact_revision=error.compact_revision))
-            elif settings.output == "fields":
-                fields.print_lines(fields.format_watch(stream.header, events=[]))
+            document = _response_json([], stream.header, error.compact_revision)
+            print_answer(settings.output, simple=[], json=document, fields=fields.format_header(stream.header))
             raise _with_hint(error) from error
 
 
@@ -99,30 +99,25 @@ def show(
 
     `revision` is the revision up to which the watch has received all events.
     """
-    if settings.output == "json":
-        output.print_json(_response_json([output.as_json(event) for event in events], header))
-    elif settings.output == "fields":
-        if not events:
-            click.echo(f"progress notify: {revision}")
-        fields.print_lines(fields.format_watch(header, events))
-    elif not events:
-        click.echo(f"progress notify: {revision}")
-    elif settings.output == "table":
-        output.print_table(
-            ("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), [_table_row(event, settings.hex) for event in events]
-        )
-    else:
-        click.echo(b"".join(_format_event(event, settings.hex) for event in events), nl=False)
+    progress = [] if events else [f"progress notify: {revision}"]
+    rows = (_table_row(event, settings.hex) for event in events)
+    print_answer(
+        settings.output,
+        simple=progress or [b"\n".join(_format_event(event, settings.hex) for event in events)],
+        json=_response_json(events, header),
+        fields=itertools.chain(progress, fields.format_watch(header, events)),
+        table=(("EVENT", "KEY", "VALUE", "REVISION", "BEFORE"), rows) if events else None,
+    )
 
 
 def _response_json(
-    events: list[dict[str, Any]], header: common_pb2.ResponseHeader, compact_revision: int = 0
+    events: Sequence[common_pb2.Event], header: common_pb2.ResponseHeader, compact_revision: int = 0
 ) -> dict[str, Any]:
     # For `watch`, etcdctl serializes its Go client's WatchResponse struct rather than the protobuf message. That struct
     # has different field names and includes empty fields.
     return {
-        "Header": output.as_json(header),
-        "Events": events,
+        "Header": header,
+        "Events": list(events),
         "CompactRevision": compact_revision,
         "Canceled": bool(compact_revision),
         "Created": False,
@@ -133,7 +128,7 @@ def _format_event(event: common_pb2.Event, hex_: bool) -> bytes:
     """Format an event with one item per line: its type, any previous key and value, and the new key and value."""
     kvs = [event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv]
     keys_and_values = [output.maybe_hex_escaped(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
-    return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values, b""])
+    return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values])
 
 
 def _table_row(event: common_pb2.Event, hex_: bool) -> tuple[str, ...]:

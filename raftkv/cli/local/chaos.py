@@ -35,6 +35,7 @@ from raftkv.cli.common.options import (
     resolve_output_format,
 )
 from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.durations import format_duration
@@ -152,7 +153,7 @@ def run(
             )
             click.echo(f"{summary}, seed {seed}\n", err=is_json)
             report = await Run(scenario, cluster, seed, mistakes, print_event).play()
-            output.print_json(report.as_dict()) if is_json else _show(report)
+            print_answer(settings.output, simple=lambda: _show(report), json=report.as_dict())
             click.echo(_save(report, report_path, history_file, logs), err=is_json)
             return report
 
@@ -190,8 +191,8 @@ def check_files(files: Sequence[Path], **options: str | None) -> int:
         print_error(str(error))
         return _EXIT_NO_VERDICT
     verdict = check(history)
-    output.print_json(verdict.as_dict()) if resolve_output_format(options["output"]) == "json" else _show_verdict(
-        verdict
+    print_answer(
+        resolve_output_format(options["output"]), simple=lambda: _show_verdict(verdict), json=verdict.as_dict()
     )
     return 0 if verdict.ok else 1
 

@@ -26,6 +26,7 @@ import click
 from raftkv.cli.common import completers
 from raftkv.cli.common.options import FORMATS, Duration
 from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.local.faults.kinds import INJECTED_FAULTS
@@ -287,14 +288,12 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
             live_text.show(status_table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
-    match output_format:
-        case "json":
-            output.print_json([row.as_dict() for row in rows])
-        case "table":
-            output.print_table(COLUMN_NAMES, [[click.unstyle(cell) for cell in _cells(row)] for row in rows])
-        case _:
-            for line in status_table_lines(rows) + _fault_lines(_fetch_faults(directory)):
-                click.echo(line)
+    print_answer(
+        output_format,
+        simple=lambda: click.echo("\n".join(status_table_lines(rows) + _fault_lines(_fetch_faults(directory)))),
+        json=[row.as_dict() for row in rows],
+        table=(COLUMN_NAMES, ([click.unstyle(cell) for cell in _cells(row)] for row in rows)),
+    )
 
 
 @cluster.command("logs")
@@ -566,10 +565,7 @@ def list_faults(directory: Path | None, output_format: str) -> None:
     from raftkv.local.control import ask_cluster
 
     faults = ask_cluster(_resolve_directory(directory), "faults")
-    if output_format == "json":
-        output.print_json(faults)
-    else:
-        click.echo("\n".join(_fault_lines(faults)) or "no faults")
+    print_answer(output_format, simple=_fault_lines(faults) or ["no faults"], json=faults)
 
 
 def _fetch_faults(directory: Path) -> list[dict[str, Any]]:

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
 
 if TYPE_CHECKING:
     from raftkv.local.node_code import CodeOrigin, NodeCode
@@ -96,11 +97,12 @@ def _supervisor_environment(directory: Path) -> dict[str, str]:
 
 def _show_step(step: dict[str, Any], output_format: str, directory: Path) -> None:
     """Show one step of the upgrade of the cluster in `directory`."""
+    print_answer(output_format, simple=lambda: _print_step(step, directory), json=step)
+
+
+def _print_step(step: dict[str, Any], directory: Path) -> None:
     from raftkv.local.layout import command_text
 
-    if output_format == "json":
-        output.print_json(step)
-        return
     event, node, duration = step["event"], step.get("node", ""), f"{step.get('took_s', 0):.1f} s"
     match event:
         case "begun":

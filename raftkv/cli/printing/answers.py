@@ -1,20 +1,48 @@
-"""Prints a tabular response in the output format that the user selected: simple, json, table or fields.
-
-As in etcdctl, the "fields" format prints one `"Name" : value` line per field.
-"""
+"""Prints a command's answer in the output format that the user selected: simple, json, fields or table."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import click
 
 from raftkv.cli.common.options import Settings
-from raftkv.cli.printing import fields, output
+from raftkv.cli.printing import output
+from raftkv.cli.printing.fields import format_header, print_lines, quoted
 
 Cell = str | bytes | int
+
+
+def print_answer(
+    output_format: str,
+    *,
+    simple: Iterable[str | bytes] | Callable[[], None],
+    json: Any,
+    fields: Iterable[str] | None = None,
+    table: output.Table | None = None,
+) -> None:
+    """Print one form of an answer, or the simple form if the answer lacks the selected one.
+
+    Only the selected form is consumed, so long forms should be generators.
+
+    Args:
+        simple: the lines, or a function that prints them.
+        json: a protobuf message, or plain data that may contain messages.
+        fields: etcdctl's `"Name" : value` lines.
+    """
+    if output_format == "json":
+        output.print_json(json)
+    elif output_format == "fields" and fields is not None:
+        print_lines(fields)
+    elif output_format == "table" and table is not None:
+        click.echo(output.framed_table(*table))
+    elif callable(simple):
+        simple()
+    else:
+        for line in simple:
+            click.echo(line)
 
 
 def print_response(
@@ -24,34 +52,22 @@ def print_response(
     columns: Sequence[str] = (),
     rows: Sequence[Sequence[Cell]] = (),
 ) -> None:
-    """Print a response in the format given by `settings.output`.
-
-    Args:
-        settings: the shared options, such as --output and --hex.
-        response: the protobuf message, printed in the "json" format.
-        lines: the text for the "simple" format. If `columns` is empty, the "table" format also prints this text.
-        columns: the column names in CamelCase, such as `RangeEnd`.
-        rows: the values printed in the "table" and "fields" formats.
-    """
-    if settings.output == "json":
-        output.print_json(output.as_json(response))
-    elif settings.output == "fields":
-        field_lines = [
-            f'"{name}" : {_format_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)
-        ]
-        fields.print_lines([*fields.format_header(response.header), *field_lines])
-    elif settings.output == "table" and columns:
-        # For example, "RangeEnd" becomes "RANGE END".
-        titles = [re.sub("(?<=.)(?=[A-Z])", " ", name).upper() for name in columns]
-        output.print_table(titles, [[_format_table_cell(cell, settings.hex) for cell in row] for row in rows])
-    else:
-        for line in lines:
-            click.echo(line)
+    """Print a protobuf response whose fields and table have the same `columns`, named in CamelCase."""
+    field_lines = [f'"{name}" : {_format_field(cell)}' for row in rows for name, cell in zip(columns, row, strict=True)]
+    titles = [re.sub("(?<=.)(?=[A-Z])", " ", name).upper() for name in columns]  # "RangeEnd" becomes "RANGE END"
+    cells = ([_format_table_cell(cell, settings.hex) for cell in row] for row in rows)
+    print_answer(
+        settings.output,
+        simple=lines,
+        json=response,
+        fields=[*format_header(response.header), *field_lines],
+        table=(titles, cells) if columns else None,
+    )
 
 
 def _format_field(cell: Cell) -> str:
     # A bool is an int too, and is printed as "true" or "false".
-    return str(cell).lower() if isinstance(cell, int) else fields.quoted(cell)
+    return str(cell).lower() if isinstance(cell, int) else quoted(cell)
 
 
 def _format_table_cell(cell: Cell, bytes_as_hex: bool) -> str:

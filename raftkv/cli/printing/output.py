@@ -1,4 +1,4 @@
-"""Prints results in etcdctl's formats `simple`, `json` and `table`. Also colours text for a terminal."""
+"""Formats results in etcdctl's formats `simple`, `json` and `table`. Also colours text for a terminal."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import base64
 import json
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -15,6 +15,9 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from raftkv._pb import kv_pb2
+
+Table = tuple[Sequence[str], Iterable[Sequence[str]]]
+"""The column names and the rows."""
 
 # Protobuf fields numbered 100 and above are raftkv extensions. JSON output omits them in order to match etcdctl.
 _FIRST_EXTENSION_FIELD = 100
@@ -75,8 +78,8 @@ def base64_list(values: Iterable[bytes]) -> list[str]:
 
 
 def print_json(value: Any) -> None:
-    """Print a value as one line of JSON, as Go writes it."""
-    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    """Print a value as one line of JSON, as Go writes it. The value may be or contain protobuf messages."""
+    text = json.dumps(value, separators=(",", ":"), ensure_ascii=False, default=as_json)
     # Go escapes these characters. A global replace is safe, because JSON has them only inside strings.
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
@@ -86,13 +89,8 @@ def print_json(value: Any) -> None:
 # ---- tables ----
 
 
-def print_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
-    """Print a table like etcdctl's: framed, with centred column names and right-aligned cells."""
-    click.echo(framed_table(column_names, rows))
-
-
 def framed_table(column_names: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Format a table in etcdctl's style, without a trailing newline."""
+    """Format a table like etcdctl's: framed, with centred column names and right-aligned cells."""
     body_rows = [list(row) for row in rows]
     widths = [max(len(cell) for cell in column) for column in zip(column_names, *body_rows, strict=True)]
     border = "+" + "+".join("-" * (width + 2) for width in widths) + "+"
@@ -148,47 +146,41 @@ def maybe_hex_escaped(value: bytes, *, hex_: bool) -> bytes:
     return b"".join(b"\\x%02x" % byte for byte in value) if hex_ else value
 
 
-def print_kv(kv: kv_pb2.KeyValue, *, hex_: bool, value_only: bool = False) -> None:
-    """Print the key and the value, each followed by a newline."""
-    if not value_only:
-        click.echo(maybe_hex_escaped(kv.key, hex_=hex_))
-    click.echo(maybe_hex_escaped(kv.value, hex_=hex_))
+def kv_lines(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool, value_only: bool = False) -> Iterator[bytes]:
+    """Yield each key and its value."""
+    for kv in kvs:
+        if not value_only:
+            yield maybe_hex_escaped(kv.key, hex_=hex_)
+        yield maybe_hex_escaped(kv.value, hex_=hex_)
 
 
-def print_put(response: kv_pb2.PutResponse, *, hex_: bool) -> None:
-    """Print OK, and the previous key and value if the response has them."""
-    click.echo("OK")
+def put_lines(response: kv_pb2.PutResponse, *, hex_: bool) -> Iterator[str | bytes]:
+    """Yield OK, and the previous key and value if the response has them."""
+    yield "OK"
     if response.HasField("prev_kv"):
-        print_kv(response.prev_kv, hex_=hex_)
+        yield from kv_lines([response.prev_kv], hex_=hex_)
 
 
-def print_range(response: kv_pb2.RangeResponse, *, hex_: bool, value_only: bool = False) -> None:
-    """Print all keys and values."""
-    for kv in response.kvs:
-        print_kv(kv, hex_=hex_, value_only=value_only)
+def delete_lines(response: kv_pb2.DeleteRangeResponse, *, hex_: bool) -> Iterator[str | bytes]:
+    """Yield the number of deleted keys, followed by any returned keys and values."""
+    yield str(response.deleted)
+    yield from kv_lines(response.prev_kvs, hex_=hex_)
 
 
-def print_deleted(response: kv_pb2.DeleteRangeResponse, *, hex_: bool) -> None:
-    """Print the number of deleted keys, followed by any returned keys and values."""
-    click.echo(str(response.deleted))
-    for kv in response.prev_kvs:
-        print_kv(kv, hex_=hex_)
-
-
-def print_txn(response: kv_pb2.TxnResponse, *, hex_: bool) -> None:
-    """Print SUCCESS or FAILURE, and then the response to each operation. Empty lines separate the parts."""
-    click.echo("SUCCESS" if response.succeeded else "FAILURE")
+def txn_lines(response: kv_pb2.TxnResponse, *, hex_: bool) -> Iterator[str | bytes]:
+    """Yield SUCCESS or FAILURE, and then the response to each operation. Empty lines separate the parts."""
+    yield "SUCCESS" if response.succeeded else "FAILURE"
     for op_response in response.responses:
-        click.echo("")
+        yield ""
         match op_response.WhichOneof("response"):
             case "response_put":
-                print_put(op_response.response_put, hex_=hex_)
+                yield from put_lines(op_response.response_put, hex_=hex_)
             case "response_range":
-                print_range(op_response.response_range, hex_=hex_)
+                yield from kv_lines(op_response.response_range.kvs, hex_=hex_)
             case "response_delete_range":
-                print_deleted(op_response.response_delete_range, hex_=hex_)
+                yield from delete_lines(op_response.response_delete_range, hex_=hex_)
             case "response_txn":
-                print_txn(op_response.response_txn, hex_=hex_)
+                yield from txn_lines(op_response.response_txn, hex_=hex_)
 
 
 def printable_text(value: bytes, *, hex_: bool) -> str:
@@ -197,24 +189,16 @@ def printable_text(value: bytes, *, hex_: bool) -> str:
     return text if text.isprintable() else repr(text)[1:-1]
 
 
-def print_kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> None:
-    """Print a table of keys, values and revisions."""
-    print_table(
-        ("KEY", "VALUE", "CREATED", "MODIFIED", "VERSION", "LEASE"),
-        [
-            (
-                printable_text(kv.key, hex_=hex_),
-                printable_text(kv.value, hex_=hex_),
-                str(kv.create_revision),
-                str(kv.mod_revision),
-                str(kv.version),
-                f"{kv.lease:x}" if kv.lease else "",
-            )
-            for kv in kvs
-        ],
+def kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> Table:
+    """Return a table of keys, values and revisions."""
+    return ("KEY", "VALUE", "CREATED", "MODIFIED", "VERSION", "LEASE"), (
+        (
+            printable_text(kv.key, hex_=hex_),
+            printable_text(kv.value, hex_=hex_),
+            str(kv.create_revision),
+            str(kv.mod_revision),
+            str(kv.version),
+            f"{kv.lease:x}" if kv.lease else "",
+        )
+        for kv in kvs
     )
-
-
-def header_as_json(response: Any) -> Mapping[str, Any]:
-    """Return the response header as a JSON-compatible dict."""
-    return as_json(response.header)
