@@ -6,6 +6,7 @@ RAFTKV_TEST_SYSTEM=1 says that this machine is meant to have those programs; the
 
 from __future__ import annotations
 
+import gc
 import os
 import shutil
 import signal
@@ -58,6 +59,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         config.hook.pytest_deselected(items=left_out)
         config.stash[LEFT_OUT].extend(item.nodeid for item in left_out)
         items[:] = [item for item in items if not item.get_closest_marker("system")]
+
+
+def pytest_collection_finish() -> None:
+    gc.freeze()  # or each full collection would walk through all tests and modules, and stall a test meanwhile
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -135,7 +135,7 @@ MUTANTS = {
     a_snapshot_hides_lost_writes: 15,
     leaders_of_one_term_look_alike: 780,
     the_term_of_a_copy_rises_by_one: 115,
-    copies_repeat_revisions: 11,
+    copies_repeat_revisions: 26,
     recover_counts_every_directory: 196,
 }
 

@@ -15,7 +15,8 @@ from click.testing import CliRunner
 from raftkv import cli
 from raftkv.cli.common.options import Settings, client_command, client_options, output_option, resolve_output_format
 from raftkv.cli.common.tls import PARAMETERS, resolve_tls_settings
-from tests.support.commands import environment, run_raftkv
+from tests.support.commands import run_raftkv
+from tests.unit.cli.running import run
 
 HEAVY = (
     "grpc",
@@ -28,10 +29,6 @@ HEAVY = (
     "raftkv.server",
     "raftkv._pb",
 )
-
-
-def command(*arguments: str, cwd: Path | None = None, **variables: str) -> subprocess.CompletedProcess[str]:
-    return run_raftkv(*arguments, env=environment(**variables), cwd=cwd)
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["--version"], ["put", "--help"], ["cluster", "--help"], ["nosuch"]])
@@ -50,9 +47,7 @@ def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
 
 @pytest.mark.parametrize("name", ["put", "watch", "lock", "snapshot save", "lease revoke", "member list"])
 def test_a_commands_own_options_stand_before_the_shared_ones(name: str) -> None:
-    _, own, shared = re.split(
-        "^Options:|^Connection and output:", command(*name.split(), "-h").stdout, flags=re.MULTILINE
-    )
+    _, own, shared = re.split("^Options:|^Connection and output:", run(*name.split(), "-h").stdout, flags=re.MULTILINE)
     assert "--help" in own
     assert "--endpoints" not in own
     assert all(option in shared for option in ("--endpoints", "--output", "--timeout", "--hex", "--cacert"))
@@ -92,15 +87,19 @@ def test_every_command_of_the_overview_is_there_and_has_help() -> None:
     ],
 )
 def test_bad_usage_has_exit_code_2_and_says_what_is_wrong(arguments: list[str], text: str) -> None:
-    shown = command(*arguments)
+    shown = run(*arguments)
     assert shown.returncode == 2, shown.stderr
     assert text in shown.stderr
     assert "Traceback" not in shown.stderr
     assert shown.stdout == ""
 
 
+def test_the_process_exits_with_that_code() -> None:
+    assert "no such command" in run_raftkv("nosuch", code=2).stderr
+
+
 def test_a_failed_call_has_exit_code_1_and_one_line() -> None:
-    shown = command("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "get", "a")
+    shown = run_raftkv("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "get", "a")
     assert shown.returncode == 1
     assert shown.stdout == ""
     assert shown.stderr.startswith("Error: no endpoint could be reached: 127.0.0.1:1")
@@ -141,12 +140,18 @@ SECURE = "https://127.0.0.1:1"
 )
 @pytest.mark.parametrize("before", [True, False])
 def test_an_error_in_a_file_for_tls_names_its_flag(
-    arguments: list[str], variables: dict[str, str], text: str, before: bool, tmp_path: Path
+    arguments: list[str],
+    variables: dict[str, str],
+    text: str,
+    before: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     (tmp_path / "pem").write_text(PEM)
     (tmp_path / "empty").touch()
     words = [*arguments, "get", "a"] if before else ["get", "a", *arguments]
-    shown = command(*words, cwd=tmp_path, **variables)
+    monkeypatch.chdir(tmp_path)
+    shown = run(*words, **variables)
     assert (shown.returncode, shown.stdout) == (2, "")
     assert text in shown.stderr.replace("\n", " ")
     assert "Traceback" not in shown.stderr
@@ -234,23 +239,25 @@ def test_a_flag_on_either_side_of_the_name_comes_before_the_variable(
 
 
 def test_status_without_a_cluster_is_an_error(tmp_path: object) -> None:
-    shown = command("cluster", "status", "--dir", str(tmp_path))
+    shown = run_raftkv("cluster", "status", "--dir", str(tmp_path))
     assert shown.returncode == 1
     assert "no cluster is running in" in shown.stderr
 
 
 def test_a_detached_cluster_that_cannot_start_says_why(tmp_path: Path) -> None:
-    shown = command("cluster", "up", "--detach", "-n", "5", "--base-port", "65530", "--dir", str(tmp_path))
+    shown = run_raftkv("cluster", "up", "--detach", "-n", "5", "--base-port", "65530", "--dir", str(tmp_path))
     assert (shown.returncode, shown.stdout) == (1, "")
     assert shown.stderr == "Error: base_port: 65530 leaves no room for the nodes' ports below 65536\n"
 
 
 def test_a_command_that_is_taken_for_the_name_of_a_lock_gives_a_warning() -> None:
     """`raftkv lock $UNSET -- true`: this holds a lock with the name 'true', and runs nothing."""
-    shown = command("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "true")
+    shown = run_raftkv("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "true")
     assert shown.returncode == 1
     assert shown.stderr.startswith("Warning: 'true' is used as NAME and will not be run, because no NAME precedes --\n")
-    shown = command("--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "no command")
+    shown = run_raftkv(
+        "--endpoints", "127.0.0.1:1", "--timeout", "300ms", "lock", "--wait", "100ms", "--", "no command"
+    )
     assert "Warning" not in shown.stderr
 
 

@@ -774,7 +774,7 @@ async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, ma
     await settled(client, tools)
     await client.put("k", "v")
     writer = next(proxy for proxy, node in zip(proxies, cluster.nodes, strict=True) if node.count("Put"))
-    writer.freeze()
+    writer.set(is_cut=True)
     stuck = asyncio.create_task(client.put("stuck", "v"))
     pool = client._context.pool
     await eventually(lambda: any(c.suspect for c in pool.endpoints), timeout_s=6)  # long before its time is up

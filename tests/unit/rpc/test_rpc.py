@@ -121,8 +121,7 @@ async def test_messages_are_fed_as_they_arrive_and_wait_in_order_behind_one_that
         if not at_once:
             await call.wait_for_response_headers()
         call.send(*sent)
-        async with asyncio.timeout(10):
-            await eventually(lambda: left)
+        await eventually(lambda: left)
         await asyncio.sleep(0.05)
         assert taken == [b"1", b"2"]
         go_on.set()

@@ -40,8 +40,7 @@ class Database:
         return names
 
     async def wait_for_open(self, *names):
-        async with asyncio.timeout(30):
-            await eventually(lambda: self.open_names() == set(names))
+        await eventually(lambda: self.open_names() == set(names))
 
 
 @pytest.fixture

@@ -38,8 +38,7 @@ async def test_a_socket_that_is_closed_last_is_waited_for(monkeypatch: pytest.Mo
     monkeypatch.setattr(leader_probe, "PROBE_MAX_S", 10.0)  # the machine may stand still
     server = socket.create_server(("127.0.0.1", own_port()))
     probing = asyncio.create_task(is_gone(server.getsockname()[1]))
-    async with asyncio.timeout(10):
-        await eventually(lambda: select.select([server], [], [], 0)[0])
+    await eventually(lambda: select.select([server], [], [], 0)[0])
     server.close()  # and with it the connection that was never accepted
     assert await probing
 

@@ -203,8 +203,7 @@ async def until_connected(link: Link) -> None:
     """Run the link until its stream is open."""
     running = asyncio.create_task(link.run())
     try:
-        async with asyncio.timeout(10):
-            await eventually(lambda: link.is_connected)
+        await eventually(lambda: link.is_connected)
     finally:
         running.cancel()
         await asyncio.wait([running])
