@@ -56,10 +56,13 @@ from raftkv.client.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftkv.client.keys import LeaseArg, Text
 from raftkv.client.maintenance import SnapshotDamaged
 from raftkv.client.options import (
     DEFAULT,  # pass this as a call's `timeout` to use the client's timeout
+    Duration,
     Timeout,  # timeout settings
+    TimeoutArg,
 )
 from raftkv.client.quotas import Quota
 from raftkv.client.results import (
@@ -80,10 +83,13 @@ from raftkv.client.results import (
     WatchBatch,
 )
 from raftkv.client.txn import (
+    Branches,
+    Comparison,
     Delete,
     Get,
     Guard,  # makes a write fail unless a given lock is still held
     Key,  # builds the conditions of a transaction
+    Op,
     Put,
     Txn,
 )
@@ -109,6 +115,7 @@ __all__ = [
     "BlockingQuotas",
     "BlockingTxn",
     "BlockingWatch",
+    "Branches",
     "BreakerChanged",
     "BreakerConfig",
     "BreakerState",
@@ -117,6 +124,7 @@ __all__ = [
     "Closed",
     "CompactResult",
     "Compacted",
+    "Comparison",
     "ConditionFailed",
     "ConfigError",
     "ConnectionChanged",
@@ -124,6 +132,7 @@ __all__ = [
     "DeadlineExceeded",
     "Delete",
     "DeleteResult",
+    "Duration",
     "Election",
     "EndpointStatus",
     "Event",
@@ -139,6 +148,7 @@ __all__ = [
     "LeaderSeen",
     "Leadership",
     "Lease",
+    "LeaseArg",
     "LeaseGrant",
     "LeaseInfo",
     "LeaseLost",
@@ -153,6 +163,7 @@ __all__ = [
     "NoLeader",
     "NoLeaderInTime",
     "NotLeading",
+    "Op",
     "OutcomeUnknown",
     "Overloaded",
     "Permission",
@@ -170,7 +181,9 @@ __all__ = [
     "SessionExpired",
     "SnapshotDamaged",
     "Status",
+    "Text",
     "Timeout",
+    "TimeoutArg",
     "Txn",
     "TxnResult",
     "Unauthenticated",

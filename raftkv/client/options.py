@@ -10,7 +10,8 @@ from typing import Final, Literal, TypeAlias
 
 from raftkv.client.errors import ConfigError
 
-Duration: TypeAlias = float | timedelta  # a number counts seconds
+Duration: TypeAlias = float | timedelta
+"""A length of time. A number counts seconds."""
 
 # How fresh a read must be. A "serializable" read may be stale. A "read-your-writes" read may be stale too, but is never
 # older than what this client has written or read.
@@ -62,7 +63,8 @@ class Timeout:
                 object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
 
 
-TimeoutArg: TypeAlias = Duration | Timeout | Default | None  # the type of a call's `timeout` argument
+TimeoutArg: TypeAlias = Duration | Timeout | Default | None
+"""A call's `timeout`: a total, a `Timeout`, `DEFAULT` for the client's own, or None to wait forever."""
 
 
 def to_seconds(value: Duration) -> float:

@@ -234,7 +234,7 @@ class Delete:
 
 @dataclass(frozen=True, slots=True)
 class Branches:
-    """A whole transaction, as data. It can be an operation of another transaction (etcd >= 3.3)."""
+    """A whole transaction, as data for `commit`. It can be an operation of another transaction (etcd >= 3.3)."""
 
     when: tuple[Comparison, ...] = ()
     then: tuple[Op, ...] = ()
@@ -256,6 +256,7 @@ class Branches:
 
 
 Op: TypeAlias = Put | Get | Delete | Branches
+"""An operation of a transaction."""
 
 
 def _op_to_pb(op: Op, namespace: Namespace) -> kv_pb2.RequestOp:

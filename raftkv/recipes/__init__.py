@@ -1,8 +1,11 @@
 """Distributed semaphores, queues and other coordination recipes. They work with raftkv and with etcd.
 
 The recipes here are for asyncio and take a `raftkv.AsyncClient`. The recipes in `raftkv.recipes.blocking` are for
-threads and take a `raftkv.Client`. All recipes are built on ordinary client calls, so they also serve as examples.
-docs/build/recipes.md lists the recipes by use case.
+threads and take a `raftkv.Client`. docs/build/recipes.md lists the recipes by use case.
+
+Recipes reach the cluster only through the client's public calls. Inside the process, they share some of the SDK's
+internals: the base class of locks, the blocking client's event loop, deadlines, retry rules, shared leases and argument
+checks. An import contract in pyproject.toml lists those modules.
 """
 
 from __future__ import annotations

@@ -24,11 +24,9 @@ from operator import length_hint
 from time import perf_counter, time_ns
 from typing import Final, NamedTuple, Self
 
-from raftkv.client import AsyncClient, ConfigError, LockLost, OutcomeUnknown, Overloaded, RaftkvError
+from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import Named, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.ownership import Ownership, try_to_own

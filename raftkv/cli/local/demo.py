@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib.util
 import shlex
 import shutil
 import sys
@@ -19,10 +20,9 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv import __version__
-from raftkv.cli.local import demo_orders
 from raftkv.cli.local.cluster import status_table_lines
 from raftkv.cli.printing import output
-from raftkv.cli.signals import run_until_signal
+from raftkv.cli.signals import exit_on_signals, run_until_signal
 
 if TYPE_CHECKING:
     from raftkv.client import AsyncClient
@@ -61,7 +61,7 @@ def command(scenario: str | None, nodes: int, kill_count: int, base_port: int, s
         raise click.UsageError(f"--open is for the plain demo, not for `{scenario}`")
     try:
         if scenario == "orders":
-            return demo_orders.run(nodes, kill_count, base_port, stay)
+            return _run_orders(nodes, kill_count, base_port, stay)
         return run_until_signal(_demo(nodes, kill_count, base_port, stay or open_page, open_page))
     except (KeyboardInterrupt, SystemExit):
         with contextlib.suppress(OSError):  # after SIGHUP the terminal may be gone
@@ -173,6 +173,33 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
     _print_line(f"  {leader} is back as {status.role} (pid {status.pid}) after {time.monotonic() - restarted_at:.1f} s")
     await asyncio.sleep(STEADY_LOAD_S)
     return gap
+
+
+def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
+    """Run `examples/orders.py`, which wheels include, and return the exit code.
+
+    The example is a web shop on a local cluster. The arguments are the options of `raftkv demo`.
+
+    Args:
+        nodes: the number of nodes.
+        kills: the number of rounds. Each round kills three processes: a worker of the shop, the leader, and a follower.
+        base_port: the first port that the nodes use, or 0 to pick free ports.
+        stay: whether to leave the cluster running until Ctrl-C.
+    """
+    root = Path(__file__).parents[3]
+    wheel_examples, checkout_examples = root / "raftkv_examples", root / "examples"
+    path = (wheel_examples if wheel_examples.is_dir() else checkout_examples) / "orders.py"
+    spec = importlib.util.spec_from_file_location("orders", path)
+    if spec is None or spec.loader is None or not path.is_file():
+        raise click.ClickException(f"{path} is missing; reinstall raftkv")
+    example = importlib.util.module_from_spec(spec)
+    try:
+        spec.loader.exec_module(example)
+    except ModuleNotFoundError as error:
+        raise click.ClickException(f"this demo needs {error.name}: pip install 'raftkv[server]'") from None
+    # Turn SIGTERM and SIGHUP into SystemExit, so that the example can clean up.
+    with exit_on_signals():
+        return 0 if example.run(nodes, kills, base_port, stay) else 1
 
 
 def _show_timeline(

@@ -16,11 +16,9 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
-from raftkv.client import Client
+from raftkv.client import Client, Duration, Text
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text

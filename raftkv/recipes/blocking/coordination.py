@@ -26,20 +26,24 @@ from typing import ClassVar, Final, Generic, Self, TypeVar
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    BlockingLeadership,
     Client,
     Closed,
     ConfigError,
+    Duration,
     Guard,
     KeyValue,
+    LeaseArg,
     LockLost,
     NotLeading,
+    Op,
     RaftkvError,
+    Text,
+    TimeoutArg,
 )
-from raftkv.client.blocking.coordination import BlockingBaseLock, BlockingLeadership, as_coroutine
+from raftkv.client.blocking.coordination import BlockingBaseLock, as_coroutine
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import LeaseArg, Text  # `Text` is `str | bytes`
-from raftkv.client.options import Default, Duration, TimeoutArg
-from raftkv.client.txn import Op
+from raftkv.client.options import Default
 from raftkv.recipes.coordination import (
     barrier,
     counter,

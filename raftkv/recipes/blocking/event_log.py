@@ -11,9 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import Any, TypeVar
 
-from raftkv.client import Client, Guard
+from raftkv.client import Client, Guard, Text
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import Text  # str or bytes
 from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
 from raftkv.recipes.workflows import event_log

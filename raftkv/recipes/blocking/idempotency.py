@@ -10,9 +10,7 @@ import json
 from collections.abc import Callable
 from typing import ParamSpec, TypeVar, cast
 
-from raftkv.client import Client
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
+from raftkv.client import Client, Duration, Text
 from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 from raftkv.recipes.workflows.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector

@@ -10,10 +10,8 @@ from datetime import datetime
 from time import perf_counter
 from typing import Self
 
-from raftkv.client import Client
+from raftkv.client import Client, Duration, Text
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes import ids
 from raftkv.recipes.support.sync_async_checks import check_client
 

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 
-from raftkv.client import Client, KeyValue
+from raftkv.client import Client, Duration, KeyValue, Text
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.blocking.coordination import BlockingHolding
 from raftkv.recipes.coordination import bulkhead

@@ -16,12 +16,10 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from raftkv.client import Client
+from raftkv.client import Client, Duration, Text
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background  # starts a task that may outlive its caller

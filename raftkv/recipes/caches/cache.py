@@ -22,18 +22,18 @@ from raftkv.client import (
     AsyncClient,
     ConfigError,
     Delete,
+    Duration,
     Event,
     Lease,
     LeaseNotFound,
     OutcomeUnknown,
     Put,
     RaftkvError,
+    Text,
     Unavailable,
 )
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import no_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
 from raftkv.recipes.support.names import recipe_key_prefix

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Unpack
 
-from raftkv.client import AsyncClient, ConfigError, Event
-from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.client import AsyncClient, ConfigError, Event, Text
+from raftkv.client.keys import to_bytes
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
 
 

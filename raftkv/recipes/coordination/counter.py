@@ -18,19 +18,21 @@ from typing import Final
 from raftkv.client import (
     DEFAULT,  # as a timeout: use the client's own setting
     AsyncClient,
+    Branches,
     ConditionFailed,
     DeadlineExceeded,
+    Duration,
     Get,
     Guard,
     Key,
     KeyValue,
     Put,
     RangeResult,
+    Text,
+    TimeoutArg,
 )
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration, TimeoutArg, check_seconds
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction; `AsyncClient.commit` executes it
+from raftkv.client.options import check_seconds
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import Deadline

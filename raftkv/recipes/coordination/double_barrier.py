@@ -20,10 +20,7 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-from raftkv.client import AsyncClient, ConditionFailed, Delete, Get, Key, Put, RangeResult
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client import AsyncClient, Branches, ConditionFailed, Delete, Duration, Get, Key, Put, RangeResult, Text
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.waiting import is_delete, is_put, wait_for_event

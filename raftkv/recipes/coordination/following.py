@@ -17,9 +17,9 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Final, TypeVar
 
-from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Unavailable
+from raftkv.client import AsyncClient, Closed, Compacted, Event, KeyValue, RangeResult, Text, Unavailable
 from raftkv.client.codecs import Decoder
-from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
+from raftkv.client.keys import to_bytes
 from raftkv.recipes.support.sync_async_checks import check_client
 
 T = TypeVar("T")

@@ -24,15 +24,15 @@ from raftkv.client import (
     AsyncClient,
     Closed,
     ConfigError,
+    Duration,
     Leadership,
     LockLost,
     OutcomeUnknown,
     RaftkvError,
+    Text,
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called

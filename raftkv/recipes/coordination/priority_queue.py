@@ -11,9 +11,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.client import DEFAULT, ConfigError  # `DEFAULT`: use the client's own timeout
-from raftkv.client.keys import Text
-from raftkv.client.options import Duration, TimeoutArg
+from raftkv.client import DEFAULT, ConfigError, Duration, Text, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.recipes.coordination.queue import Queue
 
 PRIORITY_MAX: Final = 0xFFFF  # an item's key holds its priority as four hex digits

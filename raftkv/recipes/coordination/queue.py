@@ -17,7 +17,7 @@ An item id is `<priority>/<revision before the put><random suffix>`. The priorit
     <name>/.queue/all/item/<item id>        an item
     <name>/.queue/all/claim/<item id>       its claim, bound to a lease; an item without a claim is *free*
     <name>/.queue/line/<lease id in hex>    a consumer that is waiting in line
-    <name>/.queue/spare                     room for a claim under a quota; see `spare_room`
+    <name>/.queue/spare                     room for a claim under a quota; see `keep_room`
     <name>/.queue/dlq/...                   the dead letters, with keys like those under `all/`
 
 Each claim also rewrites the item, so the item's version counts its deliveries. An item is delayed by a claim whose
@@ -46,8 +46,10 @@ from typing import Final, Self, TypeVar
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    Branches,
     DeadlineExceeded,
     Delete,
+    Duration,
     Event,
     Get,
     Key,
@@ -55,23 +57,25 @@ from raftkv.client import (
     Lock,
     LockLost,
     LockTimeout,
+    Op,
     OutcomeUnknown,
     Put,
     QuotaExceeded,
     RaftkvError,
     RangeResult,
+    Text,
+    TimeoutArg,
 )
 from raftkv.client.codecs import Decoder
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.client.keys import Text, prefix_end
-from raftkv.client.options import Duration, TimeoutArg, check_seconds
-from raftkv.client.txn import Branches, Op  # `Branches` is an etcd transaction
+from raftkv.client.keys import prefix_end
+from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
-from raftkv.recipes.support.spare_room import keep_room
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import keep_room
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
 
 T = TypeVar("T")

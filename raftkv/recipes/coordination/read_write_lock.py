@@ -15,9 +15,7 @@ Each reader puts a key `<name>/.rwlock/read/<lease id in hex>`; the key of a wri
 
 from __future__ import annotations
 
-from raftkv.client import AsyncClient
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
+from raftkv.client import AsyncClient, Duration, Text
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -1,6 +1,6 @@
 """Base classes for the lock-like objects in `raftkv.recipes`, such as semaphore permits and claims on queue items.
 
-These objects behave as `raftkv.Lock` does, but use only public calls of the client.
+These objects share `BaseLock` with `raftkv.Lock`, but acquire through transactions and watches, not the lock service.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ from typing import Self
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    Branches,
     DeadlineExceeded,
+    Duration,
     Event,
     Get,
     Key,
@@ -23,14 +25,13 @@ from raftkv.client import (
     OutcomeUnknown,
     Put,
     RangeResult,
+    Text,
     TxnResult,
     Watch,
 )
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, BaseLock
 from raftkv.client.deadline_scope import no_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Default, Duration, check_seconds
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client.options import Default, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event

@@ -30,9 +30,11 @@ from typing import Final, Self
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
+    Branches,
     Closed,
     ConditionFailed,
     ConfigError,
+    Duration,
     Get,
     InvalidRequest,
     Key,
@@ -41,13 +43,13 @@ from raftkv.client import (
     Put,
     RaftkvError,
     RangeResult,
+    Text,
+    TimeoutArg,
 )
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
-from raftkv.client.keys import Text, to_bytes  # `Text` is `str | bytes`
-from raftkv.client.options import Duration, TimeoutArg  # the value `DEFAULT` selects the client's own timeout
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
 from raftkv.recipes.support.names import Named, recipe_key_prefix

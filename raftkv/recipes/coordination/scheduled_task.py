@@ -30,15 +30,15 @@ from typing import Final, NoReturn, Self, TypeVar
 from raftkv.client import (
     AsyncClient,
     ConditionFailed,
+    Duration,
     Guard,
     Leadership,
     LockLost,
     OutcomeUnknown,
+    Text,
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
 from raftkv.recipes.coordination.leader_task import LeaderTask  # runs a function while this process leads an election
 from raftkv.recipes.coordination.timetables import Timetable, timetable
 from raftkv.recipes.support.names import Named, recipe_key_prefix

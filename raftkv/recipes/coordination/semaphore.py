@@ -16,10 +16,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv.client import AsyncClient, Key, KeyValue, Put
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client import AsyncClient, Branches, Duration, Key, KeyValue, Put, Text
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -21,9 +21,9 @@ import threading
 import time
 from collections.abc import Callable
 
-from raftkv.client import Unavailable
+from raftkv.client import BreakerConfig, BreakerState, Unavailable
 from raftkv.client.client import DEFAULT_BREAKER
-from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
+from raftkv.client.connections.breaker import Breaker
 from raftkv.recipes.resilience.deadlines import as_failure
 from raftkv.recipes.resilience.wrapping import (
     LOG,

@@ -17,8 +17,9 @@ import time
 from types import TracebackType
 from typing import Final
 
+from raftkv.client import Duration
 from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
-from raftkv.client.options import Duration, check_seconds
+from raftkv.client.options import check_seconds
 
 # A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
 from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wrap_in_context

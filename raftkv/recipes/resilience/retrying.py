@@ -23,10 +23,10 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Final, Self
 
-from raftkv.client import ConfigError, OutcomeUnknown, Retry, Unavailable
+from raftkv.client import ConfigError, Duration, OutcomeUnknown, Retry, Unavailable
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.calls.retry import Action, decide_retry
-from raftkv.client.options import Duration, check_seconds
+from raftkv.client.options import check_seconds
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, remaining_s
 from raftkv.recipes.resilience.wrapping import (

@@ -20,7 +20,8 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, Final
 
-from raftkv.client.options import Duration, check_seconds
+from raftkv.client import Duration
+from raftkv.client.options import check_seconds
 from raftkv.recipes.resilience.deadlines import as_failure
 from raftkv.recipes.resilience.wrapping import (
     LOG,

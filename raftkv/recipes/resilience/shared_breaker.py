@@ -17,8 +17,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager
 from typing import Final
 
-from raftkv.client import AsyncClient, Closed, RaftkvError
-from raftkv.client.connections.breaker import BreakerState
+from raftkv.client import AsyncClient, BreakerState, Closed, RaftkvError
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 from raftkv.recipes.resilience.wrapping import LOG

@@ -18,6 +18,8 @@ from typing import Final
 
 from raftkv.client import (
     AsyncClient,
+    Branches,
+    Comparison,
     Delete,
     Get,
     Guard,
@@ -26,13 +28,13 @@ from raftkv.client import (
     LeaseNotFound,
     LeaseState,
     LockLost,
+    Op,
     OutcomeUnknown,
     Put,
     RaftkvError,
     Unavailable,
 )
 from raftkv.client.coordination.expiry import SharedLease
-from raftkv.client.txn import Branches, Comparison, Op  # `Branches` is an etcd transaction
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
 from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
 from raftkv.recipes.support.waiting import is_delete, wait_for_event

@@ -8,10 +8,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raftkv.client import DEFAULT, AsyncClient, Lease
+from raftkv.client import DEFAULT, AsyncClient, Duration, Lease
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.options import Duration
 from raftkv.recipes.support.background import BackgroundTasks
 
 T = TypeVar("T")

@@ -1,4 +1,4 @@
-"""Helpers for retrying transactions after a lost response or a conflict with another writer."""
+"""Helpers for transactions: retries after a lost response or a conflict, and room under a quota."""
 
 from __future__ import annotations
 
@@ -6,8 +6,18 @@ import asyncio
 import random
 from collections.abc import Sequence
 
-from raftkv.client import AsyncClient, Guard, KeyValue, OutcomeUnknown, RangeResult, TxnResult, Unavailable
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client import (
+    AsyncClient,
+    Branches,
+    Guard,
+    Key,
+    KeyValue,
+    OutcomeUnknown,
+    Put,
+    RangeResult,
+    TxnResult,
+    Unavailable,
+)
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 
 
@@ -42,3 +52,15 @@ def items_from_gets(result: TxnResult) -> list[KeyValue | None]:
 async def pause_after_conflict(conflicts: int) -> None:
     """Sleep for a randomized exponential backoff. `conflicts` is the number of consecutive conflicts so far."""
     await asyncio.sleep(random.uniform(0, 0.002 * 2 ** min(conflicts, 7)))
+
+
+def keep_room(spare_key: bytes, size: int) -> Branches:
+    """Return the operation that puts the spare key with a value of `size` bytes, unless it has at least that many.
+
+    A consumer needs a key of its own to claim work. If producers could fill the quota, nobody could drain it. So a
+    producer also puts a *spare* key unless it exists, and a consumer deletes it in the transaction that puts its claim.
+    That does not raise the usage, so the cluster always allows it. Before a producer can add more, it needs room for a
+    new spare.
+    """
+    value = b"." * size
+    return Branches(when=(Key(spare_key).value > value[:-1],), otherwise=(Put(spare_key, value),))

@@ -11,10 +11,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.client import ConfigError, Guard
+from raftkv.client import Comparison, ConfigError, Guard, Op
 from raftkv.client.blocking.coordination import BlockingBaseLock
 from raftkv.client.coordination.base_lock import BaseLock
-from raftkv.client.txn import Comparison, Op
 
 
 class Attempt:

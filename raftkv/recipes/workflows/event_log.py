@@ -29,8 +29,10 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from raftkv.client import (
     AsyncClient,
+    Branches,
     Closed,
     Compacted,
+    Comparison,
     ConditionFailed,
     ConfigError,
     Get,
@@ -40,11 +42,10 @@ from raftkv.client import (
     LockLost,
     Put,
     RequestTooLarge,
+    Text,
     Unavailable,
 )
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.txn import Branches, Comparison  # `Branches` is an etcd transaction
 from raftkv.recipes.coordination.following import RETRY_DELAY_S
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import Named, recipe_key_prefix

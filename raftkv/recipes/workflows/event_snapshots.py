@@ -16,9 +16,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import quote
 
-from raftkv.client import AsyncClient, Compacted, ConfigError, Delete, Key, Put
+from raftkv.client import AsyncClient, Branches, Compacted, ConfigError, Delete, Key, Put
 from raftkv.client.keys import to_bytes
-from raftkv.client.txn import Branches  # an etcd transaction: if `when` holds, run `then`, else `otherwise`
 from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
 from raftkv.recipes.support.names import id_as_text  # validates a name; `parameter` is for the error message
 from raftkv.recipes.support.transactions import commit_with_retries

@@ -31,12 +31,20 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final, ParamSpec, TypeAlias, TypeVar, cast
 
-from raftkv.client import AsyncClient, ConditionFailed, ConfigError, DeadlineExceeded, InvalidRequest, LockTimeout
+from raftkv.client import (
+    AsyncClient,
+    ConditionFailed,
+    ConfigError,
+    DeadlineExceeded,
+    Duration,
+    InvalidRequest,
+    LockTimeout,
+    Text,
+)
 from raftkv.client.codecs import to_plain
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.options import Duration, check_seconds
+from raftkv.client.options import check_seconds
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.support.ownership import Ownership, try_to_own

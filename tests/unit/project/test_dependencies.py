@@ -18,7 +18,7 @@ SHARED_NAMES = {
     "plyvel": "plyvel",
     "plyvel_next": "plyvel-next",
 }
-FOR_THE_USER = {"opentelemetry-sdk", "opentelemetry-instrumentation-grpc"}  # docs/operate/monitoring.md uses them
+FOR_THE_USER = {"opentelemetry-sdk"}  # docs/operate/monitoring.md uses it
 
 
 def imported_modules():

@@ -20,44 +20,49 @@ import asyncio
 import contextlib
 import contextvars
 import inspect
+import random
 import time
+from collections import OrderedDict
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Final, Literal, TypeAlias, get_args
 from uuid import UUID
 
 from raftkv.client import (
     AsyncClient,
+    Branches,
     Closed,
+    Compacted,
     ConditionFailed,
     ConfigError,
     DeadlineExceeded,
     Delete,
+    Duration,
     Get,
     Key,
     LockLost,
     Put,
     RaftkvError,
+    Text,
     TxnResult,
+    Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, current_scope, enforce_deadline
-from raftkv.client.keys import Text, prefix_end
-from raftkv.client.options import Duration, check_seconds
-from raftkv.client.txn import Branches  # `Branches` is an etcd transaction
+from raftkv.client.keys import prefix_end
+from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.names import Named, check_count, id_as_text
-from raftkv.recipes.support.ownership import NotOwned, try_to_own
+from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
-from raftkv.recipes.support.spare_room import keep_room
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
+from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, keep_room
 from raftkv.recipes.support.waiting import raise_on_timeout
 from raftkv.recipes.workflows.saga import state as saga_state
-from raftkv.recipes.workflows.saga.backlog import Backlog
 from raftkv.recipes.workflows.saga.execution import LOG, Execution, Sleep, StepCaller
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
@@ -69,6 +74,92 @@ OWNED_MAX: Final = 10_000  # sagas of one worker, including those that wait betw
 SPARE_BYTES: Final = 2048  # room for an owner key, and for a saga's state to grow
 DELETE_PAGE_SIZE: Final = 50
 ERROR_PAUSE_S: Final = 1.0  # delay before a worker retries a saga after a cluster error
+CANDIDATES_MAX: Final = 32  # `take` picks randomly among this many oldest sagas, so that workers rarely collide
+
+
+class Backlog:
+    """The sagas that wait for a worker. The list may be stale, so a worker must still claim a saga in the cluster.
+
+    A saga is *open* if it still has steps to run and is not waiting for an operator. The
+    worker that runs a saga is its *owner*. The backlog holds the open sagas without an owner.
+    """
+
+    def __init__(self, client: AsyncClient, keys: SagaKeys) -> None:
+        self._client = client
+        # The key `open_prefix + id` exists while a saga is open, and the key `owners_prefix + id` exists while it has
+        # an owner. Both keys begin with `work_prefix`.
+        self._keys = keys
+        self._existing_keys: set[bytes] = set()  # the "open" and "owner" keys that currently exist
+        self._available_ids: OrderedDict[bytes, None] = OrderedDict()  # used as an ordered set, oldest first
+        self._ignored_ids: set[bytes] = set()  # the sagas that this worker leaves to other workers
+        self._changed = asyncio.Event()  # set when a saga becomes available
+
+    async def keep_up_to_date(self) -> None:
+        """Keep the backlog up to date, until the client is closed."""
+        while True:
+            try:
+                revision = await self._reload()
+                async with self._client.watch(
+                    self._keys.work_prefix, prefix=True, start_revision=revision + 1
+                ) as watch:
+                    async for batch in watch.batches():
+                        for event in batch:
+                            self._update_key(event.key, exists=event.kind == "put")
+                return
+            except (Compacted, Unavailable):
+                await asyncio.sleep(RETRY_DELAY_S)
+            except Closed:
+                return
+
+    async def _reload(self) -> int:
+        """Rebuild the backlog from the cluster, and return the revision of the read."""
+        # This read only finds the current revision, at which all pages of the scan are then read.
+        revision = (await self._client.range(self._keys.work_prefix, serializable=False)).revision
+        scan = self._client.scan(self._keys.work_prefix, page_size=2000, revision=revision, serializable=False)
+        items = sorted([item async for item in scan], key=lambda item: item.create_revision)
+        self._existing_keys.clear()
+        self._available_ids.clear()
+        for item in items:
+            self._update_key(item.key, exists=True)
+        return revision
+
+    def _update_key(self, key: bytes, exists: bool) -> None:
+        (self._existing_keys.add if exists else self._existing_keys.discard)(key)
+        _open_or_owners, _, id = key.removeprefix(self._keys.work_prefix).partition(b"/")
+        self.refresh(id)
+
+    def refresh(self, id: bytes) -> None:
+        """Make this saga available to `take` if it is open, has no owner and is not ignored. Otherwise withdraw it."""
+        is_open = self._keys.open_prefix + id in self._existing_keys
+        if not is_open:
+            self._ignored_ids.discard(id)
+        if is_open and self._keys.owners_prefix + id not in self._existing_keys and id not in self._ignored_ids:
+            self._available_ids[id] = None
+            self._changed.set()
+        else:
+            self._available_ids.pop(id, None)
+
+    def ignore(self, id: bytes) -> None:
+        """Leave this saga to other workers."""
+        self._ignored_ids.add(id)
+        self.refresh(id)
+
+    async def wait(self) -> None:
+        """Wait until a saga is available."""
+        while not self._available_ids:
+            self._changed.clear()
+            await self._changed.wait()
+
+    def take(self) -> bytes | None:
+        """Remove an available saga from the backlog, and return its id; None if there is none.
+
+        The saga returns to the backlog when an owner releases it, or when `refresh` is called for it.
+        """
+        if not self._available_ids:
+            return None
+        id = random.choice(list(islice(self._available_ids, CANDIDATES_MAX)))
+        del self._available_ids[id]
+        return id
 
 
 class Saga(Named):

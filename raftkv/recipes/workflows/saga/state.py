@@ -14,7 +14,7 @@ decision, the saga is pending again, unless the decision has finished it.
 Sagas with the same steps are stored under a *name* that the user chooses. All their keys are under `<name>/.saga/`.
 `states/<id>` holds a saga's state as JSON. Two index keys are updated in the same transaction as the state:
 `work/open/<id>` exists while the saga needs a worker, and `stuck/<id>` exists while it is stuck. The latter
-holds the worker's `keep`, for an operator who finishes the saga. `spare` is room for a claim; see `spare_room`.
+holds the worker's `keep`, for an operator who finishes the saga. `spare` is room for a claim; see `keep_room`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ import uuid
 from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal, TypeAlias
 
-from raftkv.client import Delete, Put
-from raftkv.client.keys import Text  # `Text` is `str | bytes`
-from raftkv.client.txn import Op
+from raftkv.client import Delete, Op, Put, Text
 from raftkv.recipes.support.codec import encode
 from raftkv.recipes.support.names import recipe_key_prefix
 

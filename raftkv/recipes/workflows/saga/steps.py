@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
-from raftkv.client import ConfigError, Guard
-from raftkv.client.options import Duration, check_seconds
+from raftkv.client import ConfigError, Duration, Guard
+from raftkv.client.options import check_seconds
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import check_runs_when_called
 from raftkv.recipes.workflows.attempt import Attempt
