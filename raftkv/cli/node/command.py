@@ -8,6 +8,7 @@ ETCD_* variable, its default.
 from __future__ import annotations
 
 import os
+import sys
 from dataclasses import MISSING, Field, fields
 from pathlib import Path
 from typing import Any
@@ -211,11 +212,22 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
         node_config = _node_config(values)
         warnings = _check_environment(ctx, node_config)
         with explain_missing_package("running a node"):
+            _import_structlog_without_rich()
             from raftkv.server import node
         ctx.exit(node.run(node_config, warnings, etcd.notes))
     except ConfigError as error:
         flag = "--" + error.field.replace("_", "-")
         raise click.UsageError(f"{flag}: {error.problem}{_origin_hint(ctx, error.field)}", ctx) from error
+
+
+def _import_structlog_without_rich() -> None:
+    """structlog imports rich if it is installed, which is slow. A node's log never uses it."""
+    if "rich" not in sys.modules:
+        sys.modules["rich"] = None  # type: ignore[assignment]  # makes `import rich` fail
+        try:
+            import structlog  # noqa: F401
+        finally:
+            del sys.modules["rich"]
 
 
 command = _NodeCommand(

@@ -39,6 +39,12 @@ def test_help_of_the_command_line_does_not_pay_for_grpc() -> None:
     assert modules_loaded_by(code).isdisjoint(HEAVY)
 
 
+def test_a_node_loads_structlog_without_rich() -> None:
+    code = "from raftkv.cli.node import command\ncommand._import_structlog_without_rich()\nimport raftkv.server.node"
+    assert "rich" not in modules_loaded_by(code)
+    assert "rich" in modules_loaded_by(f"{code}\nimport rich")
+
+
 @pytest.mark.parametrize("name", sorted(set(raftkv.__all__) - {"__version__"}))
 def test_what_the_package_promises_is_in_the_client(name: str) -> None:
     client = importlib.import_module("raftkv.client")
