@@ -9,12 +9,12 @@ import contextlib
 import json
 import socket
 import subprocess
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from tests.browser.browsers import program
+from tests.support.waiting import until
 
 PATIENCE_S = 90
 PREFERENCES = {
@@ -70,10 +70,8 @@ def firefox(profile: Path) -> Iterator[Firefox]:
     command = [program("firefox-esr", "firefox"), "--headless", "--marionette", "--no-remote", "--profile", profile]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
         try:
-            port, deadline = profile / "MarionetteActivePort", time.monotonic() + PATIENCE_S
-            while not (port.exists() and port.read_text()):
-                assert time.monotonic() < deadline, "Firefox has not started"
-                time.sleep(0.1)
+            port = profile / "MarionetteActivePort"
+            until(lambda: port.exists() and port.read_text(), "the start of Firefox", PATIENCE_S)
             with socket.create_connection(("127.0.0.1", int(port.read_text()))) as link, link.makefile("rwb") as stream:
                 yield Firefox(stream)
         finally:

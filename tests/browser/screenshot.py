@@ -8,15 +8,15 @@ from pathlib import Path
 from playwright.sync_api import sync_playwright
 
 from tests.browser.browsers import chromium_options, click, serving
+from tests.support import ROOT
 from tests.support.commands import Terminal
 
-PICTURE = Path(__file__).parents[2] / "docs" / "images" / "dashboard.png"
+PICTURE = ROOT / "docs" / "images" / "dashboard.png"
 
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
-        terminal = Terminal(Path(folder) / "cluster")
-        terminal.environment["BROWSER"] = "true"
+        terminal = Terminal(Path(folder) / "cluster", BROWSER="true")
         browser = playwright.chromium.launch(**chromium_options())
         page = browser.new_page(viewport={"width": 1366, "height": 850}, color_scheme="dark")
         with serving(terminal, "cluster", "up", "--base-port", "0", "--open") as url:

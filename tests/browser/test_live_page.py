@@ -18,6 +18,7 @@ from raftkv import Client, Put
 from tests.browser.browsers import click, serving, url_in
 from tests.browser.firefox import firefox
 from tests.support.commands import Terminal, wait_gone
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -26,9 +27,7 @@ pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pyt
 def terminal(tmp_path_factory: pytest.TempPathFactory) -> Terminal:
     """Its `BROWSER` only notes the address in the file `opened`, beside the cluster's directory."""
     folder = tmp_path_factory.mktemp("page")
-    made = Terminal(folder / "cluster")
-    made.environment["BROWSER"] = f"""sh -c 'echo "$0" > "$1"' %s '{folder}/opened'"""
-    return made
+    return Terminal(folder / "cluster", BROWSER=f"""sh -c 'echo "$0" > "$1"' %s '{folder}/opened'""")
 
 
 @pytest.fixture(scope="module")
@@ -69,7 +68,8 @@ def wait_healthy(page: Page) -> None:
 def test_only_the_page_that_the_command_opened_gets_in(page: Page, url: str, terminal: Terminal) -> None:
     page.goto(url.partition("#")[0])
     expect(page.get_by_text("Open the whole address")).to_be_visible()
-    ticket_url = (terminal.directory.parent / "opened").read_text().strip()
+    opened = terminal.directory.parent / "opened"
+    ticket_url = until(lambda: opened.exists() and opened.read_text().strip())
     page.goto(ticket_url)
     wait_healthy(page)
     assert "token" not in page.url
@@ -249,8 +249,7 @@ def test_the_dashboard_command_finds_all_nodes_from_one(page: Page, terminal: Te
 
 
 def test_the_demo_hands_the_cluster_over_to_the_page(page: Page, tmp_path: Path) -> None:
-    terminal = Terminal(tmp_path / "cluster")
-    terminal.environment["BROWSER"] = "true"
+    terminal = Terminal(tmp_path / "cluster", BROWSER="true")
     with serving(terminal, "demo", "-n", "3", "--kills", "1", "--open") as demo_url:
         page.goto(demo_url)
         expect(card(page, "Last failover")).to_contain_text("has a majority")

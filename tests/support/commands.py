@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import subprocess
@@ -10,17 +11,19 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from click.testing import CliRunner
+
+from raftkv import cli
 from tests.support.waiting import until
 
 RAFTKV = (sys.executable, "-m", "raftkv")
 NODE = (*RAFTKV, "node")
+_SETTINGS = ("RAFTKV_", "ETCDCTL_")
 
 
 def environment(**variables: str) -> dict[str, str]:
     """This process's environment, without the developer's own settings for raftkv and etcdctl."""
-    return {
-        name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))
-    } | variables
+    return {name: value for name, value in os.environ.items() if not name.startswith(_SETTINGS)} | variables
 
 
 def run_raftkv(*words: object, code: int | None = None, **how: Any) -> subprocess.CompletedProcess[Any]:
@@ -31,6 +34,25 @@ def run_raftkv(*words: object, code: int | None = None, **how: Any) -> subproces
     done = subprocess.run([*RAFTKV, *map(str, words)], check=False, **{**defaults, "env": environment(), **how})
     assert code in (None, done.returncode), f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
     return done
+
+
+def call_raftkv(*words: object, stdin: bytes = b"", **variables: str) -> tuple[int, bytes, bytes]:
+    """Run a command in this process, which saves the 0.3 s of a start. Return its exit code, stdout and stderr.
+
+    It needs the main thread, and no running event loop if the command calls a node.
+    """
+    unset = {name: None for name in os.environ if name.startswith(_SETTINGS)}
+    with CliRunner().isolation(io.BufferedReader(io.BytesIO(stdin)), unset | variables) as (out, error, _):
+        code = cli.run(list(map(str, words)))
+        sys.stdout.flush()
+        sys.stderr.flush()
+        return code, out.getvalue(), error.getvalue()
+
+
+def ask_raftkv(endpoint: str, *words: object) -> tuple[int, str, str]:
+    """`call_raftkv` with an endpoint, and with text as its result."""
+    code, out, error = call_raftkv(*words, RAFTKV_ENDPOINTS=endpoint, RAFTKV_TIMEOUT="30s")
+    return code, out.decode(), error.decode()
 
 
 class Terminal:
@@ -73,8 +95,15 @@ class Terminal:
         done = run_raftkv(*words, code=code, input=stdin, env=self.environment, cwd=self.cwd)
         return done.stdout if code == 0 else done.stderr
 
+    def call(self, *words: object, code: int = 0, stdin: str = "") -> str:
+        """Like `run`, but in this process and its working directory: see `call_raftkv`."""
+        settings = {name: value for name, value in self.environment.items() if name.startswith(_SETTINGS)}
+        ended, out, error = call_raftkv(*words, stdin=stdin.encode(), **settings)
+        assert ended == code, f"{words}: {ended}\n{out}{error}"
+        return (out if code == 0 else error).decode()
+
     def rows(self) -> list[dict[str, Any]]:
-        return json.loads(self.run("cluster", "status", "-o", "json"))
+        return json.loads(self.call("cluster", "status", "-o", "json"))
 
     def one_with(self, role: str) -> str:
         """A node with this role, once there is one."""
@@ -84,10 +113,12 @@ class Terminal:
         return [row["pid"] for row in self.rows() if row["pid"]]
 
 
-def wait_gone(pids: list[int]) -> None:
-    def runs(pid: int) -> bool:
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-        return False
+def runs(pid: int) -> bool:
+    """Whether the process exists and is no zombie."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    return False
 
+
+def wait_gone(pids: list[int]) -> None:
     until(lambda: not any(map(runs, pids)), f"the end of {pids}")

@@ -1,26 +1,36 @@
-"""Node processes whose flags a test chooses at each start."""
+"""Node processes whose flags a test chooses at each start, and ways to look at any node."""
 
+import contextlib
+import json
 import subprocess
-import sys
+import urllib.error
+import urllib.request
 
+from prometheus_client.parser import text_string_to_metric_families
+
+import raftkv
 from raftkv.local.ports import reserve_free
-from tests.support.clusters import until
+from tests.support.commands import NODE
+from tests.support.waiting import until
 
 PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")
 """Flags for tests that need the leader to stay. By default, a leader that stands still for 150 ms may be replaced."""
+OFTEN = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
+"""Flags that make a node cut its log after a few writes."""
 
 
 class Nodes:
-    """Addresses for the first members, for one that joins, and a spare port. Nothing runs until `start`."""
+    """Addresses for the first members, for those that join, and a spare port. Nothing runs until `start`."""
 
-    command = (sys.executable, "-m", "raftkv", "node")
+    command = NODE
 
-    def __init__(self, directory, count):
+    def __init__(self, directory, count, joining=1):
         self.directory = directory
         self.names = [f"n{number}" for number in range(1, count + 1)]
-        self._ports = reserve_free(2 * count + 3)
+        self._ports = reserve_free(2 * (count + joining) + 1)
         addresses = (f"127.0.0.1:{port}" for port in self._ports.ports)
-        self.client, self.peer = ({name: next(addresses) for name in (*self.names, f"n{count + 1}")} for _ in range(2))
+        everybody = [f"n{number}" for number in range(1, count + joining + 1)]
+        self.client, self.peer = ({name: next(addresses) for name in everybody} for _ in range(2))
         self.spare = next(addresses)
         self.endpoints = [self.client[name] for name in self.names]
         self.processes = {}
@@ -34,12 +44,33 @@ class Nodes:
         self._ports.release()
 
     def start(self, name, *flags):
-        command = [*self.command, f"--name={name}", f"--data-dir={self.directory / name}"]
-        command += [f"--listen-client={self.client[name]}", f"--listen-peer={self.peer[name]}"]
+        own = [f"--name={name}", f"--data-dir={self.directory / name}"]
+        own += [f"--listen-client={self.client[name]}", f"--listen-peer={self.peer[name]}"]
         if name in self.names and "--join" not in flags:
-            command.append("--initial-cluster=" + ",".join(f"{each}={self.peer[each]}" for each in self.names))
+            own.append("--initial-cluster=" + ",".join(f"{each}={self.peer[each]}" for each in self.names))
+        self.start_as_told(name, ["raftkv", "node", *own, *flags])
+
+    def start_as_told(self, name, words):
+        """Start a node with a whole command line, such as one that raftkv has printed."""
+        assert words[:2] == ["raftkv", "node"]
         with (self.directory / f"{name}.log").open("ab") as log:
-            self.processes[name] = subprocess.Popen([*command, *flags], stdout=log, stderr=log)
+            self.processes[name] = subprocess.Popen([*self.command, *words[2:]], stdout=log, stderr=log)
+
+    @contextlib.contextmanager
+    def running(self, name, *flags):
+        """Run a node during the block, and give a client of it. It answers, though perhaps without a leader."""
+        self.start(name, *flags)
+        until(lambda: http(self.client[name], "/version")[0] == 200, f"an answer of {name}")
+        with raftkv.Client(self.client[name], timeout=30) as client:  # a client that was refused would back off
+            yield client
+        self.stop(name)
+
+    def refusal(self, name, *flags):
+        """Start a node that must end with an error, and return what it has said."""
+        (self.directory / f"{name}.log").unlink(missing_ok=True)
+        self.start(name, *flags)
+        assert self.processes[name].wait(60) == 1, self.log(name)
+        return self.log(name)
 
     def stop(self, name):
         self.processes[name].terminate()
@@ -57,3 +88,41 @@ class Nodes:
             until(lambda: text in self.log(name))
         except AssertionError:
             raise AssertionError(f"{text!r} is not in:\n{self.log(name)}") from None
+
+
+def facts(cluster, name, event=None):
+    """The lines of a node's log, parsed: all, or those of one event. `cluster` is `Nodes` or a local cluster."""
+    log = cluster.log(name)
+    *lines, _unfinished = (log if isinstance(log, str) else log.read_text()).split("\n")
+    found = [json.loads(line) for line in lines if line.startswith("{") and line.endswith("}")]
+    return [each for each in found if event in (None, each["event"])]
+
+
+def wait_voters(client, count):
+    """Wait until the cluster has `count` members, which all vote."""
+    until(lambda: [bool(each.is_learner or each.standing) for each in client.cluster.members()] == [False] * count)
+
+
+def votes(client, name):
+    return any(member.name == name and not member.is_learner for member in client.cluster.members())
+
+
+def http(address, path, body=None):
+    """Return the status and the text of the answer. The status is 0 if there is none."""
+    data = None if body is None else json.dumps(body).encode()
+    try:
+        with urllib.request.urlopen(f"http://{address}{path}", data, timeout=30) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
+    except OSError as error:
+        return 0, str(error)
+
+
+def metric(address, name, **labels):
+    """The sum of a metric's samples that have these labels."""
+    status, page = http(address, "/metrics")
+    assert status == 200, page
+    samples = [each for family in text_string_to_metric_families(page) for each in family.samples]
+    return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())

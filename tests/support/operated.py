@@ -7,14 +7,13 @@ import re
 import shlex
 import shutil
 import subprocess
-import urllib.error
-import urllib.request
 from pathlib import Path
 
 import raftkv
-from tests.integration.members.test_changes import ours
-from tests.support.clusters import until
-from tests.support.nodes import Nodes
+from raftkv.storage.state_store import StateStore
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import Nodes, facts, http
+from tests.support.waiting import until
 
 
 class Site(Nodes):
@@ -36,7 +35,7 @@ class Site(Nodes):
             self.kill(name)
 
     def run(self, at: str, *words: str) -> str:
-        code, out, errors = ours(self.client[at], *words)
+        code, out, errors = ask_raftkv(self.client[at], *words)
         assert code == 0, errors
         return out
 
@@ -49,15 +48,9 @@ class Site(Nodes):
             item = client.get(key)
         return item and item.value
 
-    def call(self, at: str, path: str, body: bytes = b"{}") -> dict:
-        try:
-            with urllib.request.urlopen(f"http://{self.client[at]}/v3/{path}", body, timeout=30) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            with error:
-                return json.load(error)
-        except OSError as error:
-            return {"message": str(error)}
+    def call(self, at: str, path: str, **fields: object) -> dict:
+        status, text = http(self.client[at], f"/v3/{path}", fields)
+        return json.loads(text) if status else {"message": text}
 
     def save(self, at: str, name: str) -> Path:
         self.get(at, "caught up")
@@ -70,13 +63,11 @@ class Site(Nodes):
         self.run(name, "snapshot", "restore", str(backup), f"--data-dir={self.directory / name}", *settings)
 
     def events(self, name: str, event: str) -> list[dict]:
-        lines = [json.loads(line) for line in self.log(name).splitlines() if line.endswith("}")]
-        return [line for line in lines if line["event"] == event]
+        return facts(self, name, event)
 
     def advice(self, name: str, event: str, words: str) -> str:
         """Wait until the node's latest advice has these words, and return it."""
-        until(lambda: any(words in line["way_out"] for line in self.events(name, event)[-1:]))
-        return self.events(name, event)[-1]["way_out"]
+        return until(lambda: [line["way_out"] for line in self.events(name, event)[-1:] if words in line["way_out"]])[0]
 
     def follow_replace_advice(self, name: str, at: str) -> None:
         command = re.search(r"`raftkv (member replace \w+)`", self.advice(name, "other_history", "member replace"))[1]
@@ -108,11 +99,11 @@ class Site(Nodes):
             errors = self.call(at, "maintenance/status").get("errors", [])
             return sorted(good) == sorted(names) and all("LOST_WRITES" in error for error in errors)
 
-        until(lambda: all(is_healthy(name) for name in names), 60)
+        until(lambda: all(is_healthy(name) for name in names))
 
     def assert_serves_nothing(self, name: str) -> None:
         until(lambda: "another history" in str(self.call(name, "maintenance/status").get("errors")))
-        answer = self.call(name, "kv/range", b'{"key": "aw==", "serializable": true}')
+        answer = self.call(name, "kv/range", key="aw==", serializable=True)
         assert "out of service: another history" in answer["message"]
 
     def term(self, at: str) -> int:
@@ -120,7 +111,7 @@ class Site(Nodes):
 
     def lost_writes(self, at: str) -> str:
         """Wait for the alarm, and return the export of the writes that it names."""
-        until(lambda: self.call(at, "maintenance/alarm").get("alarms"), 60)
+        until(lambda: self.call(at, "maintenance/alarm").get("alarms"))
         return self.run(at, *shlex.split(self.run(at, "alarm", "list").split("`")[1])[1:])
 
 
@@ -154,3 +145,13 @@ def lose_a_write(site: Site, elections: int) -> int:
     site.up("n2", "n3", flags=("--snapshot-entries=100", "--snapshot-catchup-entries=10"))
     site.put("n3", "later", "acknowledged too")
     return revision
+
+
+def forget_key(data: Path, key: bytes) -> None:
+    """Make the state of a stopped node one in which the key does not exist."""
+    (state,) = data.glob("state-*")
+    store = StateStore.open(state, create=False)
+    assert store.get(b"c" + key) is not None
+    store.write((), [b"c" + key])
+    store.sync()
+    store.close()

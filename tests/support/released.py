@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
+
 FIRST = "bc06375c56473e5be1a97f7177afebc21e111ce9"
 """The oldest version whose clusters can be upgraded to this one."""
 LAST = "0857f9aa348ede1f3328754b6c9a5d6122099318"
@@ -38,9 +40,8 @@ class Release:
 
 def unpack(commit: str, directory: Path) -> Release:
     """Take a commit's code out of the repository. The test fails where the clone does not have it."""
-    root = Path(__file__).parents[2]  # git archive takes paths from where it runs
     archive = subprocess.run(
-        ["git", "archive", "--format=tar", commit, "raftkv"], cwd=root, capture_output=True, check=False
+        ["git", "archive", "--format=tar", commit, "raftkv"], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
         said = archive.stderr.decode(errors="replace").strip()
@@ -52,8 +53,9 @@ def unpack(commit: str, directory: Path) -> Release:
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
     release = Release(directory)
+    # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
     shown = subprocess.run(
-        [*release.command[:-3], "-c", "import raftkv; print(raftkv.__file__)"],
+        [*release.command[:-3], "-c", "import raftkv.server.node; print(raftkv.__file__)"],
         capture_output=True,
         text=True,
         check=True,

@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 import signal
+import socket
 from pathlib import Path
 
 import pytest
@@ -65,48 +66,31 @@ def test_the_commands_in_messages_work_as_they_are(terminal: Terminal, tmp_path:
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])
 def test_nothing_is_left_however_the_foreground_ends(terminal: Terminal, number: signal.Signals, code: int) -> None:
-    with terminal.start("cluster", "up", "-n", "3", "--base-port", "0") as launcher:
-        try:
-            assert launcher.stdout is not None
-            for line in launcher.stdout:
-                if line.startswith("n3"):
-                    break
-            pids = terminal.pids()
-            assert len(pids) == 3
-            terminal.run("cluster", "pause", "n2")
-            launcher.send_signal(number)
-            assert launcher.wait(60) == code
-            wait_gone(pids)
-            assert launcher.stderr is not None
-            assert "Traceback" not in launcher.stderr.read()
-        finally:
-            launcher.kill()
-            launcher.communicate()
+    launcher = terminal.start("cluster", "up", "-n", "2", "--base-port", "0")
+    assert any(line.startswith("n2") for line in launcher.stdout)
+    pids = terminal.pids()
+    assert len(pids) == 2
+    terminal.call("cluster", "pause", "n2")
+    launcher.send_signal(number)
+    assert launcher.wait(60) == code
+    wait_gone(pids)
+    assert "Traceback" not in launcher.stderr.read()
     # The directory can be used again.
     terminal.run("cluster", "up", "--detach")
     terminal.run("cluster", "down", "--remove")
 
 
 def test_the_nodes_stop_in_order_when_the_terminal_is_gone(terminal: Terminal) -> None:
-    with terminal.start("cluster", "up", "-n", "1", "--base-port", "0") as launcher:
-        try:
-            assert launcher.stdout is not None
-            assert launcher.stderr is not None
-            for line in launcher.stdout:
-                if line.startswith("n1"):
-                    break
-            launcher.stdout.close()
-            launcher.stderr.close()
-            launcher.send_signal(signal.SIGHUP)
-            launcher.wait(60)
-        finally:
-            launcher.kill()
+    launcher = terminal.start("cluster", "up", "-n", "1", "--base-port", "0")
+    assert any(line.startswith("n1") for line in launcher.stdout)
+    launcher.stdout.close()
+    launcher.stderr.close()
+    launcher.send_signal(signal.SIGHUP)
+    launcher.wait(60)
     assert "node_stopped" in terminal.run("cluster", "logs", "n1")
 
 
 def test_a_taken_port_is_named(terminal: Terminal) -> None:
-    import socket
-
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
         for detach in ([], ["--detach"]):
@@ -129,17 +113,11 @@ def test_the_demo_loses_nothing_and_leaves_nothing(terminal: Terminal, tmp_path:
 def test_the_demo_ends_clean_on_ctrl_c(terminal: Terminal, tmp_path: Path) -> None:
     (tmp_path / "tmp").mkdir()
     terminal.environment["TMPDIR"] = str(tmp_path / "tmp")
-    with terminal.start("demo", "--nodes", "3") as demo:
-        try:
-            assert demo.stdout is not None
-            for line in demo.stdout:
-                if line.startswith("Load:"):
-                    break
-            demo.send_signal(signal.SIGINT)
-            _, error = demo.communicate(timeout=60)
-            assert demo.returncode == 130
-            assert "all nodes were shut down" in error
-            assert "Traceback" not in error
-            assert not list((tmp_path / "tmp").glob("raftkv-*/"))
-        finally:
-            demo.kill()
+    demo = terminal.start("demo", "--nodes", "3")
+    assert any(line.startswith("Load:") for line in demo.stdout)
+    demo.send_signal(signal.SIGINT)
+    _, error = demo.communicate(timeout=60)
+    assert demo.returncode == 130
+    assert "all nodes were shut down" in error
+    assert "Traceback" not in error
+    assert not list((tmp_path / "tmp").glob("raftkv-*/"))

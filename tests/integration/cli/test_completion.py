@@ -15,6 +15,7 @@ import pytest
 
 from raftkv.client import Client
 from raftkv.local import LocalCluster
+from tests.support.commands import environment
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -28,15 +29,13 @@ class Bash:
     """An interactive bash on a pseudo-terminal."""
 
     def __init__(self, endpoint: str) -> None:
-        mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-        environment = {**mine, "RAFTKV_ENDPOINTS": endpoint, "PS1": "$ ", "TERM": "dumb", "HISTFILE": ""}
         self._terminal, theirs = pty.openpty()
         self._process = subprocess.Popen(
             ["bash", "--norc", "--noprofile", "-i"],
             stdin=theirs,
             stdout=theirs,
             stderr=theirs,
-            env=environment,
+            env=environment(RAFTKV_ENDPOINTS=endpoint, PS1="$ ", TERM="dumb", HISTFILE=""),
             start_new_session=True,
         )
         os.close(theirs)

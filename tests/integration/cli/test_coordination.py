@@ -9,8 +9,8 @@ import socket
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable, Iterator
+from base64 import b64decode
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,62 +19,11 @@ import pytest
 
 from raftkv.client import Client
 from raftkv.local import LocalCluster
+from tests.support.commands import Terminal, runs, wait_gone
+from tests.support.waiting import until
 
 # Up to fifteen commands in a test, each a process: on a busy machine the start of one takes seconds.
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
-
-
-class Terminal:
-    """Runs commands against one cluster, and ends what a test leaves running."""
-
-    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
-        self.cluster = cluster
-        self.directory = directory
-        self.started: list[subprocess.Popen[str]] = []
-        mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-        # These tests do not check how long a call takes. An election on a busy machine may take seconds.
-        self.environment = {**mine, "RAFTKV_ENDPOINTS": ",".join(cluster.endpoints), "RAFTKV_TIMEOUT": "30s"}
-
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        self.started.append(
-            subprocess.Popen(
-                [sys.executable, "-m", "raftkv", *arguments],
-                stdin=subprocess.DEVNULL,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.PIPE,
-                text=True,
-                env=self.environment,
-                cwd=self.directory,
-                start_new_session=True,
-            )
-        )
-        return self.started[-1]
-
-    def run(self, *arguments: str, code: int = 0, stdin: str | None = None) -> str:
-        done = subprocess.run(
-            [sys.executable, "-m", "raftkv", *arguments],
-            input=stdin,
-            capture_output=True,
-            text=True,
-            env=self.environment,
-            cwd=self.directory,
-            timeout=100,
-            check=False,
-        )
-        assert done.returncode == code, f"{arguments}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout if code == 0 else done.stderr
-
-    def wait_for(self, name: str) -> str:
-        """Wait until a command has written this file; its content."""
-        until(lambda: (self.directory / name).exists(), name)
-        return (self.directory / name).read_text()
-
-
-def until(true: Callable[[], bool], what: str) -> None:
-    deadline = time.monotonic() + 60
-    while not true():
-        assert time.monotonic() < deadline, f"never came: {what}"
-        time.sleep(0.05)
 
 
 def lines(process: subprocess.Popen[str], count: int) -> list[str]:
@@ -98,11 +47,18 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
 
 @pytest.fixture
 def terminal(raftkv_cluster: LocalCluster, tmp_path: Path) -> Iterator[Terminal]:
-    made = Terminal(raftkv_cluster, tmp_path)
-    yield made
-    for process in made.started:
-        process.kill()
-        process.communicate()
+    with Terminal(tmp_path, cwd=tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints)) as terminal:
+        yield terminal
+
+
+def wait_for(terminal: Terminal, name: str) -> str:
+    """Wait until a command has written this file, and return its content."""
+    until((terminal.directory / name).exists, name)
+    return (terminal.directory / name).read_text()
+
+
+def _text(base64: str) -> str:
+    return b64decode(base64).decode()
 
 
 @pytest.fixture
@@ -124,29 +80,31 @@ def left_behind(client: Client, before: set[int]) -> set[int]:
 
 
 def test_a_lease_from_grant_to_revoke(terminal: Terminal, client: Client) -> None:
-    granted = terminal.run("lease", "grant", "3600")  # nothing renews it during the test
+    granted = terminal.call("lease", "grant", "3600")  # nothing renews it during the test
     id_ = granted.split()[1]
     assert granted == f"lease {id_} granted with TTL(3600s)\n"
-    assert terminal.run("put", "lease/k", "v", "--lease", id_) == "OK\n"
-    assert f"{id_}\n" in terminal.run("lease", "list")
-    assert "attached keys([lease/k])" in terminal.run("lease", "ttl", id_, "--keys")
-    shown = json.loads(terminal.run("lease", "timetolive", id_, "-o", "json"))
+    assert terminal.call("put", "lease/k", "v", "--lease", id_) == "OK\n"
+    assert f"{id_}\n" in terminal.call("lease", "list")
+    assert "attached keys([lease/k])" in terminal.call("lease", "ttl", id_, "--keys")
+    shown = json.loads(terminal.call("lease", "timetolive", id_, "-o", "json"))
     assert (shown["id"], shown["granted-ttl"], shown["keys"]) == (int(id_, 16), 3600, None)
-    assert terminal.run("lease", "keep-alive", id_, "--once") == f"lease {id_} keepalived with TTL(3600)\n"
-    assert "| " in terminal.run("lease", "ttl", id_, "-o", "table")
-    assert terminal.run("lease", "revoke", id_) == f"lease {id_} revoked\n"
-    assert terminal.run("get", "lease/k") == ""
-    assert "requested lease not found" in terminal.run("lease", "revoke", id_, code=1)
-    assert "requested lease not found" in terminal.run("lease", "keep-alive", id_, "--once", code=1)
-    assert terminal.run("lease", "timetolive", id_) == f"lease {id_} already expired\n"
+    assert terminal.call("lease", "keep-alive", id_, "--once") == f"lease {id_} keepalived with TTL(3600)\n"
+    assert "| " in terminal.call("lease", "ttl", id_, "-o", "table")
+    assert terminal.call("lease", "revoke", id_) == f"lease {id_} revoked\n"
+    assert terminal.call("get", "lease/k") == ""
+    assert "requested lease not found" in terminal.call("lease", "revoke", id_, code=1)
+    assert "requested lease not found" in terminal.call("lease", "keep-alive", id_, "--once", code=1)
+    assert terminal.call("lease", "timetolive", id_) == f"lease {id_} already expired\n"
 
 
-def test_keep_alive_outlives_the_leader_and_ends_with_the_lease(terminal: Terminal, client: Client) -> None:
+def test_keep_alive_outlives_the_leader_and_ends_with_the_lease(
+    terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
+) -> None:
     lease = client.grant_lease(10)
     renewed = f"lease {lease.id:016x} keepalived with TTL(10)"
     keeping = terminal.start("lease", "keep-alive", f"{lease.id:x}")
     assert lines(keeping, 1) == [renewed]
-    terminal.cluster.kill("leader")
+    raftkv_cluster.kill("leader")
     assert lines(keeping, 4) == [renewed] * 4  # this takes longer than the lease's time to live
     assert lease.id in leases(client)
     client.revoke_lease(lease.id)
@@ -168,16 +126,18 @@ def test_keep_alive_ends_clean_on_ctrl_c_and_leaves_the_lease(terminal: Terminal
 # --- watch ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_watch_loses_nothing_while_leaders_die(terminal: Terminal, client: Client) -> None:
+def test_a_watch_loses_nothing_while_leaders_die(
+    terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
+) -> None:
     first = client.put("w/start", "").revision
     watching = terminal.start("watch", "w/", "--prefix", "--rev", str(first + 1), "-o", "json")
     written = []
     for number in range(60):
         if number in (20, 40):
-            gone = terminal.cluster.kill("leader")[0]
+            gone = raftkv_cluster.kill("leader")[0]
         written.append((client.put(f"w/{number % 3}", str(number)).revision, str(number)))
         if number in (30, 50):
-            terminal.cluster.restart(gone)
+            raftkv_cluster.restart(gone)
     seen: list[tuple[int, str]] = []
     while len(seen) < len(written):
         (line,) = lines(watching, 1)
@@ -188,12 +148,6 @@ def test_a_watch_loses_nothing_while_leaders_die(terminal: Terminal, client: Cli
     assert seen == written
     watching.send_signal(signal.SIGINT)
     assert ended(watching) == BY_CTRL_C
-
-
-def _text(base64: str) -> str:
-    import base64 as codec
-
-    return codec.b64decode(base64).decode()
 
 
 def test_a_watch_shows_what_it_is_asked_for(terminal: Terminal, client: Client) -> None:
@@ -249,19 +203,21 @@ def test_a_watch_ends_when_its_reader_has_closed_the_pipe(terminal: Terminal, cl
     assert watching.stderr.read() == ""
 
 
-def test_a_watch_runs_a_command_for_each_change_while_leaders_die(terminal: Terminal, client: Client) -> None:
+def test_a_watch_runs_a_command_for_each_change_while_leaders_die(
+    terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
+) -> None:
     begin = client.put("c/0", "0").revision
     watching = terminal.start(
         *("watch", "c/", "--prefix", "--rev", str(begin), "--", "sh", "-c", 'echo "$ETCD_WATCH_KEY" >> ran')
     )
-    terminal.wait_for("ran")
+    wait_for(terminal, "ran")
     for number in range(1, 12):
         if number == 5:
-            gone = terminal.cluster.kill("leader")[0]
+            gone = raftkv_cluster.kill("leader")[0]
         client.put(f"c/{number}", "x")
     expected = [f'"c/{number}"' for number in range(12)]
-    until(lambda: terminal.wait_for("ran").splitlines() == expected, "all commands, in order")
-    terminal.cluster.restart(gone)
+    until(lambda: wait_for(terminal, "ran").splitlines() == expected, "all commands, in order")
+    raftkv_cluster.restart(gone)
     watching.send_signal(signal.SIGINT)
     code, out, error = ended(watching)
     assert (code, error) == (130, "")
@@ -273,12 +229,12 @@ def test_a_signal_ends_a_watch_with_its_command(terminal: Terminal, client: Clie
     begin = client.put("s", "1").revision
     script = 'trap "echo asked; exit 3" INT TERM; echo $$ > inner; touch started; while :; do sleep 0.1; done'
     watching = terminal.start("watch", "s", "--rev", str(begin), "--", "sh", "-c", script)
-    terminal.wait_for("started")
+    wait_for(terminal, "started")
     watching.send_signal(number)
     code, out, _ = ended(watching)  # the shell may report on stderr how its `sleep` ended
     assert code == 128 + number
     assert out == "PUT\ns\n1\nasked\n"
-    assert not _runs(int(terminal.wait_for("inner")))
+    assert not runs(int(wait_for(terminal, "inner")))
 
 
 def test_a_value_that_no_environment_can_hold_ends_the_watch(terminal: Terminal, client: Client) -> None:
@@ -367,13 +323,13 @@ def test_guarded_writes_end_with_the_lock(terminal: Terminal, client: Client) ->
     ok, guard, deleted = terminal.run("lock", "g/lock", "--", "sh", "-c", script).splitlines()
     assert (ok, deleted) == ("OK", "0")
     for words in (["put", "g/k", "late"], ["del", "g/k"]):
-        assert "lock lost: g/lock/" in terminal.run(*words, "--guard", guard, code=1)
+        assert "lock lost: g/lock/" in terminal.call(*words, "--guard", guard, code=1)
     put = 'version("g/k") > "0"\n\nput g/k late\n\n'
-    assert "lock lost: g/lock/" in terminal.run("txn", "--guard", guard, stdin=put, code=1)
+    assert "lock lost: g/lock/" in terminal.call("txn", "--guard", guard, stdin=put, code=1)
     with client.lock("g/lock") as lock:
         held = f"{lock.key.decode()}:{lock.fence}"
-        assert terminal.run("txn", "--guard", held, stdin=put) == "SUCCESS\n\nOK\n"
-        assert "lock lost" in terminal.run("put", "g/k", "x", "--guard", held, "--guard", guard, code=1)
+        assert terminal.call("txn", "--guard", held, stdin=put) == "SUCCESS\n\nOK\n"
+        assert "lock lost" in terminal.call("put", "g/k", "x", "--guard", held, "--guard", guard, code=1)
     item = client.get("g/k")
     assert item is not None
     assert item.value == b"late"
@@ -385,7 +341,7 @@ DEAF = 'trap ": > asked" TERM; touch started; while :; do sleep 0.1; done'
 
 def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: Client) -> None:
     holder = terminal.start("lock", "lost", "--ttl", "6", "--", "sh", "-c", LOOP)
-    terminal.wait_for("started")
+    wait_for(terminal, "started")
     (item,) = client.range("lost/", prefix=True).items
     client.revoke_lease(item.lease)
     code, out, error = ended(holder)
@@ -397,27 +353,20 @@ def test_a_command_whose_lock_is_lost_gets_sigterm(terminal: Terminal, client: C
 def test_a_command_that_ignores_sigterm_is_killed_with_its_children(terminal: Terminal, client: Client) -> None:
     script = f"sleep 1000 & echo $! > inner; {DEAF}"
     holder = terminal.start("lock", "deaf", "--ttl", "6", "--grace", "4s", "--", "sh", "-c", script)
-    terminal.wait_for("started")
-    inner = int(terminal.wait_for("inner"))
+    wait_for(terminal, "started")
+    inner = int(wait_for(terminal, "inner"))
     (item,) = client.range("deaf/", prefix=True).items
     client.delete(item.key)  # the lock is lost, although its lease still exists
     assert ended(holder)[0] == 125
     assert (terminal.directory / "asked").exists()
-    until(lambda: not _runs(inner), "the end of what the command had started")
+    wait_gone([inner])
     assert item.lease not in leases(client)
-
-
-def _runs(pid: int) -> bool:
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except FileNotFoundError:
-        return False
 
 
 def test_signals_go_to_the_command(terminal: Terminal, client: Client) -> None:
     before = leases(client)
     holder = terminal.start("lock", "passed", "--", "sh", "-c", LOOP)
-    terminal.wait_for("started")
+    wait_for(terminal, "started")
     holder.send_signal(signal.SIGTERM)
     assert ended(holder)[:2] == (5, "terminated\n")
     # Without a shell, which can lose a SIGINT that arrives between two of its commands.
@@ -430,24 +379,26 @@ def test_signals_go_to_the_command(terminal: Terminal, client: Client) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux's PR_SET_PDEATHSIG")
 def test_a_command_does_not_outlive_the_process_that_keeps_its_lock(terminal: Terminal, client: Client) -> None:
-    holder = terminal.start("lock", "orphan", "--ttl", "6", "--", "sh", "-c", f"echo $$ > inner; {LOOP}")
-    terminal.wait_for("started")
+    holder = terminal.start("lock", "orphan", "--ttl", "600", "--", "sh", "-c", f"echo $$ > inner; {LOOP}")
+    wait_for(terminal, "started")
     holder.kill()
     inner = int((terminal.directory / "inner").read_text())
-    until(lambda: not _runs(inner), "the end of the command")
-    until(lambda: not client.range("orphan/", prefix=True).count, "the end of its lease, which others would count")
+    wait_gone([inner])
+    client.revoke_lease(client.range("orphan/", prefix=True).items[0].lease)  # other tests count leases
 
 
-def test_a_lock_excludes_others_while_leaders_die(terminal: Terminal, client: Client) -> None:
+def test_a_lock_excludes_others_while_leaders_die(
+    terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
+) -> None:
     """Ten commands each add one to a number in a file, not atomically, while the leader is killed twice."""
     (terminal.directory / "sum").write_text("0")
     script = "n=$(cat sum); sleep 0.2; echo $((n + 1)) > sum"
     holders = [terminal.start("lock", "sum", "--ttl", "30", "--", "sh", "-c", script) for _ in range(10)]
-    for _ in range(2):
-        time.sleep(0.8)
-        gone = terminal.cluster.kill("leader")[0]
-        time.sleep(0.8)
-        terminal.cluster.restart(gone)
+    for done in (1, 3):
+        until(lambda done=done: int(wait_for(terminal, "sum") or 0) >= done, "the commands are under way")
+        gone = raftkv_cluster.kill("leader")[0]
+        raftkv_cluster.wait_leader(other_than=gone, timeout_s=30)
+        raftkv_cluster.restart(gone)
     for holder in holders:
         assert ended(holder) == (0, "", "")
     assert int((terminal.directory / "sum").read_text()) == 10
@@ -457,7 +408,7 @@ def test_a_lock_excludes_others_while_leaders_die(terminal: Terminal, client: Cl
 def test_a_stopped_holder_does_not_go_on(terminal: Terminal, client: Client) -> None:
     """The holder is stopped for longer than the ttl. When it continues, another client has the lock."""
     holder = terminal.start("lock", "stopped", "--ttl", "6", "--", "sh", "-c", LOOP)
-    terminal.wait_for("started")
+    wait_for(terminal, "started")
     holder.send_signal(signal.SIGSTOP)
     with client.lock("stopped", ttl=30, timeout=60) as lock:
         assert lock.held
@@ -471,7 +422,7 @@ def test_a_stopped_holder_does_not_go_on(terminal: Terminal, client: Client) -> 
 # --- elect ------------------------------------------------------------------------------------------------------------
 
 
-def test_an_election_with_an_observer(terminal: Terminal, client: Client) -> None:
+def test_an_election_with_an_observer(terminal: Terminal, client: Client, raftkv_cluster: LocalCluster) -> None:
     before = leases(client)
     looking = terminal.start("elect", "e", "--listen")
     first = terminal.start("elect", "e", "one")
@@ -480,7 +431,7 @@ def test_an_election_with_an_observer(terminal: Terminal, client: Client) -> Non
     assert lines(looking, 2) == [key, "one"]
     second = terminal.start("elect", "e", "two", "-o", "json")
     until(lambda: client.range("e/", prefix=True).count == 2, "the second candidate")
-    terminal.cluster.kill("leader")
+    raftkv_cluster.kill("leader")
     first.send_signal(signal.SIGINT)
     assert ended(first) == (0, "", "")
     shown = json.loads(lines(second, 1)[0])["kvs"][0]

@@ -6,51 +6,46 @@ Each test runs both tools against a raftkv cluster, and again against a real etc
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import subprocess
-import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from raftkv.local import LocalCluster
+from tests.support.clusters import COMMANDS
+from tests.support.commands import RAFTKV, call_raftkv, environment
 
-# Up to thirty commands in a test, each a process: on a busy machine the start of one takes seconds.
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
 
 # Fields of etcd 3.6, which we send and show; the etcdctl here may be older and not know them.
 NEWER = re.compile(rb',"(storageVersion|dbSizeQuota|downgradeInfo|hash_revision)":("[^"]*"|\d+|\{[^}]*\})')
 
-ETCD_NODE = Path(__file__).parents[3] / "bench" / "etcd_node.py"
-
 
 @pytest.fixture(scope="module", params=["raftkv", "etcd"])
 def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
-    command = {} if request.param == "raftkv" else {"command": (sys.executable, str(ETCD_NODE))}
-    with LocalCluster(1, **command) as cluster:
+    with LocalCluster(1, command=COMMANDS[request.param]) as cluster:
         yield cluster.endpoints[0]
 
 
-def environment(endpoint: str) -> dict[str, str]:
-    """The environment for both tools, with long timeouts. By default etcdctl gives up a connection after 2 s."""
-    mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
+def settings(endpoint: str) -> dict[str, str]:
+    """The variables for both tools, with long timeouts. By default etcdctl gives up a connection after 2 s."""
     patient = {"ETCDCTL_DIAL_TIMEOUT": "30s", "ETCDCTL_COMMAND_TIMEOUT": "30s"}
-    return {**mine, **patient, "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": endpoint}
+    return {**patient, "ETCDCTL_API": "3", "ETCDCTL_ENDPOINTS": endpoint}
 
 
-def ask(tool: list[str], endpoint: str, *arguments: str, stdin: bytes = b"") -> tuple[int, bytes, bytes]:
+def ask(tool: Sequence[str], endpoint: str, *arguments: str, stdin: bytes = b"") -> tuple[int, bytes, bytes]:
     done = subprocess.run(
         [*tool, *arguments],
         input=stdin,
         capture_output=True,
         timeout=100,
         check=False,
-        env=environment(endpoint),
+        env=environment(**settings(endpoint)),
     )
     # etcdctl logs each retry as JSON before its error message.
     error = b"\n".join(line for line in done.stderr.splitlines() if not line.startswith(b"{"))
@@ -58,7 +53,8 @@ def ask(tool: list[str], endpoint: str, *arguments: str, stdin: bytes = b"") -> 
 
 
 def ours(endpoint: str, *arguments: str, stdin: bytes = b"") -> tuple[int, bytes, bytes]:
-    return ask([sys.executable, "-m", "raftkv"], endpoint, *arguments, stdin=stdin)
+    """Our command, in this process. `ask(RAFTKV, ...)` starts one for it."""
+    return call_raftkv(*arguments, stdin=stdin, **settings(endpoint))
 
 
 def theirs(endpoint: str, *arguments: str, stdin: bytes = b"") -> tuple[int, bytes, bytes]:
@@ -139,7 +135,7 @@ def compare_reads(filled: str, words: str, form: str) -> None:
 
 def test_values_alone(filled: str) -> None:
     arguments = ("get", "c/", "--prefix", "--print-value-only")
-    assert ours(filled, *arguments) == theirs(filled, *arguments)
+    assert ask(RAFTKV, filled, *arguments) == theirs(filled, *arguments)
 
 
 @pytest.mark.parametrize("words", ["endpoint status", "endpoint hashkv", "member list"])
@@ -174,7 +170,7 @@ def test_writes_print_the_same_on_the_same_data(endpoint: str, forms: list[str])
 def compare_writes(endpoint: str, form: str) -> None:
     """Each tool runs the same commands on the same keys. Only revisions differ, and are ignored."""
 
-    def story(tool: list[str], prefix: str) -> list[tuple[int, list[bytes]]]:
+    def story(tool: Callable[..., tuple[int, bytes, bytes]], prefix: str) -> list[tuple[int, list[bytes]]]:
         answers = []
         for words, stdin in [
             (["put", prefix + "k", "1"], b""),
@@ -187,14 +183,14 @@ def compare_writes(endpoint: str, form: str) -> None:
             (["del", prefix + "k"], b""),
             (["del", prefix, "--prefix"], b""),
         ]:
-            code, out, error = ask(tool, endpoint, "-w", form, *words, stdin=stdin)
+            code, out, error = tool(endpoint, "-w", form, *words, stdin=stdin)
             assert error == b""
             answers.append((code, out))
         return answers
 
-    ask(["etcdctl"], endpoint, "del", "", "--prefix")
-    first = story([sys.executable, "-m", "raftkv"], "t/")
-    second = story(["etcdctl"], "t/")
+    theirs(endpoint, "del", "", "--prefix")
+    first = story(ours, "t/")
+    second = story(theirs, "t/")
     if form == "simple":
         assert first == second
     elif form == "fields":
@@ -260,13 +256,13 @@ def test_leases_are_shown_the_same(endpoint: str, forms: list[str]) -> None:
 
 
 def compare_leases(endpoint: str, form: str) -> None:
-    def story(tool: list[str]) -> list[tuple[int, bytes, bytes]]:
-        for line in ask(["etcdctl"], endpoint, "lease", "list")[1].splitlines()[1:]:
-            ask(["etcdctl"], endpoint, "lease", "revoke", line.decode())
-        answers = [ask(tool, endpoint, "-w", form, "lease", "list")]
-        answers.append(ask(tool, endpoint, "-w", form, "lease", "grant", "100"))
-        id_ = ask(["etcdctl"], endpoint, "lease", "list")[1].split()[-1].decode()
-        answers.append(ask(tool, endpoint, "-w", form, "put", "leased", "1", "--lease", id_))
+    def story(tool: Callable[..., tuple[int, bytes, bytes]]) -> list[tuple[int, bytes, bytes]]:
+        for line in theirs(endpoint, "lease", "list")[1].splitlines()[1:]:
+            theirs(endpoint, "lease", "revoke", line.decode())
+        answers = [tool(endpoint, "-w", form, "lease", "list")]
+        answers.append(tool(endpoint, "-w", form, "lease", "grant", "100"))
+        id_ = theirs(endpoint, "lease", "list")[1].split()[-1].decode()
+        answers.append(tool(endpoint, "-w", form, "put", "leased", "1", "--lease", id_))
         further = (
             ["timetolive", id_],
             ["timetolive", id_, "--keys"],
@@ -276,20 +272,20 @@ def compare_leases(endpoint: str, form: str) -> None:
             ["timetolive", id_],
             ["list"],
         )
-        answers += [ask(tool, endpoint, "-w", form, "lease", *words) for words in further]
+        answers += [tool(endpoint, "-w", form, "lease", *words) for words in further]
         return answers
 
-    first, second = story([sys.executable, "-m", "raftkv"]), story(["etcdctl"])
+    first, second = story(ours), story(theirs)
     assert [alike(each) for each in first] == [alike(each) for each in second]
 
 
-def output_of(tool: list[str], endpoint: str, *arguments: str, lines: int) -> tuple[int, bytes, bytes]:
+def output_of(tool: Sequence[str], endpoint: str, *arguments: str, lines: int) -> tuple[int, bytes, bytes]:
     """The first lines of a command that goes on until it is interrupted."""
     with subprocess.Popen(
         [*tool, *arguments],
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
-        env=environment(endpoint),
+        env=environment(**settings(endpoint)),
     ) as process:
         guard = threading.Timer(100, process.kill)
         guard.start()
@@ -313,7 +309,7 @@ def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> N
     words = ["watch", "seen/", "--prefix", "--rev", begin, "-w", form, *options.split()]
     before = 4 if options else 0  # the events that have a previous value
     count = {"json": 1, "simple": 5 * 3 + 2 * before, "fields": 4 + 5 * 7 + 6 * before}[form]
-    mine = output_of([sys.executable, "-m", "raftkv"], endpoint, *words, lines=count)
+    mine = output_of(RAFTKV, endpoint, *words, lines=count)
     assert mine[1] == output_of(["etcdctl"], endpoint, *words, lines=count)[1]
     assert mine[0] == 130
 
@@ -321,7 +317,7 @@ def test_watches_are_shown_the_same(endpoint: str, form: str, options: str) -> N
 @pytest.mark.parametrize("form", ["simple", "json", "fields"])
 @pytest.mark.parametrize("words", ["lock held", "elect led me"])
 def test_locks_and_elections_are_shown_the_same(endpoint: str, form: str, words: str) -> None:
-    tools = ([sys.executable, "-m", "raftkv"], ["etcdctl"])
+    tools = (RAFTKV, ["etcdctl"])
     count = {"simple": 2, "json": 1, "fields": 12}[form]
     answers = [output_of(tool, endpoint, *words.split(), "-w", form, lines=count) for tool in tools]
     assert alike(answers[0]) == alike(answers[1])
@@ -340,7 +336,7 @@ def test_commands_of_watches_are_run_the_same(endpoint: str, form: str, tmp_path
             ours(endpoint, "del", "run/k é")
     script = 'env | grep ETCD_WATCH | sort; read x; echo "$x."; case "$ETCD_WATCH_VALUE" in *fail*) exit 7; esac'
     words = ["watch", "run/", "--prefix", "--rev", begin, "-w", form, "--", "sh", "-c", script]
-    code, out, error = ours(endpoint, *words)
+    code, out, error = ask(RAFTKV, endpoint, *words)
     assert out.count(b"ETCD_WATCH_REVISION=") == 6
     assert (code, out) == theirs(endpoint, *words)[:2]
     assert error.startswith(b'Error: sh failed with exit code 7 for PUT of "run/k \xc3\xa9" in revision ')
@@ -352,6 +348,8 @@ def test_a_lock_of_ours_keeps_etcdctl_out_and_the_other_way_round(endpoint: str,
     total.write_text("0")
     script = f"n=$(cat {total}); sleep 0.1; echo $((n + 1)) > {total}; test -n $ETCD_LOCK_KEY -a $ETCD_LOCK_REV -gt 0"
     with ThreadPoolExecutor(8) as threads:
-        done = threads.map(lambda tool: tool(endpoint, "lock", "both", "--", "sh", "-c", script), [ours, theirs] * 4)
+        done = threads.map(
+            lambda tool: ask(tool, endpoint, "lock", "both", "--", "sh", "-c", script), [RAFTKV, ["etcdctl"]] * 4
+        )
     assert list(done) == [(0, b"", b"")] * 8
     assert total.read_text() == "8\n"

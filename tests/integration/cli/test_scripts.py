@@ -9,24 +9,24 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftkv import Client
 from raftkv.local import LocalCluster
-from tests.support.answer_lost import AnswerLost
+from tests.support.commands import RAFTKV, ask_raftkv, environment, run_raftkv
+from tests.support.proxies import AnswerLost
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-RAFTKV = [sys.executable, "-m", "raftkv"]
-
 
 def raftkv_environment(endpoint: str) -> dict[str, str]:
-    mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-    return {**mine, "RAFTKV_ENDPOINTS": endpoint, "RAFTKV_TIMEOUT": "60s"}
+    return environment(RAFTKV_ENDPOINTS=endpoint, RAFTKV_TIMEOUT="60s")
 
 
 @pytest.fixture(scope="module")
@@ -35,17 +35,14 @@ def endpoint() -> Iterator[str]:
         yield cluster.endpoints[0]
 
 
+@pytest.fixture(scope="module")
+def client(endpoint: str) -> Iterator[Client]:
+    with Client(endpoint, timeout=60) as client:
+        yield client
+
+
 def run(endpoint: str, *words: str, **how: Any) -> tuple[int, bytes, str]:
-    how.setdefault("stdin", subprocess.DEVNULL if "input" not in how else None)
-    how.setdefault("stdout", subprocess.PIPE)
-    done = subprocess.run(
-        [*RAFTKV, *words],
-        stderr=subprocess.PIPE,
-        env=raftkv_environment(endpoint),
-        timeout=100,
-        check=False,
-        **how,
-    )
+    done = run_raftkv(*words, text=False, env=raftkv_environment(endpoint), **how)
     return done.returncode, done.stdout or b"", done.stderr.decode()
 
 
@@ -70,8 +67,10 @@ def test_a_value_that_was_not_given_overwrites_nothing(endpoint: str) -> None:
         ([], b"a\0\xff\n\n", b"a\0\xff\n\n"),
     ],
 )
-def test_a_value_that_was_given_is_written(endpoint: str, words: list[str], given: bytes, value: bytes) -> None:
-    assert run(endpoint, "put", "given", "before")[0] == 0
+def test_a_value_that_was_given_is_written(
+    endpoint: str, client: Client, words: list[str], given: bytes, value: bytes
+) -> None:
+    client.put("given", "before")
     assert run(endpoint, "put", "given", *words, input=given) == (0, b"OK\n", "")
     assert run(endpoint, "get", "given", "--raw") == (0, value, "")
 
@@ -82,7 +81,7 @@ def test_an_empty_transaction_and_an_empty_member_are_refused(endpoint: str) -> 
     assert "stdin is empty" in error
     assert run(endpoint, "txn", input=b"\n\n\n")[:2] == (0, b"SUCCESS\n")
     for words in ("member remove", "member promote", "member replace", "move-leader", "member add --peer 127.0.0.1:1"):
-        code, _, error = run(endpoint, *words.split(), "")
+        code, _, error = ask_raftkv(endpoint, *words.split(), "")
         assert (code, "must not be empty" in error) == (2, True), words
 
 
@@ -90,11 +89,11 @@ def test_raw_is_one_value_and_nothing_else(endpoint: str) -> None:
     code, out, error = run(endpoint, "get", "nope", "--raw")
     assert (code, out, error) == (1, b"", "Error: there is no key 'nope'\n")
     for more in (["--prefix"], ["--hex"], ["--keys-only"], ["-o", "json"], ["z"]):
-        assert run(endpoint, "get", "a", "--raw", *more)[0] == 2, more
+        assert ask_raftkv(endpoint, "get", "a", "--raw", *more)[0] == 2, more
 
 
-def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str) -> None:
-    run(endpoint, "put", "kept", "1")
+def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str, client: Client) -> None:
+    client.put("kept", "1")
     words = [*RAFTKV, "del", "", "--prefix"]
     for answer, left in (("n", b"1\n"), ("y", b"0\n")):
         ours, theirs = pty.openpty()
@@ -109,7 +108,7 @@ def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str) -> None:
             assert asking.wait(60) == (0 if answer == "y" else 1)
         os.close(ours)
         assert run(endpoint, "get", "kept", "--count-only")[1] == left
-    run(endpoint, "put", "kept", "1")
+    client.put("kept", "1")
     assert run(endpoint, "del", "", "--prefix") == (0, b"1\n", "")  # a script is not asked
 
 
@@ -117,10 +116,10 @@ def test_a_person_is_asked_before_every_key_is_deleted(endpoint: str) -> None:
 
 
 @pytest.fixture
-def filled(endpoint: str) -> str:
+def filled(endpoint: str, client: Client) -> str:
     """An endpoint whose backup is larger than the buffer of a pipe."""
     for number in range(4):
-        assert run(endpoint, "put", f"large/{number}", input=os.urandom(1 << 20))[0] == 0
+        client.put(f"large/{number}", os.urandom(1 << 20))
     return endpoint
 
 
@@ -135,7 +134,7 @@ def test_a_backup_goes_where_its_name_leads(filled: str, tmp_path: Path) -> None
             target.flush()
             assert run(filled, "snapshot", "save", name, stdout=target)[0] == 0
         assert (tmp_path / f"file{number}").read_bytes()[6:] == piped
-        assert run(filled, "snapshot", "status", str(tmp_path / f"piped{number}"))[0] == 0
+        assert ask_raftkv(filled, "snapshot", "status", str(tmp_path / f"piped{number}"))[0] == 0
     assert (tmp_path / "link").is_symlink()
     assert Path("/dev/stdout").is_symlink()
 
@@ -149,7 +148,7 @@ def test_a_named_pipe_stays_one(filled: str, tmp_path: Path) -> None:
         assert run(filled, "snapshot", "save", str(tmp_path / "pipe")) == (0, b"", "")
         assert reader.wait(60) == 0
     assert (tmp_path / "pipe").is_fifo()
-    assert run(filled, "snapshot", "status", str(tmp_path / "piped"))[0] == 0
+    assert ask_raftkv(filled, "snapshot", "status", str(tmp_path / "piped"))[0] == 0
 
 
 def test_a_reader_that_goes_away_is_told_of(filled: str) -> None:
@@ -174,7 +173,7 @@ def test_an_old_backup_is_only_replaced_when_asked(filled: str, tmp_path: Path) 
     assert (code, error) == (1, f"Error: {file}: already exists and was not overwritten (--overwrite replaces it)\n")
     assert file.read_text() == "old"
     assert run(filled, "snapshot", "save", str(file), "--overwrite")[0] == 0
-    assert run(filled, "snapshot", "status", str(file))[0] == 0
+    assert ask_raftkv(filled, "snapshot", "status", str(file))[0] == 0
     assert list(tmp_path.iterdir()) == [file]
 
 
@@ -197,9 +196,7 @@ def test_an_interrupted_save_leaves_nothing(number: signal.Signals, tmp_path: Pa
         endpoint = f"127.0.0.1:{frozen.getsockname()[1]}"
         words = [*RAFTKV, "snapshot", "save", str(tmp_path / "backup")]
         with subprocess.Popen(words, env=raftkv_environment(endpoint)) as saving:
-            while not list(tmp_path.iterdir()):
-                assert saving.poll() is None
-                time.sleep(0.01)
+            until(lambda: list(tmp_path.iterdir()) or saving.poll() is not None)
             saving.send_signal(number)
             assert saving.wait(60) == 128 + number
         assert list(tmp_path.iterdir()) == []
@@ -222,16 +219,19 @@ WRITES = {
 
 
 @pytest.mark.parametrize("closed", [False, True], ids=["silent", "closed"])
-@pytest.mark.parametrize("words", list(WRITES))
-def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, words: str, closed: bool) -> None:
+def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, closed: bool) -> None:
     """The node gets the request, but its answer does not arrive: the connection is silent, or closed."""
-    with AnswerLost(endpoint, WRITES[words], closed=closed) as lost:
-        given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
-        code, out, error = run(lost.endpoint, *words.split(), "--timeout", "5s", **given)
-        assert lost.happened.is_set()
-        assert (code, out) == (3, b""), error
-        assert error.startswith("Error: the write was sent, but its outcome is unknown: ")
-        assert error.count("\n") == 1
+
+    def check(words: str) -> None:
+        with AnswerLost(endpoint, WRITES[words], closed=closed) as lost:
+            given = {"input": b"\nput doubted 1\n\n"} if words == "txn" else {}
+            code, out, error = run(lost.endpoint, *words.split(), "--timeout", "8s", **given)
+            assert (lost.happened.is_set(), code, out) == (True, 3, b""), (words, error)
+            assert error.startswith("Error: the write was sent, but its outcome is unknown: "), words
+            assert error.count("\n") == 1, words
+
+    with ThreadPoolExecutor(len(WRITES)) as threads:  # so that they wait for their timeouts together
+        list(threads.map(check, WRITES))
 
 
 def test_what_was_not_sent_is_not_in_doubt(endpoint: str) -> None:

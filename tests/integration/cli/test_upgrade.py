@@ -14,9 +14,9 @@ import pytest
 
 from raftkv import AsyncClient
 from tests.support.callers import Callers
-from tests.support.clusters import until
-from tests.support.commands import Terminal, wait_gone
+from tests.support.commands import Terminal, run_raftkv, wait_gone
 from tests.support.released import Release
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -26,13 +26,9 @@ SILENT = f"{sys.executable} -c 'import time; time.sleep(600)'"
 
 def up_by(release: Release, terminal: Terminal, *arguments: str) -> int:
     """`raftkv cluster up --detach` of another release. Returns the supervisor's pid."""
-    subprocess.run(
-        [sys.executable, "-m", "raftkv", "cluster", "up", "--base-port", "0", "--detach", *arguments],
-        cwd=release.directory,
-        env={**terminal.environment, "PYTHONPATH": str(release.directory)},
-        stdout=subprocess.DEVNULL,
-        check=True,
-    )
+    words = ("cluster", "up", "--base-port", "0", "--detach", *arguments)
+    environment = {**terminal.environment, "PYTHONPATH": str(release.directory)}
+    run_raftkv(*words, code=0, cwd=release.directory, env=environment)
     return supervisor_of(terminal)
 
 
@@ -57,7 +53,7 @@ async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
     (tmp_path / "topology.toml").write_text("[node]\nheartbeat_ms = 60\n")
     former = await asyncio.to_thread(up_by, first_release, terminal, "-n", "5", "--config", f"{tmp_path}/topology.toml")
     before = terminal.pids()
-    async with AsyncClient(endpoints_of(terminal), timeout=30.0) as client, Callers(client):
+    async with AsyncClient(endpoints_of(terminal), timeout=30.0) as client, Callers(client, writers=2, readers=1):
         shown = await asyncio.to_thread(terminal.run, "cluster", "upgrade", "-o", "json")
     steps = [json.loads(line) for line in shown.splitlines()]
     # If a busy machine has caused an election meanwhile, the last node does not lead, and hands nothing over.
@@ -77,18 +73,14 @@ async def test_a_cluster_of_the_oldest_version_is_upgraded_under_load(
     assert terminal.run("get", "still", "--print-value-only") == "there\n"
 
 
-@pytest.mark.parametrize(
-    ("command", "reason"), [(BROKEN, "this version is broken"), (SILENT, "not healthy")], ids=["ends", "silent"]
-)
-def test_nodes_return_from_a_version_that_does_not_serve(
-    terminal: Terminal, first_release: Release, command: str, reason: str
-) -> None:
+def test_nodes_return_from_a_version_that_does_not_serve(terminal: Terminal, first_release: Release) -> None:
     former = up_by(first_release, terminal, "-n", "3")
-    error = terminal.run("cluster", "upgrade", "--command", command, "--gate-timeout", "3s", code=1)
-    assert reason in error
-    assert "all nodes are running the previous version and serving requests" in error
-    assert supervisor_of(terminal) == former
-    assert_serves(terminal)
+    for command, reason in ((BROKEN, "this version is broken"), (SILENT, "not healthy")):
+        error = terminal.run("cluster", "upgrade", "--command", command, "--gate-timeout", "3s", code=1)
+        assert reason in error
+        assert "all nodes are running the previous version and serving requests" in error
+        assert supervisor_of(terminal) == former
+        assert_serves(terminal)
 
 
 def test_a_program_that_cannot_run_leaves_the_nodes_alone(terminal: Terminal) -> None:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import http.client
 import json
-import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -17,6 +15,7 @@ import pytest
 from raftkv import Client, Put
 from raftkv.local import LocalCluster
 from tests.browser.browsers import serving
+from tests.support.clusters import ETCD_COMMAND
 from tests.support.commands import Terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -36,7 +35,7 @@ def answer(url: str, path: str, body: object = None, **headers: str) -> str:
         return f"{response.status} {json.load(response).get('error', '')}"
 
 
-def until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+def read_until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
     state: dict[str, Any] = {}
     deadline = time.monotonic() + 60
     while not (state and condition(state)):
@@ -67,8 +66,7 @@ def cluster() -> Iterator[LocalCluster]:
 
 
 def dashboard(cluster: LocalCluster, *options: str) -> contextlib.AbstractContextManager[str]:
-    terminal = Terminal(cluster.directory / "none")
-    terminal.environment |= cluster.layout.client_environment()
+    terminal = Terminal(cluster.directory / "none", **cluster.layout.client_environment())
     return serving(terminal, "dashboard", "--no-open", *options)
 
 
@@ -80,7 +78,7 @@ def url(cluster: LocalCluster) -> Iterator[str]:
 
 def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     with request(url, "cluster") as stream:
-        frame = until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
+        frame = read_until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
     assert any("votes for" in step["text"] for step in frame["stories"][0]["steps"]), frame["stories"]
     texts = " ".join(step["text"] for step in frame["stories"][0]["steps"])
     assert " follows " not in texts.partition("has a majority")[0]
@@ -100,32 +98,32 @@ def test_refusals_say_why(url: str) -> None:
 
 def test_a_flood_of_changes_is_sampled_and_the_list_ends_up_right(url: str, cluster: LocalCluster) -> None:
     with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client, request(url, "keys?prefix=k") as stream:
-        until(stream, lambda listing: listing["count"] == 0)
+        read_until(stream, lambda listing: listing["count"] == 0)
         client.txn().then(*(Put(f"k{number:03}", "v") for number in range(120))).commit()
-        assert until(stream, lambda listing: listing["count"] == 120)["sampled"]
+        assert read_until(stream, lambda listing: listing["count"] == 120)["sampled"]
         client.delete("k000", "k110")
-        listing = until(stream, lambda listing: listing["count"] == 10)
+        listing = read_until(stream, lambda listing: listing["count"] == 10)
     assert [row["key"] for row in listing["keys"]] == [f"k{number}" for number in range(110, 120)]
 
 
 def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None:
     with dashboard(cluster, "--user", "guest:secret") as url:
         with request(url, "cluster") as stream:
-            assert not until(stream, is_whole)["measured"]
+            assert not read_until(stream, is_whole)["measured"]
         assert "permission denied" in answer(url, "keys")
         with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as root, root.lease(60) as lease:
             for name in ("open/door", "secret/door"):
                 root.put(f"{name}/{lease.id:x}", "owner", lease=lease.id)
             root.auth.grant_permission("guest", "read", "open/", prefix=True)
             with request(url, "leases") as leases, request(url, "locks") as locks:
-                assert until(leases, bool)["leases"][0]["keys"] == [f"open/door/{lease.id:x}"]
-                assert [lock["name"] for lock in until(locks, bool)["locks"]] == ["open/door"]
+                assert read_until(leases, bool)["leases"][0]["keys"] == [f"open/door/{lease.id:x}"]
+                assert [lock["name"] for lock in read_until(locks, bool)["locks"]] == ["open/door"]
                 with request(url, "keys?prefix=open/") as keys:
-                    assert until(keys, bool)["count"] == 1
+                    assert read_until(keys, bool)["count"] == 1
                     root.auth.revoke_role("guest", "guest")
-                    assert "permission denied" in until(keys, lambda page: "error" in page)["error"]
-                until(leases, lambda page: not page["leases"][0]["keys"])
-                until(locks, lambda page: not page["locks"])
+                    assert "permission denied" in read_until(keys, lambda page: "error" in page)["error"]
+                read_until(leases, lambda page: not page["leases"][0]["keys"])
+                read_until(locks, lambda page: not page["locks"])
 
 
 def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalCluster) -> None:
@@ -139,25 +137,24 @@ def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalClus
             """Empty while the page comes from a follower that has not applied the grant yet."""
             return next((each for each in page["leases"] if each["id"] == f"{lease.id:x}"), {})
 
-        until(stream, row)
+        read_until(stream, row)
         (killed_name,) = cluster.kill("leader")
         client.put("after", "", lease=lease.id)
-        old_page = until(stream, lambda page: row(page).get("keys") and row(page)["ends"])
+        old_page = read_until(stream, lambda page: row(page).get("keys") and row(page)["ends"])
         cluster.restart(killed_name)
-        until(stream, lambda page: (row(page).get("ends") or 0) > row(old_page)["ends"] + 1)
+        read_until(stream, lambda page: (row(page).get("ends") or 0) > row(old_page)["ends"] + 1)
 
 
 @pytest.mark.system
 def test_etcd_is_shown_by_its_status() -> None:
-    node = (sys.executable, str(Path(__file__).parents[3] / "bench" / "etcd_node.py"))
-    with LocalCluster(1, command=node) as etcd, dashboard(etcd) as url, request(url, "cluster") as stream:
-        assert until(stream, is_whole)["nodes"][0]["role"] == "leader"
+    with LocalCluster(1, command=ETCD_COMMAND) as etcd, dashboard(etcd) as url, request(url, "cluster") as stream:
+        assert read_until(stream, is_whole)["nodes"][0]["role"] == "leader"
         with Client(etcd.endpoints, timeout=60) as client, client.lease(60) as lease:
             for view in ("keys", "locks"):
                 with request(url, view) as pages:
-                    assert until(pages, bool)["polled"]
+                    assert read_until(pages, bool)["polled"]
                     client.put(f"door/{lease.id:x}", f"seen in {view}", lease=lease.id)
-                    until(pages, lambda page, view=view: f"seen in {view}" in str(page[view]))
+                    read_until(pages, lambda page, view=view: f"seen in {view}" in str(page[view]))
 
 
 def test_bad_options_end_the_command(terminal: Terminal, url: str) -> None:

@@ -22,7 +22,7 @@ async def test_locks_come_change_and_go(monkeypatch, settings):
         monkeypatch.setattr(polled_leases, name, value)
     commits = iter(range(1 << 30))
 
-    async def until(count, owners):
+    async def read_until(count, owners):
         async with asyncio.timeout(60):
             async for shown in view:
                 found = {lock["name"]: [each["owner"] for each in lock["queue"]] for lock in shown["locks"]}
@@ -34,15 +34,15 @@ async def test_locks_come_change_and_go(monkeypatch, settings):
         AsyncClient(cluster.endpoints, timeout=60) as client,
         contextlib.aclosing(polled_leases.follow_leases(client, lambda: next(commits))) as view,
     ):
-        await until(0, {})
+        await read_until(0, {})
         first, second = [(await client.grant_lease(600)).id for _ in range(2)]
         for _ in range(3):  # until the leases are no longer new
-            await until(2, {})
+            await read_until(2, {})
         await client.put(f"a/{first:x}", "one", lease=first)
         await client.put(f"z/{second:x}", "two", lease=second)
-        await until(2, {"a": ["one"], "z": ["two"]})
+        await read_until(2, {"a": ["one"], "z": ["two"]})
         await client.put(f"a/{second:x}", "two", lease=second)
         await client.delete(f"z/{second:x}")
-        await until(2, {"a": ["one", "two"]})
+        await read_until(2, {"a": ["one", "two"]})
         await client.revoke_lease(first)
-        await until(1, {"a": ["two"]})
+        await read_until(1, {"a": ["two"]})

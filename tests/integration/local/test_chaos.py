@@ -18,14 +18,9 @@ from raftkv import Client
 from raftkv.local import LocalCluster
 from raftkv.local.control import ask_cluster, fetch_status
 from raftkv.testing.checkers import CHECKERS, History, check
+from tests.support.commands import RAFTKV, run_raftkv
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
-
-RAFTKV = (sys.executable, "-m", "raftkv")
-
-
-def raftkv(*words: object) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*RAFTKV, *map(str, words)], capture_output=True, text=True, check=False)
 
 
 def scenario(folder: Path, duration_s: float, *faults: str) -> list[str]:
@@ -44,9 +39,9 @@ def checks(ended: subprocess.CompletedProcess[str], code: int) -> dict[str, Any]
 @pytest.fixture(scope="module")
 def directory(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     directory = tmp_path_factory.mktemp("cluster")
-    raftkv("cluster", "up", "-n", 3, "--base-port", 0, "--detach", "--dir", directory).check_returncode()
+    run_raftkv("cluster", "up", "-n", 3, "--base-port", 0, "--detach", "--dir", directory).check_returncode()
     yield directory
-    raftkv("cluster", "down", "--dir", directory)
+    run_raftkv("cluster", "down", "--dir", directory)
 
 
 def test_a_correct_cluster_passes(tmp_path: Path) -> None:
@@ -58,24 +53,24 @@ def test_a_correct_cluster_passes(tmp_path: Path) -> None:
         'do = "kill", target = "leader", first = 4, lasts = 0.2',
         'do = "power-cut", target = "all", first = 6, lasts = 0.2',
     )
-    ended = raftkv(*words, "--history", tmp_path / "history")
+    ended = run_raftkv(*words, "--history", tmp_path / "history")
     assert ended.returncode == 0, ended.stdout + ended.stderr
     page = (tmp_path / "report.html").read_text()
     for text in ("nothing passes between", "killed n", "cut the power", "gaps without", "per second", "No violation"):
         assert text in ended.stdout
         assert text in page
     assert "&lt;b&gt;mine" in page
-    again = checks(raftkv("chaos", "check", tmp_path / "history", "-o", "json"), 0)
+    again = checks(run_raftkv("chaos", "check", tmp_path / "history", "-o", "json"), 0)
     assert all(again[name]["checked"] for name in CHECKERS)
 
 
 def test_a_node_that_does_not_sync_is_found(tmp_path: Path) -> None:
     mutant = shlex.join([sys.executable, "-m", "tests.integration.local.node_without_sync"])
     words = scenario(tmp_path, 3, 'do = "power-cut", target = "all", first = 1.5, lasts = 0.1')
-    found = checks(raftkv(*words, "--command", mutant, "-o", "json"), 1)
+    found = checks(run_raftkv(*words, "--command", mutant, "-o", "json"), 1)
     assert found["linearizable keys"]["violations"]
     assert (tmp_path / "report-1" / "n1.log").exists()
-    assert raftkv("chaos", "check", tmp_path / "report-1" / "history.jsonl").returncode == 1
+    assert run_raftkv("chaos", "check", tmp_path / "report-1" / "history.jsonl").returncode == 1
 
 
 def test_mistakes_of_clients_are_found(tmp_path: Path, directory: Path) -> None:
@@ -86,7 +81,7 @@ def test_mistakes_of_clients_are_found(tmp_path: Path, directory: Path) -> None:
         'do = "reset", target = "clients", amount = "5%", first = 6, lasts = 3',
     )
     mistakes = [f"--mistake={each}" for each in ("unguarded-lock", "stale-reads", "blind-retry", "late-watch")]
-    found = checks(raftkv(*words, *mistakes, "--dir", directory, "-o", "json"), 1)
+    found = checks(run_raftkv(*words, *mistakes, "--dir", directory, "-o", "json"), 1)
     for name, text in zip(CHECKERS[:4], ("stale", "twice", "former holder", "missed"), strict=True):
         assert text in str(found[name]["examples"]), name
 
@@ -109,10 +104,10 @@ def test_a_lease_that_a_fast_clock_ends_early_is_found() -> None:
 def test_a_hook_causes_the_faults_of_a_users_cluster(tmp_path: Path, directory: Path) -> None:
     endpoints = ",".join(row.client for row in fetch_status(directory))
     words = [*scenario(tmp_path, 1, 'do = "delay", target = "n2", first = 0'), "--endpoints", endpoints]
-    refused = raftkv(*words)
+    refused = run_raftkv(*words)
     assert (refused.returncode, "--hook" in refused.stderr) == (2, True)
     hook = shlex.join(["sh", "-c", 'echo "$@" >> "$0"', str(tmp_path / "calls")])
-    checks(raftkv(*words, "--hook", hook, "-o", "json"), 0)
+    checks(run_raftkv(*words, "--hook", hook, "-o", "json"), 0)
     assert (tmp_path / "calls").read_text() == "begin delay n2 0.1\nend delay n2 0.1\n"
 
 

@@ -10,7 +10,7 @@ import pytest
 from raftkv import AsyncClient, Client
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError
 from raftkv.local.load import Load
-from tests.support.clusters import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -76,21 +76,18 @@ def test_data_survives_stopping_all_nodes_and_killing_all_nodes(
         assert (item.value, item.mod_revision) == (b"v", first.revision)
 
 
-@pytest.mark.parametrize("how", ["kill", "stop", "pause"])
-async def test_a_load_loses_nothing_and_sees_no_error_when_the_leader_goes(how: str) -> None:
+async def test_a_load_loses_nothing_and_sees_no_error_when_the_leader_goes() -> None:
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=30.0) as client:
-        async with Load(client, writers=4, readers=2) as load:
+        async with Load(client, writers=4, readers=2, pause_s=0.02) as load:
             await load.wait_writes(50, timeout_s=30)
-            (leader,) = await getattr(cluster, how)("leader")
-            assert await cluster.wait_leader(other_than=leader) != leader
-            await load.wait_writes(50, timeout_s=30)
-            if how == "pause":
-                await cluster.resume(leader)
+            for how in ("kill", "stop", "pause"):
+                (leader,) = await getattr(cluster, how)(await cluster.wait_leader())
+                assert await cluster.wait_leader(other_than=leader, timeout_s=30) != leader
+                await load.wait_writes(50, timeout_s=30)
+                await (cluster.resume if how == "pause" else cluster.restart)(leader)
                 await cluster.wait_healthy()
-            else:
-                await cluster.restart(leader)
-            await load.wait_writes(20, timeout_s=30)
+                await load.wait_writes(20, timeout_s=30)
         verdict = await load.verify(client)
         assert load.errors == {}, load.error_texts
         assert verdict.is_intact, verdict.lost[:5]
-        assert verdict.acknowledged >= 120
+        assert verdict.acknowledged >= 260

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import time
-from collections.abc import Callable, Iterator
-from pathlib import Path
+from collections.abc import Iterator
 
 import psutil
 import pytest
 
 from raftkv import Client, RaftkvError
 from raftkv.local import LocalCluster, LocalClusterError
+from tests.support.commands import Terminal
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -37,13 +36,6 @@ def cluster(shared: LocalCluster) -> Iterator[LocalCluster]:
 def client(cluster: LocalCluster) -> Iterator[Client]:
     with Client(cluster.endpoints, timeout=30) as client:
         yield client
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def applied(cluster: LocalCluster, name: str) -> int:
@@ -121,23 +113,16 @@ def test_ballast_is_resident(cluster: LocalCluster) -> None:
     assert resident().rss < before + (32 << 20)
 
 
-def test_the_commands_work_on_a_plain_cluster(tmp_path: Path) -> None:
-    def run(*words: str) -> str:
-        command = [sys.executable, "-m", "raftkv", "cluster", *words, "--dir", str(tmp_path)]
-        return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False).stdout
-
-    run("up", "-n", "3", "--base-port", "0", "--detach")
-    try:
-        assert "fault 1: nothing passes between n1 and n2,n3" in run("partition", "n1/n2,n3")
-        until(lambda: json.loads(run("status", "-o", "json"))[0]["role"] == "no leader")
-        assert "is 3600 s behind" in run("clock", "n2", "-1h")
-        assert "delay: 'soon' is not a time from 1ms to 60s" in run("delay", "n1", "soon")
-        assert "has faults" in run("upgrade")
-        assert "healed fault 1" in run("heal", "1")
-        assert "fault 2: the clock" in run("status")
-        assert [fault["id"] for fault in json.loads(run("faults", "-o", "json"))] == [2]
-    finally:
-        run("down")
+def test_the_commands_work_on_a_plain_cluster(terminal: Terminal) -> None:
+    terminal.run("cluster", "up", "-n", "3", "--base-port", "0", "--detach")
+    assert "fault 1: nothing passes between n1 and n2,n3" in terminal.run("cluster", "partition", "n1/n2,n3")
+    until(lambda: terminal.rows()[0]["role"] == "no leader")
+    assert "is 3600 s behind" in terminal.call("cluster", "clock", "n2", "-1h")
+    assert "delay: 'soon' is not a time from 1ms to 60s" in terminal.call("cluster", "delay", "n1", "soon", code=1)
+    assert "has faults" in terminal.run("cluster", "upgrade", code=1)
+    assert "healed fault 1" in terminal.call("cluster", "heal", "1")
+    assert "fault 2: the clock" in terminal.call("cluster", "status")
+    assert [fault["id"] for fault in json.loads(terminal.call("cluster", "faults", "-o", "json"))] == [2]
 
 
 @pytest.mark.slow

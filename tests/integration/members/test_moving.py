@@ -12,10 +12,11 @@ from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Proxy
 from raftkv.state.commands import JUMP_SIZE
 from raftkv.state.restoring import BUMP_MIN
-from tests.integration.members.test_changes import ours, until
-from tests.integration.members.test_joining import Spare, listed, until_all_vote
-from tests.integration.recovery.test_restore import check_alike
-from tests.integration.sdk.test_exactly_once import Talk
+from tests.support.backups import check_alike
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import Nodes, wait_voters
+from tests.support.sessions import Talk
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -25,35 +26,33 @@ def peer_urls(client):
 
 
 def test_a_node_that_starts_at_another_address_tells_the_others(tmp_path):
-    first, second = Spare(tmp_path), Spare(tmp_path)
-    founders = listed({"n1": first.peer, "n2": second.peer})
-    with first.running("n1", "--initial-cluster", founders) as client:
-        with second.running("n2", "--initial-cluster", founders):
+    with Nodes(tmp_path, 2) as nodes, nodes.running("n1") as client:
+        founders = ",".join(f"{name}={nodes.peer[name]}" for name in nodes.names)
+        with nodes.running("n2"):
             client.put("before", "1")
-            until_all_vote(client, 2)
-        moved = Spare(tmp_path)
-        with moved.running("n2", "--initial-cluster", founders, "--advertise-peer", moved.peer) as moved_client:
+            wait_voters(client, 2)
+        nodes.client["n2"], nodes.peer["n2"] = nodes.client["n3"], nodes.peer["n3"]
+        with nodes.running("n2", "--initial-cluster", founders, "--advertise-peer", nodes.peer["n2"]) as moved:
             client.put("after", "2")  # needs both nodes
-            assert [moved_client.get(key).text for key in ("before", "after")] == ["1", "2"]
-            until(lambda: peer_urls(client)["n2"] == [f"http://{moved.peer}"], "the member list has the new address")
+            assert [moved.get(key).text for key in ("before", "after")] == ["1", "2"]
+            until(lambda: peer_urls(client)["n2"] == [f"http://{nodes.peer['n2']}"], "the new address in the list")
 
 
 async def test_a_node_joins_from_behind_a_port_mapping(tmp_path):
-    first, second = Spare(tmp_path), Spare(tmp_path)
-
     def join_through(mapping):
         with (
-            first.running("n1") as client,
-            second.running("n2", "--join", first.client, "--advertise-peer", mapping.address) as joined,
+            nodes.running("n1") as client,
+            nodes.running("n2", "--join", nodes.client["n1"], "--advertise-peer", mapping.address) as joined,
         ):
-            until_all_vote(client, 2)
+            wait_voters(client, 2)
             client.put("k", "v")
             assert joined.get("k").text == "v"
             assert peer_urls(client)["n2"] == [f"http://{mapping.address}"]
             assert mapping.link.connections
 
-    async with Proxy.in_front_of([second.peer]) as (mapping,):
-        await asyncio.to_thread(join_through, mapping)
+    with Nodes(tmp_path, 0, joining=2) as nodes:
+        async with Proxy.in_front_of([nodes.peer["n2"]]) as (mapping,):
+            await asyncio.to_thread(join_through, mapping)
 
 
 @pytest.mark.timeout(200)
@@ -95,19 +94,18 @@ async def test_a_cluster_that_starts_from_older_copies_repeats_no_number(tmp_pat
 
 
 def test_copies_start_without_an_absent_learner_and_say_that_numbers_may_repeat(tmp_path):
-    first, copy = Spare(tmp_path), tmp_path / "copy"
-    with first.running("n1") as client:
-        revision = client.put("k", "v").revision
-        assert ours(first.client, "member", "add", "n2", "--peer", Spare(tmp_path).peer)[0] == 0
-    (tmp_path / "n1").rename(copy)
-    shutil.copytree(copy, tmp_path / "n1")
-    with first.running("n1", "--tick-ms=2") as client:  # it waits for the learner for a number of ticks
-        assert client.put("k", "w").revision == revision + 1
-        until(lambda: "revision_not_raised" in (tmp_path / "n1.log").read_text(), "the node says so")
-        assert ours(first.client, "snapshot", "save", str(tmp_path / "backup"))[0] == 0
-    shutil.rmtree(tmp_path / "n1")
-    alone = ("--initial-cluster", f"n1={first.peer}")
-    options = ("--name", "n1", "--data-dir", str(tmp_path / "n1"), *alone)
-    assert ours(first.client, "snapshot", "restore", str(tmp_path / "backup"), *options)[0] == 0
-    with first.running("n1", *alone) as client:
-        assert client.put("k", "x").revision > BUMP_MIN
+    with Nodes(tmp_path, 0) as nodes:
+        endpoint, data, backup = nodes.client["n1"], tmp_path / "n1", tmp_path / "backup"
+        with nodes.running("n1") as client:
+            revision = client.put("k", "v").revision
+            assert ask_raftkv(endpoint, "member", "add", "n2", "--peer", nodes.spare)[0] == 0
+        shutil.copytree(data.rename(tmp_path / "copy"), data)
+        with nodes.running("n1", "--tick-ms=2") as client:  # it waits for the learner for a number of ticks
+            assert client.put("k", "w").revision == revision + 1
+            nodes.wait_logged("n1", "revision_not_raised")
+            assert ask_raftkv(endpoint, "snapshot", "save", backup)[0] == 0
+        shutil.rmtree(data)
+        alone = ("--initial-cluster", f"n1={nodes.peer['n1']}")
+        assert ask_raftkv(endpoint, "snapshot", "restore", backup, "--name", "n1", "--data-dir", data, *alone)[0] == 0
+        with nodes.running("n1", *alone) as client:
+            assert client.put("k", "x").revision > BUMP_MIN

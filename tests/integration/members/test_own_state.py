@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -11,25 +12,12 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from tests.support.clusters import until
-from tests.support.nodes import Nodes
+from tests.support.nodes import Nodes, http
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 STALE_READ = {"key": "aw==", "serializable": True}
-
-
-def http(address: str, path: str, body: object = None) -> tuple[int, str]:
-    """Return the status and the text of the answer. The status is 0 if there is none."""
-    data = None if body is None else json.dumps(body).encode()
-    try:
-        with urllib.request.urlopen(f"http://{address}{path}", data, timeout=30) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as error:
-        with error:
-            return error.code, error.read().decode()
-    except OSError as error:
-        return 0, str(error)
 
 
 def wait_ready(nodes: Nodes, *names: str) -> None:
@@ -73,10 +61,7 @@ def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -
         client.cluster.remove("n2")
         shutil.rmtree(tmp_path / "n2")
         nodes.start("n2", f"--join={nodes.client['n1']}")
-        until(lambda: first_answer_has_the_key(joining), pause_s=0)
-
-
-def first_answer_has_the_key(address: str) -> bool:
-    status, text = http(address, "/v3/kv/range", STALE_READ)
-    assert status != 200 or "kvs" in text
-    return status == 200
+        while (answer := http(joining, "/v3/kv/range", STALE_READ))[0] != 200:
+            assert nodes.processes["n2"].poll() is None
+            time.sleep(0.001)  # `until` would pause for too long to catch the first answer
+        assert "kvs" in answer[1]

@@ -5,8 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,8 +12,8 @@ import pytest
 
 import raftkv
 from raftkv.local.certificates import Authority
-from tests.support.clusters import until
-from tests.support.nodes import Nodes
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import Nodes, wait_voters
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +36,7 @@ def wait_healthy(nodes: Nodes, name: str, count: int = 3, **settings: object) ->
     """Wait until `name` has the data, and knows `count` members that all vote."""
     with raftkv.Client(nodes.client[name], timeout=30, **settings) as client:
         assert client.get("k").text == "v"
-        until(lambda: [bool(each.is_learner or each.standing) for each in client.cluster.members()] == [False] * count)
+        wait_voters(client, count)
 
 
 def empty(nodes: Nodes, name: str) -> None:
@@ -48,14 +46,8 @@ def empty(nodes: Nodes, name: str) -> None:
 
 
 def run(nodes: Nodes, command: str) -> None:
-    words = [sys.executable, "-m", *shlex.split(command), f"--endpoints={nodes.client['n2']}", "--timeout=30s"]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=60, check=False)
-    assert done.returncode == 0, done.stderr
-
-
-def refusal(nodes: Nodes, name: str) -> str:
-    assert nodes.processes[name].wait(30) == 1, nodes.log(name)
-    return nodes.log(name).splitlines()[-1]
+    code, _, error = ask_raftkv(nodes.client["n2"], *shlex.split(command)[1:])
+    assert code == 0, error
 
 
 def advice(text: str) -> str:
@@ -79,8 +71,7 @@ def test_a_removed_first_member_returns_with_rejoin(nodes: Nodes) -> None:
 def test_a_removed_first_member_returns_when_an_operator_adds_it(nodes: Nodes) -> None:
     run(nodes, "raftkv member remove n3")
     empty(nodes, "n3")
-    nodes.start("n3", EXISTING)
-    run(nodes, advice(refusal(nodes, "n3")))
+    run(nodes, advice(nodes.refusal("n3", EXISTING).splitlines()[-1]))
     nodes.start("n3")
     wait_healthy(nodes, "n3")
 
@@ -90,8 +81,7 @@ def test_a_removed_first_member_returns_when_an_operator_adds_it(nodes: Nodes) -
         client.auth.grant_role("root", "root")
         client.auth.enable()
     empty(nodes, "n3")
-    nodes.start("n3", "--rejoin")
-    run(nodes, advice(refusal(nodes, "n3")).replace("--user root", "--user root:secret"))
+    run(nodes, advice(nodes.refusal("n3", "--rejoin").splitlines()[-1]).replace("--user root", "--user root:secret"))
     nodes.start("n3", "--rejoin")
     wait_healthy(nodes, "n3", user="root", password="secret")
 
@@ -125,7 +115,7 @@ def test_a_node_joins_although_clients_have_their_own_authority(tmp_path: Path, 
         nodes.start("n1", *flags, f"--trusted-ca-file={user.ca}")
         client.put("k", "v")
         trusted = server.ca if trusts_servers else user.ca
-        nodes.start("n2", *flags, f"--trusted-ca-file={trusted}", f"--join={nodes.client['n1']}")
-        assert re.search("--trusted-ca-file.*give --join a member's peer address", refusal(nodes, "n2"))
+        said = nodes.refusal("n2", *flags, f"--trusted-ca-file={trusted}", f"--join={nodes.client['n1']}")
+        assert re.search("--trusted-ca-file.*give --join a member's peer address", said.splitlines()[-1])
         nodes.start("n2", *flags, f"--trusted-ca-file={user.ca}", f"--join={nodes.peer['n1']}")
         wait_healthy(nodes, "n2", count=2, tls=tls)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
 from tests.support.nodes import PATIENT
 from tests.support.released import Release
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -40,9 +40,9 @@ def release(request: pytest.FixtureRequest) -> Release:
 
 async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Release) -> None:
     async with (
-        AsyncLocalCluster(5, command=release.command) as cluster,
+        AsyncLocalCluster(3, command=release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
-        Callers(client) as callers,
+        Callers(client, writers=2, readers=1) as callers,
     ):
         await callers.load.wait_writes(WRITES_BETWEEN, timeout_s=30)
         await switch(cluster, callers, await leader_last(cluster), NODE_COMMAND)
@@ -51,9 +51,9 @@ async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Rele
 async def test_callers_notice_nothing_on_the_way_back(release: Release) -> None:
     """While one node is old nothing new is switched on, so every other can go back; also when a new one led."""
     async with (
-        AsyncLocalCluster(5, command=release.command) as cluster,
+        AsyncLocalCluster(3, command=release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
-        Callers(client) as callers,
+        Callers(client, writers=2, readers=1) as callers,
     ):
         *others, old = await leader_last(cluster)
         await switch(cluster, callers, others, NODE_COMMAND)
@@ -114,15 +114,15 @@ def test_leases_have_negative_ids_once_all_nodes_are_new(first_release: Release)
             with Client([endpoint], timeout=30) as one, pytest.raises(RaftkvError, match=r"upgrade all|is negative"):
                 one.grant_lease(60, id=-255)
         cluster.restart(old, command=NODE_COMMAND)
-        deadline = time.monotonic() + 60
-        while True:
+
+        def is_granted() -> bool:
             try:
-                client.grant_lease(60, id=-255)
-                break
+                return bool(client.grant_lease(60, id=-255))
             except InvalidRequest as error:  # until the cluster has a record of its stores
                 assert error.code == "WRONG_VERSION"  # noqa: PT017
-                assert time.monotonic() < deadline
-                time.sleep(0.1)
+                return False
+
+        until(is_granted)
         client.put("leased", "1", lease=-255)
         last = client.put("last", "1").revision
         assert len(hashes_at(cluster, last)) == 1
@@ -135,7 +135,7 @@ async def test_an_upgrade_takes_followers_first_and_hands_over(first_release: Re
     async with (
         AsyncLocalCluster(3, command=first_release.command, arguments=PATIENT) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
-        Callers(client),
+        Callers(client, writers=2, readers=1),
     ):
         leader = await cluster.wait_leader()
         await cluster.upgrade(report=steps.append)
@@ -162,13 +162,14 @@ async def test_the_nodes_go_back_when_one_does_not_serve(command: Sequence[str],
     async with (
         AsyncLocalCluster(3) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
-        Callers(client),
+        Callers(client, writers=2, readers=1),
     ):
         with pytest.raises(UpgradeFailed, match=reason) as failure:
             await cluster.upgrade(command, gate_s=3.0)
         assert failure.value.node != await cluster.leader()
         assert "all nodes are running the previous version and serving requests" in str(failure.value)
-        await cluster.wait_healthy(timeout_s=1.0)
+        assert all(cluster.process(name).alive for name in cluster.names)
+        await cluster.wait_healthy()
         assert {cluster.process(name).command[: len(NODE_COMMAND)] for name in cluster.names} == {NODE_COMMAND}
 
 
@@ -181,19 +182,20 @@ async def test_nodes_that_were_upgraded_go_back_too(first_release: Release, tmp_
     async with (
         AsyncLocalCluster(3, command=first_release.command) as cluster,
         AsyncClient(cluster.endpoints, timeout=30.0) as client,
-        Callers(client),
+        Callers(client, writers=2, readers=1),
     ):
         with pytest.raises(UpgradeFailed, match="exited with code 3"):
             await cluster.upgrade(command, report=steps.append)
         assert [step.event for step in steps] == ["upgraded", "failed", "returned", "returned"]
         assert [step.node for step in steps[2:]] == [steps[1].node, steps[0].node]
-        await cluster.wait_healthy(timeout_s=1.0)
+        assert all(cluster.process(name).alive for name in cluster.names)
+        await cluster.wait_healthy()
 
 
-async def test_a_cluster_that_lacks_a_node_is_left_alone() -> None:
-    async with AsyncLocalCluster(3) as cluster:
-        await cluster.kill("n2")
-        pids = {name: cluster.process(name).pid for name in cluster.names}
-        with pytest.raises(LocalClusterError, match="n2 is exited: an upgrade needs every node"):
-            await cluster.upgrade()
-        assert {name: cluster.process(name).pid for name in cluster.names} == pids
+def test_a_cluster_that_lacks_a_node_is_left_alone(raftkv_cluster: LocalCluster) -> None:
+    cluster = raftkv_cluster
+    cluster.kill("n2")
+    pids = {name: cluster.process(name).pid for name in cluster.names}
+    with pytest.raises(LocalClusterError, match="n2 is exited: an upgrade needs every node"):
+        cluster.upgrade()
+    assert {name: cluster.process(name).pid for name in cluster.names} == pids

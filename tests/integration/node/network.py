@@ -9,7 +9,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
 
-ROOT = Path(__file__).parents[3]
+from tests.support import ROOT
+
 SETUP = """
 mount --bind "$1/hosts" /etc/hosts && mount --bind "$1/nsswitch.conf" /etc/nsswitch.conf && ip link set lo up || exit
 echo ready

@@ -3,22 +3,17 @@
 import json
 import os
 import subprocess
-import sys
 
 import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
 from raftkv.local.certificates import Authority
-from tests.support.clusters import until
+from tests.support.commands import ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
-
-
-def run(*words):
-    command = [sys.executable, "-m", "raftkv", *map(str, words)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def make_etcd_dir(path):
@@ -42,8 +37,7 @@ def test_etcds_data_is_refused_and_untouched(tmp_path):
         ("node", "--name=a", "--data-dir", etcd_dir / "new", "--initial-cluster-state=existing"),
         ("recover", etcd_dir, "--data-dir", tmp_path / "new"),
     ):
-        done = run(*words)
-        assert done.returncode == 1, done.stderr
+        done = run_raftkv(*words, code=1)
         assert f"{etcd_dir}/member holds etcd's data" in done.stderr
         assert "`raftkv snapshot restore FILE" in done.stderr
     assert tree(tmp_path / "lib") == before
@@ -78,14 +72,12 @@ def test_members_with_several_addresses(tmp_path):
 
         for name in nodes.names:
             start(name, nodes.names)
-        until(lambda: all(member.client_urls for member in client.cluster.members()), 60)
-        add = ("member", "add", "n3", "--peer", urls(nodes.peer["n3"])[1], f"--endpoints={nodes.client['n1']}")
-        until(lambda: run(*add).returncode == 0 or len(client.cluster.members()) == 3, 60)
+        until(lambda: all(member.client_urls for member in client.cluster.members()))
+        add = ("member", "add", "n3", "--peer", urls(nodes.peer["n3"])[1])
+        until(lambda: ask_raftkv(nodes.client["n1"], *add)[0] == 0 or len(client.cluster.members()) == 3)
         start("n3", ["n1", "n2", "n3"], "--initial-cluster-state=existing")
         expected = {name: (urls(nodes.client[name]), urls(nodes.peer[name])) for name in ("n1", "n2", "n3")}
-        until(
-            lambda: {m.name: (list(m.client_urls), list(m.peer_urls)) for m in client.cluster.members()} == expected, 60
-        )
+        until(lambda: {m.name: (list(m.client_urls), list(m.peer_urls)) for m in client.cluster.members()} == expected)
 
 
 def test_a_local_cluster_ignores_etcds_variables(tmp_path, monkeypatch):
@@ -117,7 +109,7 @@ def test_variables_secure_a_node_and_curl_reaches_it_over_http2(tmp_path, monkey
             words = [*command, "-w", "\n%{http_version} %{http_code}", *words]
             return subprocess.run(words, capture_output=True, text=True, check=False).stdout
 
-        until(lambda: curl(anonymous, f"{plain_metrics}/readyz").endswith("1.1 200"), 60)
+        until(lambda: curl(anonymous, f"{plain_metrics}/readyz").endswith("1.1 200"))
         assert curl(anonymous, f"{plain}/version").endswith("1.1 200")
         for url in (secure, secure_metrics):
             assert curl(anonymous, f"{url}/version").endswith(" 000")

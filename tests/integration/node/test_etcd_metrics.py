@@ -4,7 +4,6 @@ import gzip
 import re
 import signal
 import socket
-import subprocess
 import sys
 import time
 
@@ -12,9 +11,10 @@ import pytest
 
 import raftkv
 from tests.compat.gateway import ask, b64, opened, post, result
-from tests.integration.node.test_observing import metric
-from tests.support.clusters import running_cluster, until
-from tests.support.nodes import PATIENT, Nodes
+from tests.support.clusters import running_cluster
+from tests.support.commands import run_raftkv
+from tests.support.nodes import PATIENT, Nodes, http, metric
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -36,13 +36,7 @@ main()
 
 
 def wait_healthy(address):
-    def is_healthy():
-        try:
-            return ask(address, "/health")[0] == 200
-        except ConnectionError:
-            return False
-
-    until(is_healthy)
+    until(lambda: http(address, "/health")[0] == 200)
 
 
 @pytest.fixture(scope="module")
@@ -186,7 +180,6 @@ def test_a_watcher_that_does_not_read_is_slow(node):
                 lambda: (
                     client.put("watched", bytes(1 << 20)) and metric(node, "etcd_debugging_mvcc_slow_watcher_total")
                 ),
-                pause_s=0,
             )
     until(lambda: metric(node, "etcd_debugging_mvcc_watcher_total") == 0)
 
@@ -208,9 +201,6 @@ def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_rest
         wait_healthy(node)
         post(node, "kv/put", key=b64(key))
 
-    def raftkv_command(*words):
-        subprocess.run([sys.executable, "-m", "raftkv", *words], cwd=tmp_path, check=True)
-
     with Nodes(tmp_path, 1) as nodes:
         node = nodes.client["n1"]
         run(Nodes.command, "first")
@@ -219,11 +209,11 @@ def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_rest
         nodes.stop("n1")
         run(Nodes.command, "third")
         until(lambda: metric(node, KEYS) == 3)
-        raftkv_command("snapshot", "save", "backup", f"--endpoints={node}")
+        run_raftkv("snapshot", "save", "backup", f"--endpoints={node}", cwd=tmp_path, code=0)
         nodes.kill("n1")
         (tmp_path / "n1").rename(tmp_path / "old")
         cluster = f"--initial-cluster=n1={nodes.peer['n1']}"
-        raftkv_command("snapshot", "restore", "backup", "--name=n1", "--data-dir=n1", cluster)
+        run_raftkv("snapshot", "restore", "backup", "--name=n1", "--data-dir=n1", cluster, cwd=tmp_path, code=0)
         run(Nodes.command, "fourth")
         until(lambda: metric(node, KEYS) == 4)
 

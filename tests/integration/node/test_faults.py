@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import json
 import os
 import resource
 import signal
 import socket
-import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import grpc
 import pytest
@@ -20,18 +16,12 @@ import pytest
 import raftkv
 from raftkv._pb import kv_pb2, raft_pb2
 from raftkv.local import LocalCluster
-from raftkv.local.ports import reserve_free
-from tests.support.nodes import PATIENT
+from tests.support.nodes import OFTEN, PATIENT, Nodes, facts
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 Factory = Callable[..., LocalCluster]
-NODE = (sys.executable, "-m", "raftkv", "node")
-
-
-def facts(cluster: LocalCluster, name: str) -> list[dict[str, Any]]:
-    lines = cluster.log(name).read_text().splitlines()
-    return [json.loads(line) for line in lines if line.startswith("{")]
 
 
 def events(cluster: LocalCluster, name: str) -> list[str]:
@@ -39,7 +29,7 @@ def events(cluster: LocalCluster, name: str) -> list[str]:
 
 
 def pid_of(cluster: LocalCluster, name: str) -> int:
-    return next(row.pid for row in cluster.status() if row.name == name)  # type: ignore[return-value]
+    return cluster.process(name).pid
 
 
 def term_of(cluster: LocalCluster, name: str) -> int:
@@ -49,21 +39,12 @@ def term_of(cluster: LocalCluster, name: str) -> int:
 
 
 def peer_address(cluster: LocalCluster, name: str) -> str:
-    with raftkv.Client(cluster.endpoints, timeout=10) as client:
-        member = next(member for member in client.cluster.members() if member.name == name)
-    return member.peer_urls[0].removeprefix("http://")
-
-
-def until(holds: Callable[[], object], what: str, seconds: float = 30.0) -> None:
-    end = time.monotonic() + seconds
-    while not holds():
-        assert time.monotonic() < end, f"not within {seconds} s: {what}"
-        time.sleep(0.02)
+    return cluster.layout.peer(cluster.layout.nodes[cluster.names.index(name)])
 
 
 def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factory: Factory) -> None:
     """The log is cut everywhere, and every memory of the entries lost, before the follower comes back."""
-    cluster = raftkv_cluster_factory(nodes=3, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5"))
+    cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         client.put("before", "1")
         leader = cluster.wait_leader()
@@ -125,7 +106,8 @@ def test_a_failed_write_ends_the_node_with_its_own_code_and_loses_nothing(raftkv
 def test_a_node_ends_although_it_cannot_say_why(raftkv_cluster_factory: Factory) -> None:
     """Its log lies on the disk that fails."""
     cluster = raftkv_cluster_factory(nodes=3)
-    victim = next(name for name in cluster.names if name != cluster.wait_leader())
+    leader = cluster.wait_leader()
+    victim = next(name for name in cluster.names if name != leader)
     with raftkv.Client([cluster.endpoint(name) for name in cluster.names if name != victim], timeout=20) as client:
         resource.prlimit(pid_of(cluster, victim), resource.RLIMIT_FSIZE, (0, 0))
         client.put("k", "1")
@@ -215,33 +197,24 @@ def test_an_oversize_request_is_refused_and_the_node_goes_on(raftkv_cluster: Loc
         put(kv_pb2.PutRequest(key=b"big", value=b"x" * 1_500_000), timeout=10)
 
 
-def start_node(name: str, directory: Path, *more: str) -> subprocess.CompletedProcess[str]:
-    reserved = reserve_free(2)
-    client, peer = reserved.ports
-    try:
-        return subprocess.run(
-            (*NODE, "--name", name, "--data-dir", str(directory), "--listen-client", f"127.0.0.1:{client}",
-             "--listen-peer", f"127.0.0.1:{peer}", *more),
-            capture_output=True, text=True, timeout=60, check=False,
-        )  # fmt: skip
-    finally:
-        reserved.release()
+def refusal(folder: Path, *flags: str) -> str:
+    """What a node says that must not start with these flags."""
+    with Nodes(folder, 0) as nodes:
+        said = nodes.refusal("n1", *flags)
+    assert "Traceback" not in said
+    return said
 
 
-def test_a_second_process_on_a_data_directory_is_refused(raftkv_cluster: LocalCluster) -> None:
+def test_a_second_process_on_a_data_directory_is_refused(raftkv_cluster: LocalCluster, tmp_path: Path) -> None:
     name = raftkv_cluster.names[0]
     data = raftkv_cluster.directory / name / "data"
-    result = start_node(name, data)
-    assert result.returncode == 1
-    assert "open in another process" in result.stderr
-    assert str(data) in result.stderr
-    assert "Traceback" not in result.stderr
+    said = refusal(tmp_path, f"--name={name}", f"--data-dir={data}")
+    assert "open in another process" in said
+    assert str(data) in said
     raftkv_cluster.wait_healthy()
 
 
-def test_a_foreign_and_a_damaged_data_directory_are_refused(
-    raftkv_fresh_cluster: LocalCluster,
-) -> None:
+def test_a_foreign_and_a_damaged_data_directory_are_refused(raftkv_fresh_cluster: LocalCluster, tmp_path: Path) -> None:
     cluster = raftkv_fresh_cluster
     with raftkv.Client(cluster.endpoints, timeout=10) as client:
         for number in range(30):
@@ -250,10 +223,7 @@ def test_a_foreign_and_a_damaged_data_directory_are_refused(
     data = cluster.directory / name / "data"
     cluster.kill(name)
 
-    foreign = start_node("somebody", data)
-    assert foreign.returncode == 1
-    assert "Traceback" not in foreign.stderr
-    assert name in foreign.stderr  # whose it is
+    assert name in refusal(tmp_path, "--name=somebody", f"--data-dir={data}")  # whose it is
 
     log = max((data / "log").glob("*.l*"), key=lambda path: path.stat().st_size)
     content = bytearray(log.read_bytes())
@@ -268,17 +238,17 @@ def test_a_foreign_and_a_damaged_data_directory_are_refused(
     assert cluster.process(name).exit_code == 1
 
 
-def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_fresh_cluster: LocalCluster) -> None:
-    cluster = raftkv_fresh_cluster
+def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_cluster: LocalCluster) -> None:
+    cluster = raftkv_cluster
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
-        client.put("k", "before")
+        client.put("frozen", "before")
         (frozen,) = cluster.pause("leader")
-        client.get("k")
-        client.put("k", "while it was frozen")
+        client.get("frozen")
+        client.put("frozen", "while it was frozen")
         assert cluster.wait_leader() != frozen
         cluster.resume(frozen)
         with raftkv.Client([cluster.endpoint(frozen)], timeout=20) as old:
-            assert old.get("k").text == "while it was frozen"  # type: ignore[union-attr]
+            assert old.get("frozen").text == "while it was frozen"  # type: ignore[union-attr]
         cluster.wait_healthy()
 
 
@@ -299,30 +269,28 @@ def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_
         assert "transfer" in campaigns, campaigns
 
 
-def test_a_minority_refuses_what_it_cannot_know_and_drops_the_late(
-    raftkv_fresh_cluster: LocalCluster,
-) -> None:
-    cluster = raftkv_fresh_cluster
+def test_a_minority_refuses_what_it_cannot_know_and_drops_the_late(raftkv_cluster: LocalCluster) -> None:
+    cluster = raftkv_cluster
     names = cluster.names
     with raftkv.Client(cluster.endpoints, timeout=10) as client:
-        client.put("k", "before")
+        client.put("minority", "before")
     survivor = names[0]
     with raftkv.Client([cluster.endpoint(survivor)], timeout=10) as alone:
-        assert alone.get("k") is not None  # it has applied the put
+        assert alone.get("minority") is not None  # it has applied the put
     for name in names[1:]:
         cluster.kill(name)
     # If it led, it took what comes until it has missed the others; and what it took then, they might accept later.
     until(lambda: "no leader" in {row.role for row in cluster.status()}, "the survivor has missed the others")
     with raftkv.Client([cluster.endpoint(survivor)], timeout=1.5) as alone:
         with pytest.raises(raftkv.Unavailable):
-            alone.get("k")
+            alone.get("minority")
         with pytest.raises((raftkv.Unavailable, raftkv.OutcomeUnknown)):
-            alone.put("k", "too late")
+            alone.put("minority", "too late")
         stale = alone.with_options(consistency="serializable", timeout=20)
-        assert stale.get("k").text == "before"  # type: ignore[union-attr]
+        assert stale.get("minority").text == "before"  # type: ignore[union-attr]
     for name in names[1:]:
         cluster.restart(name, wait=False)
     cluster.wait_healthy()
     with raftkv.Client(cluster.endpoints, timeout=10) as client:
         # It had no leader, so it was never proposed, and its time ran out before there was one.
-        assert client.get("k").text == "before"  # type: ignore[union-attr]
+        assert client.get("minority").text == "before"  # type: ignore[union-attr]

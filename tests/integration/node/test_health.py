@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -14,21 +13,13 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from raftkv.client import AsyncClient
 from raftkv.local import AsyncLocalCluster
-from tests.support.nodes import PATIENT
+from tests.support.nodes import PATIENT, facts
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
-
-
-async def until(condition: Callable[[], object], what: str, timeout_s: float = 60) -> None:
-    try:
-        async with asyncio.timeout(timeout_s):
-            while not condition():  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0.05)
-    except TimeoutError:
-        pytest.fail(f"not within {timeout_s} s: {what}")
 
 
 class Node:
@@ -39,11 +30,10 @@ class Node:
         self.client = local.endpoint(name)
         self.peer = local.layout.peer(local.layout.nodes[local.names.index(name)])
         self.said: list[int] = []
-        self._log = local.log(name)
+        self._local = local
 
     def lines(self, event: str) -> list[dict[str, Any]]:
-        lines = [json.loads(line) for line in self._log.read_text().splitlines() if line.startswith("{")]
-        return [line for line in lines if line["event"] == event]
+        return facts(self._local, self.name, event)
 
     async def watch_health(self) -> None:
         async with grpc.aio.insecure_channel(self.client) as channel:
@@ -71,7 +61,7 @@ async def cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[Node]]]:
 async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve() -> None:
     async with cluster() as (local, nodes), AsyncClient([node.client for node in nodes], timeout=30) as client:
         await client.put("k", "before")
-        await until(lambda: all(node.said[-1:] == [SERVING] for node in nodes), "all serve")
+        await eventually(lambda: all(node.said[-1:] == [SERVING] for node in nodes), "all serve")
         leader = nodes[local.names.index(await local.wait_leader())]
         mute, other = (node for node in nodes if node is not leader)
         before = len(mute.lines("peer_unreachable"))  # while the nodes were started
@@ -80,20 +70,20 @@ async def test_a_node_that_hears_the_leader_and_cannot_reach_it_does_not_serve()
             return [line for line in mute.lines("peer_unreachable")[before:] if line["name"] == leader.name]
 
         await local.inject("cut", f"{mute.name}:{leader.name}")
-        await until(lambda: mute.said[-1] == NOT_SERVING, "the node says that it can't serve")
+        await eventually(lambda: mute.said[-1] == NOT_SERVING, "the node says that it can't serve")
         assert mute.lines("health")[-1]["reasons"] == ["leader unreachable"]
         for number in range(50):  # whichever node it asks
             await client.put("k", str(number))
-        await until(lost, "the log names the peer")
+        await eventually(lost, "the log names the peer")
         first = lost()[0]
         assert first["address"] == leader.peer
         assert first["reason"]
         assert other.said[-1] == leader.said[-1] == SERVING
         await local.heal()
-        await until(lambda: mute.said[-1] == SERVING, "the node serves again")
+        await eventually(lambda: mute.said[-1] == SERVING, "the node serves again")
         async with AsyncClient([mute.client], timeout=30) as alone:
             assert (await alone.get("k")).text == "49"  # type: ignore[union-attr]
-        await until(
+        await eventually(
             lambda: any(
                 line["name"] == leader.name and line.get("since") == first["since"]
                 for line in mute.lines("peer_connected")

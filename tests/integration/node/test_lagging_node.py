@@ -34,10 +34,11 @@ def asked(channel: grpc.Channel, method: str, request: Message, answer: type[Mes
 
 def send_away(cluster: LocalCluster, client: raftkv.Client) -> str:
     """Kill a follower that has served a read; its name."""
-    client.put("k", "before")
-    away = next(name for name in cluster.names if name != cluster.wait_leader())
+    client.put("known", "before")
+    leader = cluster.wait_leader()
+    away = next(name for name in cluster.names if name != leader)
     with raftkv.Client([cluster.endpoint(away)], timeout=20) as alone:
-        assert alone.get("k") is not None
+        assert alone.get("known") is not None
     cluster.kill(away)
     return away
 
@@ -66,7 +67,7 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
         "a guard": kv_pb2.TxnRequest(guards=[kv_pb2.Guard(key=key, token=revision)]),
         "a guard beside a stale read": kv_pb2.TxnRequest(
             guards=[kv_pb2.Guard(key=key, token=revision)],
-            success=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"k", serializable=True))],
+            success=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"known", serializable=True))],
         ),
     }
     with grpc.insecure_channel(cluster.endpoint(away)) as channel:
@@ -104,7 +105,7 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
         # Who wants what the node has gets it, as from etcd: the compare is judged by that, too.
         stale = kv_pb2.TxnRequest(
             compare=[mine],
-            failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"k", serializable=True))],
+            failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=b"known", serializable=True))],
         )
         for _ in range(10):  # time enough for a wrong answer to any of the others
             told = asked(channel, "/etcdserverpb.KV/Txn", stale, kv_pb2.TxnResponse).result()
@@ -125,18 +126,18 @@ def test_a_node_that_was_away_says_nothing_wrong(raftkv_cluster_factory: Factory
         assert [alarm.alarm for alarm in alarms.result().alarms] == [maintenance_pb2.NOSPACE]
 
 
-def test_an_owner_who_asks_by_the_sdk_hears_of_his_lock(raftkv_cluster_factory: Factory) -> None:
+def test_an_owner_who_asks_by_the_sdk_hears_of_his_lock(raftkv_cluster: LocalCluster) -> None:
     """The same over the stream of a session, with a lock whose key the node that is asked has never seen."""
-    cluster = raftkv_cluster_factory(nodes=3)
+    cluster = raftkv_cluster
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         away = send_away(cluster, client)
-        with client.lock("job", ttl=600) as lock:
+        with client.lock("unseen", ttl=600) as lock:
             others = ",".join(name for name in cluster.names if name != away)
             cluster.pause(others)
             cluster.restart(away, wait=False)
             own = raftkv.Key(lock.key).create_revision == lock.fence
             with raftkv.Client([cluster.endpoint(away)], timeout=1.5) as alone:
-                assert alone.get("k", serializable=True, timeout=WAIT_S) is not None  # it may still be starting
+                assert alone.get("known", serializable=True, timeout=WAIT_S) is not None  # it may still be starting
                 with pytest.raises(raftkv.Unavailable):
                     alone.txn().when(own).commit()
                 cluster.resume(others)

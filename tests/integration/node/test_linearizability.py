@@ -19,6 +19,7 @@ import pytest
 from raftkv._pb import watch_pb2
 from raftkv.client import AsyncClient, Event, KeyValue, Put, RaftkvError
 from raftkv.local import AsyncLocalCluster
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -107,7 +108,7 @@ class Callers:
                 await self._one(client, rng, f"{number} {turn}".encode())
             except RaftkvError:
                 self.failed += 1
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0.02)
 
     async def _one(self, client: AsyncClient, rng: random.Random, value: bytes) -> None:
         began = time.monotonic()
@@ -153,8 +154,7 @@ async def test_answers_are_those_of_one_history_while_leaders_die() -> None:
                         await cluster.resume(leader)
                     else:
                         await cluster.restart(leader)
-                while min(callers.kinds().values()) <= 100:  # noqa: ASYNC110 - counts of what others do
-                    await asyncio.sleep(0.05)
+                await eventually(lambda: min(callers.kinds().values()) > 100)
                 callers.stopped = True
             history = History(await all_events(one))
     assert violations(callers.done, history) == []

@@ -6,16 +6,16 @@ import pytest
 
 from raftkv import Client
 from raftkv.local import LocalCluster
+from tests.support.nodes import OFTEN
 
 pytestmark = pytest.mark.integration
 
 BYTES = 1_000_000
 
 
-def test_a_node_that_was_away_gets_long_keys(tmp_path) -> None:
-    often = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
+def test_a_node_that_was_away_gets_long_keys() -> None:
     keys = [f"{number:02}".encode() * (BYTES // 2) for number in range(12)]
-    with LocalCluster(3, directory=tmp_path, arguments=often) as cluster:
+    with LocalCluster(3, arguments=OFTEN) as cluster:
         away = next(name for name in cluster.names if name != cluster.wait_leader())
         with Client(cluster.endpoints, timeout=60) as client:
             lease = client.grant_lease(3600).id

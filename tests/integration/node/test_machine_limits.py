@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
 import grpc
@@ -15,11 +13,10 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 
 import raftkv
 from raftkv.local import LocalCluster
-from tests.support.ports import own_port
+from tests.support.commands import NODE
+from tests.support.nodes import Nodes
 
 pytestmark = pytest.mark.integration
-
-NODE = (sys.executable, "-m", "raftkv", "node")
 
 
 def under(script: str) -> tuple[str, ...]:
@@ -71,14 +68,12 @@ def test_a_node_lives_and_ends_without_streams(tmp_path: Path, closed: str) -> N
 
 
 def test_a_node_listens_on_several_addresses(tmp_path: Path) -> None:
-    ports = [own_port() for _ in range(3)]
-    urls = f"http://127.0.0.1:{ports[0]},http://127.0.0.1:{ports[1]}"
-    words = [*NODE, "--name", "n1", "--data-dir", str(tmp_path), "--listen-client-urls", urls]
-    node = subprocess.Popen([*words, "--listen-peer-urls", f"http://127.0.0.1:{ports[2]}"])
-    try:
-        for port in ports[:2]:
-            with raftkv.Client(f"127.0.0.1:{port}", timeout=30) as client:
+    with Nodes(tmp_path, 0) as nodes:
+        addresses = (nodes.client["n1"], nodes.spare)
+        listen = ("--listen-client-urls", ",".join(f"http://{each}" for each in addresses))
+        listen += ("--listen-peer-urls", f"http://{nodes.peer['n1']}")
+        nodes.start_as_told("n1", ["raftkv", "node", "--name", "n1", "--data-dir", tmp_path / "n1", *listen])
+        for address in addresses:
+            with raftkv.Client(address, timeout=30) as client:
                 client.put("a", "1")
-    finally:
-        node.terminate()
-        assert node.wait(30) == 0
+        nodes.stop("n1")

@@ -3,9 +3,6 @@
 import json
 import re
 import socket
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 from opentelemetry import trace
@@ -13,14 +10,15 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
-from prometheus_client.parser import text_string_to_metric_families
 
 import raftkv
 from raftkv.local import LocalCluster
 from raftkv.server.http.routes import ROUTES
 from tests.compat.gateway import ask, b64, opened, post, result
-from tests.support.clusters import until
-from tests.support.nodes import PATIENT, Nodes
+from tests.support import ROOT
+from tests.support.commands import run_raftkv
+from tests.support.nodes import PATIENT, Nodes, metric
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -34,13 +32,6 @@ def cluster():
 @pytest.fixture
 def node(cluster):
     return cluster.endpoints[0]
-
-
-def metric(address, name, **labels):
-    samples = [
-        each for family in text_string_to_metric_families(ask(address, "/metrics")[1]) for each in family.samples
-    ]
-    return sum(each.value for each in samples if each.name == name and labels.items() <= each.labels.items())
 
 
 def test_probes_of_a_healthy_node(node):
@@ -112,7 +103,7 @@ def test_calls_count_whichever_way_they_come(node):
 
 def test_the_manual_lists_the_metrics_that_there_are(node):
     names = r"((?:etcd|grpc|raftkv)_\w+)"
-    page = (Path(__file__).parents[3] / "docs" / "operate" / "monitoring.md").read_text()
+    page = (ROOT / "docs" / "operate" / "monitoring.md").read_text()
     assert set(re.findall(f"# TYPE {names}", ask(node, "/metrics")[1])) == set(re.findall(f"`{names}`", page))
 
 
@@ -224,8 +215,7 @@ def test_a_failed_call_is_in_the_log_under_its_trace_id(cluster, node, spans):
 
 
 def test_the_command_prints_a_waterfall(node):
-    command = [sys.executable, "-m", "raftkv", "trace", "put", "traced", "yes", "--endpoints", node]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+    shown = run_raftkv("trace", "put", "traced", "yes", "--endpoints", node, "--timeout=30s", code=0).stdout
     assert set(re.findall(r"^ *(\w+) .* ms +[█#]+$", shown, re.MULTILINE)) >= {
         "Put",
         "serve",

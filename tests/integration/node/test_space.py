@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,19 +13,14 @@ import raftkv
 from raftkv.client.results import Status
 from raftkv.local import LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
+from tests.support import ROOT
 from tests.support.clusters import etcdctl_environment
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 Clusters = Callable[..., LocalCluster]
 
 MIB = 1 << 20
-
-
-def until(holds: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < end, f"not within 60 s: {what}"
-        time.sleep(0.05)
 
 
 def statuses(client: raftkv.Client) -> list[Status]:
@@ -103,7 +97,7 @@ def test_etcds_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> N
     """The script of docs/operate/configuration.md, with history that raftkv was told to keep."""
     arguments = ("--quota-backend-bytes", str(2 * MIB), "--auto-compaction-retention", "0")
     cluster = raftkv_cluster_factory(nodes=3, arguments=arguments)
-    page = (Path(__file__).parents[3] / "docs" / "operate" / "configuration.md").read_text()
+    page = (ROOT / "docs" / "operate" / "configuration.md").read_text()
     (recipe,) = [part.partition("```")[0] for part in page.split("```sh\n")[1:]]
 
     def run(script: str) -> subprocess.CompletedProcess[str]:

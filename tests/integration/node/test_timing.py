@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
-from collections.abc import Callable
 
 import pytest
 
-from bench.proxies import proxied_cluster
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.process import NodeProcess
-from tests.support.nodes import PATIENT
+from tests.support.nodes import PATIENT, facts
+from tests.support.proxies import proxied_cluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -22,18 +21,7 @@ WRITE_S = 1.0
 
 
 def events(cluster: AsyncLocalCluster, name: str) -> list[tuple[str, str]]:
-    lines = cluster.log(name).read_text().splitlines()
-    facts = [json.loads(line) for line in lines if line.startswith("{")]
-    return [(fact["event"], str(fact.get("detail", ""))) for fact in facts]
-
-
-async def until(holds: Callable[[], object], what: str, seconds: float = 60.0) -> None:
-    try:
-        async with asyncio.timeout(seconds):
-            while not holds():  # noqa: ASYNC110 - there is no event to wait for
-                await asyncio.sleep(0.02)
-    except TimeoutError:
-        raise AssertionError(f"not within {seconds} s: {what}") from None
+    return [(fact["event"], str(fact.get("detail", ""))) for fact in facts(cluster, name)]
 
 
 @pytest.mark.timeout(240)
@@ -70,7 +58,7 @@ async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
                 await client.put("k", "v")
 
         writing = asyncio.create_task(write())
-        await until(lambda: ("stepped_down", "disk stalled") in events(cluster, leader), "the leader makes room")
+        await eventually(lambda: ("stepped_down", "disk stalled") in events(cluster, leader), "the leader makes room")
         assert await cluster.wait_leader(timeout_s=60, other_than=leader)
         writing.cancel()
 
@@ -90,7 +78,7 @@ async def test_a_firewall_that_refuses_connections_deposes_nobody() -> None:
         for _ in range(10):
             proxies.reset(misled, leader)
             await asyncio.sleep(0.2)
-        await until(lambda: "leader_suspected" in dict(events(cluster, misled)), "one node is misled")
+        await eventually(lambda: "leader_suspected" in dict(events(cluster, misled)), "one node is misled")
         await client.put("after", "1")
         assert process.alive
         assert "leader_suspected" not in dict(events(cluster, other))

@@ -10,6 +10,8 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 
 import grpc
 import pytest
@@ -42,15 +44,17 @@ def write_all_ways(cluster: LocalCluster, marker: str, number: int) -> None:
     """As the SDK does, as etcdctl does, and under locks. Faults are expected."""
     value = f"{marker} {number} ".encode() * 2_000
     trouble = (raftkv.RaftkvError, grpc.RpcError)
-    with raftkv.Client(cluster.endpoints, timeout=1) as client:
-        for _ in range(3):
+
+    def by_the_sdk(_: int) -> None:
+        with raftkv.Client(cluster.endpoints, timeout=1) as client:
             with contextlib.suppress(*trouble):
                 client.put(f"{marker}/{number}", value)
             with contextlib.suppress(*trouble), client.lock(f"{marker}-lock", owner=marker, timeout=2) as lock:
                 client.txn(guards=[lock.guard()]).then(Put(f"{marker}/guarded", value)).commit()
             with contextlib.suppress(*trouble):
                 client.txn().when(Key(marker).value == marker).otherwise(Put("k", value)).commit()
-    for name in cluster.names:
+
+    def by_grpc(name: str) -> None:
         with grpc.insecure_channel(cluster.endpoint(name)) as channel:
             for method, request in (
                 ("etcdserverpb.KV/Put", kv_pb2.PutRequest(key=marker.encode(), value=value)),
@@ -62,6 +66,9 @@ def write_all_ways(cluster: LocalCluster, marker: str, number: int) -> None:
                     call(request, timeout=1)
             with contextlib.suppress(*trouble):  # bytes that are no request
                 channel.unary_unary("/etcdserverpb.KV/Put")(value, timeout=1)
+
+    with ThreadPoolExecutor(6) as threads:  # so that calls which get no answer wait together
+        list(chain(threads.map(by_the_sdk, range(3)), threads.map(by_grpc, cluster.names)))
     if os.environ.get("RAFTKV_TEST_SYSTEM") and (etcdctl := shutil.which("etcdctl")):
         environment = {**os.environ, "ETCDCTL_API": "3"}
         command = [etcdctl, "--command-timeout=2s", "--endpoints", ",".join(cluster.endpoints), "put", marker]

@@ -10,7 +10,6 @@ import http.client
 import importlib
 import pkgutil
 import socket
-import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -29,9 +28,10 @@ from raftkv import _pb
 from raftkv._pb import auth_pb2, kv_pb2, session_pb2, state_pb2, watch_pb2
 from raftkv.local import LocalCluster
 from raftkv.server.http.routes import ROUTES
+from tests.support.commands import NODE
 
 MIB = 1 << 20
-CAPPED = ("sh", "-c", 'ulimit -v 750000; exec "$@"', "sh", sys.executable, "-m", "raftkv", "node")
+CAPPED = ("sh", "-c", 'ulimit -v 750000; exec "$@"', "sh", *NODE)
 LONG = b"shop/" + b"/" * (MIB + MIB // 4)
 NAME = "n" * MIB
 MANY, BIG = {"key": b"shop/many/", "range_end": b"shop/many0"}, {"key": b"shop/big/", "range_end": b"shop/big0"}

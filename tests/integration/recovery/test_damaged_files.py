@@ -4,22 +4,16 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import raftkv
+from tests.support.commands import ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes
 from tests.unit.storage.stores import flip, place
 
 pytestmark = pytest.mark.integration
-
-
-def run(*arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "raftkv", *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def check_serves(nodes: Nodes, value: str, before: bytes | None) -> None:
@@ -43,10 +37,8 @@ def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
 
         for name in ("store", "store.spare"):
             flip(data / name, 12)
-        nodes.start("n1")
-        assert nodes.processes["n1"].wait(30) == 1
-        assert "rebuild the cluster with `raftkv recover`" in nodes.log("n1")
-        assert run("recover", data.rename(tmp_path / "old"), "--data-dir", data).returncode == 0
+        assert "rebuild the cluster with `raftkv recover`" in nodes.refusal("n1")
+        run_raftkv("recover", data.rename(tmp_path / "old"), "--data-dir", data, code=0)
         nodes.start("n1")
         check_serves(nodes, "3", b"2")
 
@@ -69,19 +61,18 @@ def test_a_damaged_snapshot_file_is_written_anew(tmp_path: Path) -> None:
 def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     backup.write_text("last night's")
-    save = ("snapshot", "save", backup, "--overwrite", "--endpoints")
+    save = ("snapshot", "save", backup, "--overwrite")
     with Nodes(tmp_path, 2) as nodes:
         nodes.start("n1")
         nodes.wait_logged("n1", "node_started")
-        refused = run(*save, nodes.client["n1"])
-        assert refused.returncode == 1
-        assert "no data yet; save the backup from another node" in refused.stderr
+        code, _, error = ask_raftkv(nodes.client["n1"], *save)
+        assert (code, "no data yet; save the backup from another node" in error) == (1, True), error
         assert backup.read_text() == "last night's"
         nodes.start("n2")
         with raftkv.Client([nodes.client["n2"]], timeout=30) as client:
             client.put("k", "v")
-        assert run(*save, nodes.client["n2"]).returncode == 0
-    assert run("snapshot", "status", backup).returncode == 0
+        assert ask_raftkv(nodes.client["n2"], *save)[0] == 0
+    run_raftkv("snapshot", "status", backup, code=0)
 
 
 def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
@@ -95,9 +86,7 @@ def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
         Path(advice[1]).mkdir(parents=True)
 
     with Nodes(tmp_path, 1) as nodes:
-        nodes.start("n1")
-        assert nodes.processes["n1"].wait(30) == 1  # so that a service manager tries again
-        follow_advice(nodes.log("n1"))
+        follow_advice(nodes.refusal("n1"))  # with exit code 1, so that a service manager tries again
         nodes.start("n1")
         check_serves(nodes, "v", None)
         with raftkv.Client(nodes.endpoints, timeout=30) as client:
@@ -107,8 +96,8 @@ def test_a_link_to_a_disk_that_is_not_mounted(tmp_path: Path) -> None:
         members = f"--initial-cluster=n1={nodes.peer['n1']}"
         for command in (("recover", old), ("snapshot", "restore", backup, "--name=n1", members)):
             shutil.rmtree(disk)
-            follow_advice(run(*command, "--data-dir", link).stderr)
-            assert run(*command, "--data-dir", link).returncode == 0
+            follow_advice(ask_raftkv(nodes.spare, *command, "--data-dir", link)[2])
+            assert ask_raftkv(nodes.spare, *command, "--data-dir", link)[0] == 0
             nodes.start("n1")
             check_serves(nodes, "w", b"v")
             nodes.stop("n1")

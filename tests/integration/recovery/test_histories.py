@@ -10,10 +10,10 @@ import pytest
 
 import raftkv
 from raftkv.storage.set_aside import mark
-from tests.support.clusters import until
 from tests.support.nodes import Nodes
 from tests.support.operated import Site, lose_a_write, roll_back_volume, snapshot_volume
 from tests.support.released import Release
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
 

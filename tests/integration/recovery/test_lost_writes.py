@@ -8,7 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
-import urllib.request
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
@@ -26,9 +26,11 @@ from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.set_aside import mark, unreported
 from raftkv.storage.watermark import Watermark
-from tests.integration.members.test_changes import command, ours, until
-from tests.integration.members.test_lost_disks import Factory, data_of, facts
-from tests.unit.server.recovery.test_recover import entry, files
+from tests.support.clusters import Etcdctl
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import facts, http
+from tests.support.survivors import entry, files
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +44,7 @@ def lose(cluster: LocalCluster, client: raftkv.Client, puts: dict[bytes, bytes])
     with raftkv.Client(cluster.endpoint("n3"), timeout=30) as third:
         third.get("caught up")
     cluster.stop("n3")
-    data = data_of(cluster, "n3")
+    data = cluster.layout.data("n3")
     cluster_id, node_id = Watermark.owner(data / "log.watermark")
     with closing(LogStore.open(data / "log", Identity(cluster_id, node_id, "n3"), create=False)) as log:
         for key, value in puts.items():
@@ -58,11 +60,6 @@ def losses(client: raftkv.Client) -> list[raftkv.LostWrites]:
     return [loss for alarm in client.maintenance.alarms() for loss in alarm.lost_writes]
 
 
-def http(endpoint: str, path: str, body: bytes | None = None) -> str:
-    with urllib.request.urlopen(f"http://{endpoint}{path}", body, timeout=30) as response:
-        return response.read().decode()
-
-
 def check_only_our_tools_see_it(endpoint: str) -> None:
     """Since etcd 3.5, `etcdctl endpoint health` fails if the list has any alarm."""
     with grpc.insecure_channel(endpoint) as channel:
@@ -72,18 +69,20 @@ def check_only_our_tools_see_it(endpoint: str) -> None:
         for action in (AlarmRequest.GET, AlarmRequest.DEACTIVATE):
             assert not alarm(AlarmRequest(action=action), timeout=30).alarms
     for words in ("alarm list", "alarm disarm", "endpoint health") if shutil.which("etcdctl") else ():
-        assert command(["etcdctl"], endpoint, *words.split())[0] == 0
-    assert json.loads(http(endpoint, "/v3/maintenance/alarm", b"{}"))["alarms"][0]["alarm"] == "LOST_WRITES"
-    assert 'raftkv_alarm{alarm="LOST_WRITES"} 1' in http(endpoint, "/metrics")
-    assert "alarm:LOST_WRITES" in ours(endpoint, "status")[1]
+        Etcdctl((endpoint,))(*words.split())
+    assert json.loads(http(endpoint, "/v3/maintenance/alarm", {})[1])["alarms"][0]["alarm"] == "LOST_WRITES"
+    assert 'raftkv_alarm{alarm="LOST_WRITES"} 1' in http(endpoint, "/metrics")[1]
+    assert "alarm:LOST_WRITES" in ask_raftkv(endpoint, "status")[1]
     for probe in ("/health", "/readyz", "/livez"):
-        http(endpoint, probe)
+        assert http(endpoint, probe)[0] == 200
 
 
 @pytest.mark.timeout(200)
-def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_factory: Factory) -> None:
+def test_lost_writes_raise_an_alarm_and_can_be_applied_again(
+    raftkv_cluster_factory: Callable[..., LocalCluster],
+) -> None:
     cluster = raftkv_cluster_factory(nodes=3)
-    endpoint, data = cluster.endpoint("n1"), data_of(cluster, "n3")
+    endpoint, data = cluster.endpoint("n1"), cluster.layout.data("n3")
     with raftkv.Client(endpoint, timeout=30) as client:
         common = client.put("common", "1").revision
         lose(cluster, client, {b"lost": LARGEST, ODD_KEY: ODD_VALUE})
@@ -92,15 +91,15 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_fact
         until(lambda: losses(client), "the alarm is raised")
         (first,) = losses(client)
         assert (first.first_revision, first.last_revision, first.exact) == (common + 1, common + 2, True)
-        assert "writes_preserved" in [each["event"] for each in facts(cluster, "n3")]
+        assert facts(cluster, "n3", "writes_preserved")
         check_only_our_tools_see_it(endpoint)
 
         # The way out, as the alarm states it, while the node runs.
         until(lambda: not unreported(data), "the node knows that it has reported")
         before = files(Path(first.directory))
-        listed = ours(endpoint, "alarm", "list")[1]
+        listed = ask_raftkv(endpoint, "alarm", "list")[1]
         assert f"revisions {common + 1} to {common + 2}; on n3" in listed
-        code, script, _ = ours(endpoint, *shlex.split(listed.split("`")[1])[1:])
+        code, script, _ = ask_raftkv(endpoint, *shlex.split(listed.split("`")[1])[1:])
         assert (code, files(Path(first.directory))) == (0, before)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         subprocess.run(["sh"], input=script.encode(), env={"PATH": path, "RAFTKV_ENDPOINTS": endpoint}, check=True)
@@ -117,7 +116,7 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(raftkv_cluster_fact
         # The node crashed before it could note its report, and the alarm is cleared meanwhile.
         cluster.stop("n3")
         (Path(first.directory) / "reported").unlink()
-        assert "LOST_WRITES" in ours(endpoint, "alarm", "disarm")[1]
+        assert "LOST_WRITES" in ask_raftkv(endpoint, "alarm", "disarm")[1]
         cluster.restart("n3", wait=False)
         until(lambda: not unreported(data), "the report is repeated")
         assert client.maintenance.alarms() == ()

@@ -9,9 +9,6 @@ import asyncio
 import re
 import shlex
 import shutil
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -19,11 +16,11 @@ import pytest
 from raftkv.client import AsyncClient, Client, Compacted, Guard, KeyValue, LockLost
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.layout import Layout
-from tests.integration.members.test_changes import ours, until
-from tests.integration.recovery.test_lost_writes import http
-from tests.integration.recovery.test_restore import BUMP, check_alike, check_goes_on, content, raftkv
-from tests.integration.sdk.test_exactly_once import Talk, revision_of
-from tests.support.nodes import PATIENT, Nodes
+from tests.support.backups import BUMP, check_alike, check_goes_on, content, offline
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import OFTEN, PATIENT, Nodes, http
+from tests.support.sessions import Talk, revision_of
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -89,31 +86,19 @@ async def check_nothing_comes_twice(client: AsyncClient, endpoint: str, old: Old
             await client.put("x", "", guards=[old.lock])
 
 
-@asynccontextmanager
-async def running(command: str) -> AsyncIterator[None]:
-    """A node, started with just what `recover` said."""
-    program, *arguments = shlex.split(command)
-    assert program == "raftkv"
-    node = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "raftkv", *arguments), stderr=asyncio.subprocess.DEVNULL
-    )
-    try:
-        yield
-    finally:
-        node.terminate()
-        assert await node.wait() == 0
-
-
 @pytest.mark.timeout(200)
 async def test_one_node_that_is_left_begins_a_new_cluster(tmp_path: Path) -> None:
     old = await lose_a_majority(tmp_path / "old")
-    told = await raftkv("recover", old.directory, "--data-dir", tmp_path / "new")
+    told = offline("recover", old.directory, "--data-dir", tmp_path / "new")
     (node,) = (node for node in old.layout.nodes if node.name == old.survivor)
     endpoint = old.layout.client(node)
-    async with running(told.splitlines()[-1]), AsyncClient([endpoint], timeout=30) as client:
-        (member,) = await client.cluster.members()
-        assert member.name == old.survivor
-        await check_nothing_comes_twice(client, endpoint, old)
+    with Nodes(tmp_path, 0) as nodes:
+        nodes.start_as_told("new", shlex.split(told.splitlines()[-1]))
+        async with AsyncClient([endpoint], timeout=30) as client:
+            (member,) = await client.cluster.members()
+            assert member.name == old.survivor
+            await check_nothing_comes_twice(client, endpoint, old)
+        nodes.stop("new")
 
 
 @pytest.mark.timeout(300)
@@ -124,13 +109,11 @@ async def test_three_nodes_begin_with_what_one_has(tmp_path: Path) -> None:
     members = ",".join(f"{node.name}={layout.peer(node)}" for node in layout.nodes)
     for name in layout.names:
         options = ("--name", name, "--data-dir", layout.data(name), "--initial-cluster", members)
-        told = await raftkv("recover", old.directory, *options)
+        told = offline("recover", old.directory, *options)
         assert "find the new cluster automatically" in told
     layout.save(None)
     async with (
-        AsyncLocalCluster(
-            directory=layout.directory, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
-        ) as cluster,
+        AsyncLocalCluster(directory=layout.directory, arguments=OFTEN) as cluster,
         AsyncClient(cluster.endpoints, timeout=30) as client,
     ):
         await check_nothing_comes_twice(client, cluster.endpoints[0], old)
@@ -150,7 +133,7 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
                 return client.put("k", "acknowledged").revision
 
         def recover(*words: object) -> str:
-            _, out, error = ours(nodes.spare, "recover", *map(str, words))
+            _, out, error = ask_raftkv(nodes.spare, "recover", *words)
             return out + error
 
         def run_as_printed(told: str) -> int:
@@ -183,9 +166,7 @@ def test_each_way_out_ends_with_a_cluster_that_serves(tmp_path: Path) -> None:
         copy = shutil.copytree(n2, tmp_path / "copy")
         told = recover(old, copy, "--data-dir", n1, "--name", "n1")
         assert f"{copy} does not count towards a majority" in told
-        nodes.start("n1")
-        assert nodes.processes["n1"].wait(60) == 1
-        (flag,) = re.findall(r"keep the directory, and start the node with `(.*)`", nodes.log("n1"))
+        (flag,) = re.findall(r"keep the directory, and start the node with `(.*)`", nodes.refusal("n1"))
         nodes.start("n1", *flag.split())
         first = write()
         assert first > last + BUMP
@@ -209,14 +190,14 @@ def test_an_alarm_comes_back_with_a_backup_and_is_cleared_as_documented(tmp_path
         endpoint, backup = nodes.client["n1"], str(tmp_path / "backup")
         nodes.start("n1")
         client.put("k", "v")
-        http(endpoint, "/v3/maintenance/alarm", b'{"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1}')
-        assert ours(endpoint, "snapshot", "save", backup)[0] == 0
+        http(endpoint, "/v3/maintenance/alarm", {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": 1})
+        assert ask_raftkv(endpoint, "snapshot", "save", backup)[0] == 0
         nodes.kill("n1")
         shutil.rmtree(tmp_path / "n1")
         options = ("--name", "n1", "--data-dir", str(tmp_path / "n1"), "--initial-cluster", f"n1={nodes.peer['n1']}")
-        assert ours(endpoint, "snapshot", "restore", backup, *options, "--bump-revision", str(2 * BUMP))[0] == 0
+        assert ask_raftkv(endpoint, "snapshot", "restore", backup, *options, "--bump-revision", str(2 * BUMP))[0] == 0
         nodes.start("n1")
         assert client.maintenance.alarms()
-        assert "NOSPACE" in ours(endpoint, "alarm", "disarm")[1]
+        assert "NOSPACE" in ask_raftkv(endpoint, "alarm", "disarm")[1]
         with Client(endpoint, timeout=60) as new:
             assert new.put("k", "w").revision > 2 * BUMP

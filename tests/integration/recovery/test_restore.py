@@ -7,70 +7,35 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
-from raftkv.client import AsyncClient, Compacted, Guard, KeyValue, LockLost, OutcomeUnknown
+from raftkv.client import AsyncClient, Compacted, Guard, LockLost, OutcomeUnknown
 from raftkv.client.coordination.base_lock import LockState
 from raftkv.local import AsyncLocalCluster, ports
 from raftkv.local.layout import Layout, NodeSpec
-from tests.integration.sdk.test_exactly_once import Talk, revision_of
+from tests.support.backups import BUMP, check_alike, check_goes_on, content, offline, restore
+from tests.support.commands import RAFTKV, run_raftkv
+from tests.support.nodes import OFTEN
+from tests.support.sessions import Talk, revision_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
-
-BUMP = 1_000_000_000
-OFTEN = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
-
-
-async def raftkv(*arguments: object) -> str:
-    command = [sys.executable, "-m", "raftkv", *map(str, arguments)]
-    done = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    out, error = await done.communicate()
-    assert done.returncode == 0, error.decode()
-    return out.decode()
 
 
 async def save(cluster: AsyncLocalCluster, file: Path) -> int:
     """A backup of the leader, which has applied all that was answered. Returns the revision."""
-    await raftkv("snapshot", "save", file, "--endpoints", cluster.endpoint(await cluster.wait_leader()))
-    return int((await raftkv("snapshot", "status", file)).split(", ")[1])
-
-
-async def restore(file: Path, layout: Layout, *arguments: object) -> None:
-    """Make the data directories of a cluster that is started then."""
-    members = ",".join(f"{node.name}={layout.peer(node)}" for node in layout.nodes)
-    for name in layout.names:
-        options = ("--name", name, "--data-dir", layout.data(name), "--initial-cluster", members)
-        await raftkv("snapshot", "restore", file, *options, *arguments)  # makes what is missing above the directory
-    layout.save(None)
-
-
-async def content(client: AsyncClient) -> dict[bytes, KeyValue]:
-    return {item.key: item async for item in client.scan("")}
-
-
-async def check_alike(cluster: AsyncLocalCluster) -> None:
-    """HashKV of all nodes at one revision, once each has it."""
-    revision = 0
-    for endpoint in cluster.endpoints:
-        async with AsyncClient([endpoint], timeout=20) as client:
-            revision = max(revision, (await client.range("none")).revision)  # linearizable: it has caught up
-    async with AsyncClient(cluster.endpoints, timeout=20) as client:
-        hashes = await client.maintenance.hash_kv(revision)
-    assert len(hashes) == len(cluster.endpoints)
-    assert len({(each.hash, each.compact_revision) for each in hashes}) == 1
+    leader = cluster.endpoint(await cluster.wait_leader())
+    await asyncio.to_thread(run_raftkv, "snapshot", "save", file, "--endpoints", leader, "--timeout=30s", code=0)
+    return int(offline("snapshot", "status", file).split(", ")[1])
 
 
 @asynccontextmanager
 async def holding(cluster: AsyncLocalCluster, name: str, ttl: str) -> AsyncIterator[bytes]:
     """A process that holds a lock; gives the lock's key."""
-    command = [sys.executable, "-m", "raftkv", "lock", name, "--ttl", ttl, "--endpoints", ",".join(cluster.endpoints)]
+    command = [*RAFTKV, "lock", name, "--ttl", ttl, "--endpoints", ",".join(cluster.endpoints)]
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
     )
@@ -82,22 +47,6 @@ async def holding(cluster: AsyncLocalCluster, name: str, ttl: str) -> AsyncItera
         if process.returncode is None:
             process.kill()
             await process.wait()
-
-
-async def check_goes_on(cluster: AsyncLocalCluster, client: AsyncClient) -> None:
-    """A node that was away gets a snapshot; all of them start again on what they have."""
-    leader = await cluster.wait_leader()
-    late = next(name for name in cluster.names if name != leader)
-    await cluster.kill(late)
-    for number in range(100):
-        await client.put(f"more/{number % 7}", str(number))
-    await cluster.restart(late)
-    await check_alike(cluster)
-    before = await content(client)
-    await cluster.kill("all")
-    await cluster.restart("all")
-    assert await content(client) == before
-    await check_alike(cluster)
 
 
 @pytest.mark.timeout(400)
@@ -136,7 +85,7 @@ async def test_a_cluster_that_was_lost_begins_again_with_its_backup(tmp_path: Pa
         await old.kill("all")
         await talk.close()
         await old.close()
-        await restore(file, layout)
+        restore(file, layout)
         async with AsyncLocalCluster(directory=layout.directory, arguments=OFTEN) as new:
             # The lock is held as in the backup, until its lease runs out; who held it later has lost it.
             assert (await client.put("x", "1", guards=[Guard(key, first)])).revision > saved_at + BUMP
@@ -192,7 +141,7 @@ async def test_a_backup_moves_to_another_cluster_and_from_there_on(tmp_path: Pat
         free = ports.reserve_free(2, "127.0.0.1")
         layout = Layout(tmp_path / str(number), "127.0.0.1", (NodeSpec("n1", *free.ports),))
         free.release()
-        await restore(tmp_path / f"backup-{number - 1}", layout, *token)
+        restore(tmp_path / f"backup-{number - 1}", layout, *token)
         async with (
             AsyncLocalCluster(directory=layout.directory, arguments=token) as cluster,
             AsyncClient(cluster.endpoints, timeout=30) as client,

@@ -4,41 +4,27 @@ need."""
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import random
 import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 import raftkv
 from raftkv.local import LocalCluster
-from raftkv.local.ports import reserve_free
-from tests.integration.members.test_changes import node, votes
+from tests.support.nodes import OFTEN, Nodes, facts, votes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
-
-
-def facts(cluster: LocalCluster, name: str, event: str) -> list[dict[str, Any]]:
-    lines = [json.loads(line) for line in cluster.log(name).read_text().splitlines() if line.startswith("{")]
-    return [line for line in lines if line["event"] == event]
-
-
-def until(holds: Callable[[], object], what: str) -> None:
-    end = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < end, f"not within 30 s: {what}"
-        time.sleep(0.02)
 
 
 def test_a_follower_that_has_most_of_the_state_gets_the_rest(
     raftkv_cluster_factory: Callable[..., LocalCluster],
 ) -> None:
-    cluster = raftkv_cluster_factory(nodes=3, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5"))
+    cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         for number in range(60):
             client.put(f"large{number}", f"{number:05}" * 4000)
@@ -85,7 +71,7 @@ def writing(client: raftkv.Client, value_bytes: int) -> Iterator[None]:
 
     def put() -> None:
         for number in range(1_000_000):
-            if ended.is_set():
+            if ended.wait(0.005):
                 return
             client.put(f"meanwhile{number % 100}", random.randbytes(value_bytes))
 
@@ -102,23 +88,19 @@ def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
     raftkv_cluster_factory: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:
     """Though the log is cut many times meanwhile, and with no more on its disk than twice the state."""
-    cluster = raftkv_cluster_factory(nodes=3, arguments=("--snapshot-entries", "20", "--snapshot-catchup-entries", "5"))
-    reserved = reserve_free(2)
-    client_port, peer_port = reserved.ports
-    most = 0
+    cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
+    sizes = []
     with raftkv.Client(cluster.endpoints, timeout=60) as client:
         for number in range(800):
             client.put(f"large{number}", random.randbytes(50_000))
-        with writing(client, 2000), node("n4", tmp_path, peer_port, client_port, cluster.endpoints[0]):
-            end = time.monotonic() + 90
+        with writing(client, 2000), Nodes(tmp_path, 3) as nodes:
+            nodes.start("n4", "--join", cluster.endpoints[0])
             while not votes(client, "n4"):
-                assert time.monotonic() < end, "the new node does not vote"
-                most = max(most, disk_bytes(tmp_path / "n4"))
-                time.sleep(0.02)
-            with raftkv.Client([f"127.0.0.1:{client_port}"], timeout=60) as own:
+                sizes.append(disk_bytes(tmp_path / "n4"))
+                time.sleep(0.02)  # `until` would pause for too long to see the peak
+            with raftkv.Client(nodes.client["n4"], timeout=60) as own:
                 assert own.range("large", prefix=True, count_only=True).count == 800
-    reserved.release()
     (sent,) = [fact for name in cluster.names for fact in facts(cluster, name, "snapshot_sending")]
     assert sent["bytes"] > 40_000_000
-    assert most < 2 * sent["bytes"]
+    assert max(sizes) < 2 * sent["bytes"]
     assert len([fact for name in cluster.names for fact in facts(cluster, name, "compacted")]) > 5

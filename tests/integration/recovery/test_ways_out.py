@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import sys
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from raftkv.state.commands import JUMP_SIZE
-from tests.integration.members.test_changes import command
-from tests.integration.recovery.test_replica_differs import forget_key
-from tests.support.clusters import until
-from tests.support.operated import Site, lose_a_write
+from tests.support.backups import BUMP
+from tests.support.commands import RAFTKV
+from tests.support.operated import Site, forget_key, lose_a_write
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
-
-BUMP = 1_000_000_000
 
 
 def test_a_directory_moves_to_another_disk(site: Site) -> None:
@@ -52,7 +50,7 @@ def test_copies_that_would_repeat_numbers_are_recovered_from(site: Site) -> None
 def test_a_cluster_is_recovered_from_preserved_data(site: Site) -> None:
     lose_a_write(site, elections=1)
     site.up("n1")
-    until(lambda: site.call("n3", "maintenance/alarm").get("alarms"), 60)
+    until(lambda: site.call("n3", "maintenance/alarm").get("alarms"))
     site.down()
     old = Path(shutil.move(site.directory / "n1", site.directory / "old"))
     (preserved,) = old.glob("preserved-*")
@@ -94,9 +92,10 @@ def test_a_restore_refuses_a_mount_point_and_a_full_disk(tmp_path: Path) -> None
     def restore(name: str, size: str, target: Path) -> tuple[int, str, str]:
         """The disk ends with the command's namespace, so its content is kept in `tmp_path`."""
         shell = ["unshare", "--map-root-user", "--mount", "sh", "-c", RESTORE_ON_A_NEW_DISK, "sh"]
-        tool = [*shell, str(disk), size, str(tmp_path), sys.executable, "-m", "raftkv"]
+        tool = [*shell, str(disk), size, str(tmp_path), *RAFTKV, "snapshot", "restore", backup]
         settings = (f"--name={name}", f"--data-dir={target}", f"--initial-cluster={site.initial_cluster}")
-        return command(tool, site.spare, "snapshot", "restore", str(backup), *settings)
+        done = subprocess.run([*tool, *settings], capture_output=True, text=True, timeout=60, check=False)
+        return done.returncode, done.stdout, done.stderr
 
     with Site(tmp_path) as site:
         site.up(*site.names)

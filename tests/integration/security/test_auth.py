@@ -15,10 +15,11 @@ from raftkv._pb import kv_pb2, session_pb2
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, password_of, under
-from tests.integration.members.test_joining import Spare
-from tests.integration.recovery.test_restore import raftkv, restore
-from tests.support import released
-from tests.support.clusters import until
+from tests.support.backups import restore
+from tests.support.commands import run_raftkv
+from tests.support.nodes import Nodes
+from tests.support.released import Release
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -40,7 +41,7 @@ async def check_restricted(endpoint: str, token: str) -> None:
         assert await Login(channel).outcome("Range", key=b"app/k", serializable=True) == NO_USER
 
 
-async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Path) -> None:
+async def test_the_activity_stream_ends_with_the_rights_of_its_user() -> None:
     async def read_to_the_end(call: grpc.aio.UnaryStreamCall) -> str:
         try:
             async for _ in call:
@@ -50,7 +51,7 @@ async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Pa
         return OK
 
     async with (
-        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        AsyncLocalCluster(1, arguments=ARGUMENTS) as cluster,
         connect(cluster.endpoint("n1")) as channel,
     ):
         follow = channel.unary_stream("/raftkv.v1.Activity/Follow")
@@ -66,9 +67,9 @@ async def test_the_activity_stream_ends_with_the_rights_of_its_user(tmp_path: Pa
         assert await read_to_the_end(call) == BAD_TOKEN
 
 
-async def test_a_session_from_before_authentication_belongs_to_nobody(tmp_path: Path) -> None:
+async def test_a_session_from_before_authentication_belongs_to_nobody() -> None:
     async with (
-        AsyncLocalCluster(1, directory=tmp_path, arguments=ARGUMENTS) as cluster,
+        AsyncLocalCluster(1, arguments=ARGUMENTS) as cluster,
         connect(cluster.endpoint("n1")) as channel,
         AsyncClient(cluster.endpoints) as bank,
     ):
@@ -108,30 +109,33 @@ async def test_restrictions_hold_at_every_node_whatever_happens(tmp_path: Path) 
         shutil.rmtree(cluster.layout.data(first))
         await cluster.restart(first)
         for event in ("snapshot_installed", '"store_on_record"', "rejoining"):
-            await asyncio.to_thread(until, lambda event=event: event in cluster.log(first).read_text())
+            await eventually(lambda event=event: event in cluster.log(first).read_text())
         await check_restricted(cluster.endpoint(first), token)
 
-        spare, endpoint = Spare(tmp_path), cluster.endpoint(other)
-        assert "root must add this node" in await asyncio.to_thread(spare.refusal, "n4", "--join", endpoint)
-        await raftkv("member", "add", "n4", "--peer", spare.peer, "--endpoints", endpoint, ROOT)
-        with spare.running("n4", "--join", endpoint):
-            await asyncio.to_thread(until, lambda: '"serving":true' in (tmp_path / "n4.log").read_text())
-            await check_restricted(spare.client, token)
-        await raftkv("snapshot", "save", tmp_path / "backup", "--endpoints", endpoint, ROOT)
+        endpoint = cluster.endpoint(other)
+        as_root = ("--endpoints", endpoint, ROOT, "--timeout=30s")
+        with Nodes(tmp_path, 3) as nodes:
+            assert "root must add this node" in await asyncio.to_thread(nodes.refusal, "n4", "--join", endpoint)
+            await asyncio.to_thread(run_raftkv, "member", "add", "n4", "--peer", nodes.peer["n4"], *as_root, code=0)
+            nodes.start("n4", "--join", endpoint)
+            await eventually(lambda: '"serving":true' in nodes.log("n4"))
+            await check_restricted(nodes.client["n4"], token)
+            nodes.stop("n4")
+        await asyncio.to_thread(run_raftkv, "snapshot", "save", tmp_path / "backup", *as_root, code=0)
         logs = "".join(cluster.log(name).read_text() for name in cluster.names)
         assert token not in logs
         assert "secret of" not in logs
         layout = dataclasses.replace(cluster.layout, directory=tmp_path / "new", nodes=cluster.layout.nodes[:1])
 
-    await restore(tmp_path / "backup", layout)
+    restore(tmp_path / "backup", layout)
     async with AsyncLocalCluster(directory=layout.directory) as cluster, connect(cluster.endpoints[0]) as channel:
         assert await Login(channel, token).outcome("Range", key=b"app/k") == BAD_TOKEN
         await check_restricted(cluster.endpoints[0], (await Login(channel).log_in("app")).token)
 
 
-async def test_an_old_version_delays_the_first_user_and_cannot_return(tmp_path: Path) -> None:
-    old = released.unpack(released.FIRST, tmp_path / "code").command
-    async with AsyncLocalCluster(2, directory=tmp_path / "cluster", command=old) as cluster:
+async def test_an_old_version_delays_the_first_user_and_cannot_return(first_release: Release) -> None:
+    old = first_release.command
+    async with AsyncLocalCluster(2, command=old) as cluster:
         await cluster.restart("n1", command=NODE_COMMAND)
         async with connect(cluster.endpoint("n1")) as channel:
             assert "older version" in await Login(channel).outcome("RoleAdd", name="r")
@@ -139,4 +143,4 @@ async def test_an_old_version_delays_the_first_user_and_cannot_return(tmp_path: 
         async with connect(cluster.endpoint("n2")) as channel:
             await Login(channel).enable()
         await cluster.restart("n2", command=old, wait=False)
-        await asyncio.to_thread(until, lambda: "format" in cluster.log("n2").read_text())
+        await eventually(lambda: "format" in cluster.log("n2").read_text())

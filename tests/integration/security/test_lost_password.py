@@ -3,20 +3,20 @@
 import re
 import shlex
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 import raftkv
-from tests.support.clusters import until
+from tests.support import ROOT
+from tests.support.commands import run_raftkv
 from tests.support.nodes import Nodes
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]  # it needs openssl
 
 
 def test_one_restarted_node_sets_a_new_password_for_the_cluster(tmp_path, monkeypatch):
-    page = (Path(__file__).parents[3] / "docs" / "operate" / "auth.md").read_text()
+    page = (ROOT / "docs" / "operate" / "auth.md").read_text()
     section = page.partition("## If root's password is lost")[2].partition("\n## ")[0]
     create, restart, set_password = re.findall(r"\$ (.*)", section)
     monkeypatch.chdir(tmp_path)
@@ -33,8 +33,8 @@ def test_one_restarted_node_sets_a_new_password_for_the_cluster(tmp_path, monkey
         nodes.stop("n1")
         nodes.start("n1", *restart.partition("n1.toml")[2].split())
         until(lambda: nodes.log("n1").count("node_started") == 2)
-        command = [sys.executable, "-m", *set_password.replace("127.0.0.1:2379", nodes.client["n1"]).split()]
-        until(lambda: subprocess.run([*command, "--interactive=false"], input=b"new\n", check=False).returncode == 0)
+        command = set_password.replace("127.0.0.1:2379", nodes.client["n1"]).split()[1:]
+        until(lambda: run_raftkv(*command, "--interactive=false", input="new\n").returncode == 0)
 
         with raftkv.Client(nodes.client["n2"], user="root", password="new", timeout=60) as root:
             assert root.get("kept").value == b"value"

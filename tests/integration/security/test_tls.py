@@ -16,8 +16,9 @@ import pytest
 
 import raftkv
 from raftkv.local.certificates import NODE_NAME, Authority
-from tests.support.clusters import until
+from tests.support.commands import run_raftkv
 from tests.support.nodes import Nodes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -39,7 +40,7 @@ def secured(tmp_path_factory, authority, user):
         for name in nodes.names:
             nodes.start(name, *nodes.files.node_arguments())
         with client_of(nodes.endpoints, user) as client:
-            until(lambda: all(member.client_urls for member in client.cluster.members()), 60)
+            until(lambda: all(member.client_urls for member in client.cluster.members()))
         yield nodes
 
 
@@ -49,7 +50,7 @@ def client_of(endpoints, files, timeout=60.0):
 
 def command(endpoint, files, *words):
     flags = [f"--endpoints={endpoint}", f"--cacert={files.ca}", f"--cert={files.cert}", f"--key={files.key}"]
-    return subprocess.check_output([sys.executable, "-m", "raftkv", *words, *flags], text=True)
+    return run_raftkv(*words, *flags, "--timeout=30s", code=0).stdout
 
 
 def context_of(ca, files=None):
@@ -139,10 +140,11 @@ def test_a_node_joins_over_tls(secured, user):
         assert f"--listen-peer https://{secured.peer['n4']}" in advice
         assert "--join https://" in advice
         secured.start("n4", f"--join=https://{secured.client['n1']}", *secured.files.node_arguments())
-        until(lambda: any(each.name == "n4" and not each.is_learner for each in client.cluster.members()), 60)
+        until(lambda: any(each.name == "n4" and not each.is_learner for each in client.cluster.members()))
         (added,) = [each for each in client.cluster.members() if each.name == "n4"]
         assert list(added.peer_urls) == [f"https://{secured.peer['n4']}"]
         client.cluster.remove(added.id)
+        secured.kill("n4")
 
 
 def test_changed_files_serve_new_connections_and_old_ones_go_on(tmp_path):
@@ -195,8 +197,7 @@ def test_a_node_that_others_can_reach_says_so(tmp_path):
 
 def test_a_bad_file_ends_the_start_before_anything_is_made(tmp_path, user):
     flags = ["--name=n1", f"--data-dir={tmp_path / 'n1'}", f"--cert-file={user.cert}", f"--key-file={user.cert}"]
-    done = subprocess.run([sys.executable, "-m", "raftkv", "node", *flags], capture_output=True, text=True)
-    assert done.returncode == 2
+    done = run_raftkv("node", *flags, code=2)
     assert f"--key-file: '{user.cert}': no private key" in done.stderr
     assert not (tmp_path / "n1").exists()
 
@@ -233,7 +234,7 @@ def test_a_cluster_moves_to_tls_while_it_takes_writes(tmp_path):
         for name in nodes.names:
             nodes.start(name)
         with raftkv.Client(nodes.endpoints, timeout=60) as plain:
-            until(lambda: all(member.client_urls for member in plain.cluster.members()), 60)
+            until(lambda: all(member.client_urls for member in plain.cluster.members()))
             written = restart_all(plain, *flags, "--allow-plaintext")
         shown = command(nodes.client["n1"], user, "endpoint", "status", "--cluster")
         assert all(endpoint in shown for endpoint in nodes.endpoints)
