@@ -13,17 +13,24 @@ The wrong passwords are sent by the callers' process, so their cost includes the
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import itertools
 import statistics
-import sys
 import time
 from collections.abc import Iterator
 
-from common import Report, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    make_cluster,
+)
+from bench.kit.load import (
+    CALLERS,
+    NUMBERS,
+    alternating,
+    put_rate,
+)
+from bench.kit.options import Option, Options, node_arguments
+from bench.kit.report import Report, paired_cost
 from raftkv import AsyncClient
 from raftkv._pb.auth_pb2 import AuthenticateRequest
 from raftkv.rpc.connection import Connection, dial
@@ -31,7 +38,13 @@ from raftkv.server.auth.passwords import REPEATED_FAILURE_BATCH_S
 
 COMPARISONS = ("auth", "guesses", "repeats", "quota")
 GUESSES_PER_S = 50
-NUMBERS = itertools.count()
+OPTIONS = [
+    node_arguments(quick=["--bcrypt-cost=4"]),
+    CALLERS,
+    Option("--rounds", 300, "pairs of rounds in each comparison", quick=2),
+    Option("--compare", list(COMPARISONS), "what to measure", choices=COMPARISONS),
+    Option("--seconds", 0.1, "length of a round", quick=0.02),
+]
 
 
 async def guess(connection: Connection, passwords: Iterator[object]) -> None:
@@ -43,21 +56,7 @@ async def guess(connection: Connection, passwords: Iterator[object]) -> None:
         connection.open("/etcdserverpb.Auth/Authenticate", ()).send_last(request.SerializeToString())
 
 
-async def put_rate(client: AsyncClient, prefix: bytes, callers: int, seconds: float) -> float:
-    """Run one round, and return its puts per second."""
-    began = time.monotonic()
-
-    async def caller() -> int:
-        count = 0
-        while time.monotonic() < began + seconds:
-            await client.put(b"%s%09d" % (prefix, next(NUMBERS)), bytes(128))
-            count += 1
-        return count
-
-    return sum(await asyncio.gather(*(caller() for _ in range(callers)))) / (time.monotonic() - began)
-
-
-async def compare(name: str, root: AsyncClient, leader: str, options: argparse.Namespace) -> dict[bool, list[float]]:
+async def compare(name: str, root: AsyncClient, leader: str, options: Options) -> dict[bool, list[float]]:
     """Return the rate of each round, by whether the feature `name` was active."""
     rates: dict[bool, list[float]] = {False: [], True: []}
     guesser = await dial(leader, 10.0)
@@ -76,31 +75,23 @@ async def compare(name: str, root: AsyncClient, leader: str, options: argparse.N
                 await client.put(prefix, b"logs in again if necessary")
                 is_guessing = is_active and name in ("guesses", "repeats")
                 guessing = asyncio.create_task(guess(guesser, passwords)) if is_guessing else None
-                rate = await put_rate(client, prefix, options.callers, seconds)
+                rate = await put_rate(client, prefix, 128, options.callers, seconds)
                 assert guessing is None or guessing.cancel(), guessing.exception()
                 if is_active and name == "repeats":
                     await asyncio.sleep(REPEATED_FAILURE_BATCH_S)  # keeps the last batch out of the baseline
                 return rate
 
-        await run_round(is_active=True, seconds=1.0)  # warms up, and spends the guesses that bcrypt checks at once
+        await run_round(True, options.scaled(1.0))  # warms up, and spends the guesses that bcrypt checks at once
         for number in range(max(2, options.rounds // stretch)):
-            for is_active in (False, True) if number % 2 else (True, False):
+            for is_active in alternating((True, False), number):
                 rates[is_active].append(await run_round(is_active, options.seconds * stretch))
-    async with AsyncClient([leader], user="app", password="app", timeout=2) as newcomer:
+    async with AsyncClient([leader], user="app", password="app", timeout=30 if options.quick else 2) as newcomer:
         await newcomer.put("app/newcomer", "fails if the guesser has locked the user out")
     guesser.abort("the comparison is over")
     return rates
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=300, help="pairs of rounds in each comparison")
-    parser.add_argument("--compare", nargs="+", choices=COMPARISONS, default=list(COMPARISONS))
-    parser.add_argument("--seconds", type=float, default=0.1, help="length of a round")
-    options = parser.parse_args()
-    report = Report("auth", options)
+async def run(options: Options, report: Report) -> None:
     async with (
         make_cluster("raftkv", options) as cluster,
         AsyncClient(cluster.endpoints, user="root", password="root", timeout=30) as root,
@@ -112,19 +103,12 @@ async def main() -> int:
         await root.auth.grant_permission("app", "readwrite", "app/", prefix=True)
         for name in options.compare:
             rates = await compare(name, root, cluster.endpoint(await cluster.wait_leader()), options)
-            baseline = statistics.mean(rates[False])
-            costs = [(without - rate) / baseline for without, rate in zip(rates[False], rates[True], strict=True)]
-            cost, error = statistics.mean(costs), statistics.stdev(costs) / len(costs) ** 0.5
+            cost, error = paired_cost(rates[True], rates[False])
             report.add(name, {"cost": cost, "error": error, "without": rates[False], "with": rates[True]})
-            result = f"{cost:.1%} of {baseline:.0f} puts/s, give or take {error:.1%}"
+            result = f"{cost:.1%} of {statistics.mean(rates[False]):.0f} puts/s, give or take {error:.1%}"
             if name == "auth":
                 report.goal(f"authentication costs at most 5 %: {result}", cost <= 0.05)
             elif name == "quota":
                 report.line(f"a quota costs {result}")
             else:
                 report.goal(f"{name} cost at most two standard errors: {result}", cost <= 2 * error)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

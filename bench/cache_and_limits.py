@@ -10,13 +10,18 @@ import asyncio
 import collections
 import itertools
 import multiprocessing
-import sys
 import time
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing.synchronize import Barrier
 
-from common import Report, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    make_cluster,
+)
+from bench.kit.load import (
+    turns_until,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
 from raftkv import AsyncClient, Client
 from raftkv.recipes import KeyCache, RateLimit, blocking
 
@@ -25,25 +30,29 @@ DECISIONS_GOAL = 100_000
 KEYS = [f"cached/{number}" for number in range(1000)]
 ROUNDS = 1000
 SLOT_S = 0.1
+OPTIONS = [
+    Option("--processes", 10, "that share the rate limit", quick=1),
+    Option("--seconds", 8.0, "of each run of the rate limit", quick=0.2),
+]
 
 
-async def hits(endpoints: tuple[str, ...]) -> dict[str, int]:
+async def hits(endpoints: tuple[str, ...], rounds: int) -> dict[str, int]:
     """Hits in a second of processor time."""
     async with AsyncClient(endpoints) as client, KeyCache(client, "cached/") as cache:
         await asyncio.gather(*(client.put(key, b"v" * 256) for key in KEYS))
         await asyncio.gather(*map(cache.get, KEYS))
         began = time.process_time()
-        for key in KEYS * ROUNDS:
+        for key in KEYS * rounds:
             await cache.get(key)
         seconds = {"asyncio": time.process_time() - began}
     with Client(endpoints) as blocking_client, blocking.KeyCache(blocking_client, "cached/") as blocking_cache:
         for key in KEYS:
             blocking_cache.get(key)
         began = time.process_time()
-        for key in KEYS * ROUNDS:
+        for key in KEYS * rounds:
             blocking_cache.get(key)
         seconds["threads"] = time.process_time() - began
-    return {kind: round(len(KEYS) * ROUNDS / each) for kind, each in seconds.items()}
+    return {kind: round(len(KEYS) * rounds / each) for kind, each in seconds.items()}
 
 
 def decide(
@@ -57,7 +66,7 @@ def decide(
             limit = RateLimit(client, f"limit-{rate}", rate)
             await asyncio.to_thread(start.wait, 60)
             decisions, allowed, end = 0, collections.Counter[int](), time.monotonic() + seconds
-            while (now := time.monotonic()) < end:
+            for now in turns_until(end):
                 decisions += 1
                 allowed[int(now / SLOT_S)] += await limit.allow()
             return decisions, client.stats().calls, allowed
@@ -72,15 +81,10 @@ def fullest_stretch(allowed: collections.Counter[int], rate: int) -> float:
     return max((sums[last] - sums[first]) / (rate + rate * (last - first) * SLOT_S) for first, last in pairs)
 
 
-async def main() -> int:
-    parser = make_parser(__doc__)
-    parser.add_argument("--processes", type=int, default=10, help="that share the rate limit")
-    parser.add_argument("--seconds", type=float, default=8.0, help="of each run of the rate limit")
-    options = parser.parse_args()
-    report = Report("cache_and_limits", options)
+async def run(options: Options, report: Report) -> None:
     spawn = multiprocessing.get_context("spawn")
     async with make_cluster("raftkv", options) as cluster:
-        for kind, per_s in (await hits(cluster.endpoints)).items():
+        for kind, per_s in (await hits(cluster.endpoints, options.scaled(ROUNDS))).items():
             report.add(f"hits_per_s_{kind}", per_s)
             report.goal(f"{HITS_GOAL:,} hits a second, {kind}: {per_s:,}", per_s >= HITS_GOAL)
         with spawn.Manager() as manager, ProcessPoolExecutor(options.processes, spawn) as pool:
@@ -96,13 +100,7 @@ async def main() -> int:
                     "refused": sum(decisions) - allowed.total(),
                     "share_of_limit": round(allowed.total() / (rate + rate * options.seconds), 3),
                     "fullest_stretch": round(fullest_stretch(allowed, rate), 3),
-                    "least_of_one_process": round(min(each.total() for each in slots) / allowed.total(), 3),
+                    "least_of_one_process": round(quotient(min(each.total() for each in slots), allowed.total()), 3),
                 }
                 report.add(f"rate_{rate}", result)
-                report.line(f"limit {rate:,} a second: {result}")
                 report.goal(f"{DECISIONS_GOAL:,} decisions a second: {per_s:,}", per_s >= DECISIONS_GOAL)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

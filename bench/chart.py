@@ -1,6 +1,6 @@
 """Draws the headline figures from the tables of docs/start/performance.md, so that they are written down only once.
 
-python bench/chart.py > docs/images/performance.svg
+python -m bench.chart > docs/images/performance.svg
 """
 
 import re

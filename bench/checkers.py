@@ -1,16 +1,20 @@
-"""How long the checkers take for a history of 50,000 calls, which clients have made on a cluster that lost a leader."""
+"""How long the checkers take for a history of 50,000 calls, made on a cluster that lost a leader."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 
-from common import Report, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    make_cluster,
+)
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report
 from raftkv import AsyncClient
 from raftkv.chaos.workload import Worker
 from raftkv.testing.checkers import History, check
+
+OPTIONS = [nodes(quick=3), Option("--calls", 50_000, "size of the history, without a watch's events", quick=200)]
 
 
 async def until_calls(history: History, count: int) -> None:
@@ -19,12 +23,7 @@ async def until_calls(history: History, count: int) -> None:
         await asyncio.sleep(0.5)
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__)
-    parser.add_argument("--calls", type=int, default=50_000, help="size of the history, without a watch's events")
-    options = parser.parse_args()
-    report = Report("checkers", options)
+async def run(options: Options, report: Report) -> None:
     history, stop = History(), asyncio.Event()
     async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints, timeout=20.0) as client:
         workers = [Worker(f"c{number}", client, history, seed=0) for number in range(50)]
@@ -45,8 +44,3 @@ async def main() -> int:
     report.add("check_s", took_s)
     report.goal(verdict.headline, verdict.ok)
     report.goal(f"{len(history.operations):,} operations checked in under a minute: {took_s} s", took_s < 60)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -8,12 +8,18 @@ answers etcd's Hash call. The comparison remembers the hash of each entry, and s
 from __future__ import annotations
 
 import asyncio
-import sys
 import timeit
 from unittest import mock
 
-from common import Report, cpu_s, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    cpu_s,
+    make_cluster,
+)
+from bench.kit.load import (
+    CALLERS,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
 from raftkv import AsyncClient
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.local import AsyncLocalCluster
@@ -25,6 +31,11 @@ from raftkv.state.store import MemoryStore
 
 SHARE_GOAL = 0.01
 REPEATS = 2000
+OPTIONS = [
+    CALLERS,
+    Option("--value-bytes", 256, "size of a value"),
+    Option("--seconds", 10.0, "how long to measure", quick=0.2),
+]
 
 
 def entry_costs_s(put_count: int, value_bytes: int) -> dict[str, float]:
@@ -44,34 +55,22 @@ def entry_costs_s(put_count: int, value_bytes: int) -> dict[str, float]:
 
 async def progress(cluster: AsyncLocalCluster) -> tuple[float, int]:
     """Return the mean processor time that a node has used so far, and the commit index."""
-    rows = await cluster.status(timeout_s=10)
-    return sum(cpu_s(row.pid) for row in rows if row.pid) / len(rows), max(row.commit or 0 for row in rows)
+    return cpu_s(cluster) / len(cluster.names), max(row.commit or 0 for row in await cluster.status(timeout_s=10))
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--value-bytes", type=int, default=256, help="size of a value")
-    parser.add_argument("--seconds", type=float, default=10.0, help="how long to measure")
-    options = parser.parse_args()
-    report = Report("comparison", options)
+async def run(options: Options, report: Report) -> None:
     async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints, timeout=30) as client:
         cpu_before_s, first_index = await progress(cluster)
         async with Load(client, writers=options.callers, readers=0, pause_s=0, value_bytes=options.value_bytes) as load:
             await asyncio.sleep(options.seconds)
+            await load.wait_writes(1, timeout_s=30)
         cpu_after_s, last_index = await progress(cluster)
         report.add("lost", len((await load.verify(client)).lost))
-    puts_per_entry = max(1, round(len(load.writes) / (last_index - first_index)))
+    puts_per_entry = max(1, round(len(load.writes) / max(1, last_index - first_index)))
     put_s = (cpu_after_s - cpu_before_s) / len(load.writes)
     costs_s = entry_costs_s(puts_per_entry, options.value_bytes)
-    shares = {name: cost_s / puts_per_entry / put_s for name, cost_s in costs_s.items()}
+    shares = {name: quotient(cost_s / puts_per_entry, put_s) for name, cost_s in costs_s.items()}
     report.add("raftkv", {"puts_per_entry": puts_per_entry, "put_s": put_s, "shares": shares})
     report.line(f"{puts_per_entry} puts in an entry; a node needs {put_s * 1e6:.0f} µs for a put")
     for name, share in shares.items():
         report.goal(f"the {name} costs at most 1 % of a put: {share:.3%}", share <= SHARE_GOAL)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

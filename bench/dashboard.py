@@ -20,16 +20,19 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from common import Report, make_parser, summary
 from playwright.async_api import Page, async_playwright
 
+from bench.kit.clusters import (
+    event_loop_ns,
+    make_cluster,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient, summary
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
-
-sys.path.append(str(Path(__file__).parents[1]))
 from tests.browser.browsers import chromium_options, url_in
 
-CALLERS = 500
+WRITERS = 500
 WRITES_PER_S_MAX = 11_000  # a little above the 10,000 for which the goals are stated
 LIST_VIEWS = ("Keys", "Locks", "Leases")
 VIEWS = (*LIST_VIEWS, "Cluster", "Members", "Failovers")
@@ -44,11 +47,11 @@ FRAME_TIMES = """async (ms) => {
     while (!(times.at(-1) - times[0] > ms)) times.push(await new Promise(requestAnimationFrame));
     return times.slice(1).map((time, index) => time - times[index]);
 }"""
-
-
-def event_loop_ns(pid: int) -> int:
-    """Return the CPU time of a node's event loop. `common.cpu_s` is too coarse for this benchmark."""
-    return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
+OPTIONS = [
+    Option("--seconds", 2.5, "length of each measurement under load", quick=0.2),
+    Option("--quiet-seconds", 10.0, "length of each measurement without load", quick=0.1),
+    Option("--views", list(VIEWS), "what to measure", quick=["Keys"], choices=VIEWS),
+]
 
 
 async def core_percents(cluster: AsyncLocalCluster, seconds: float, cpu_ns: Callable[[int], int]) -> list[float]:
@@ -120,14 +123,14 @@ class Bench:
             next_write_at = started_at
             while not frames.done():
                 await client.put(key, "value")
-                next_write_at += CALLERS / WRITES_PER_S_MAX
+                next_write_at += WRITERS / WRITES_PER_S_MAX
                 if (delay_s := next_write_at - time.monotonic()) > 0:
                     await asyncio.sleep(delay_s)
 
         async with asyncio.TaskGroup() as tasks:
             frames = tasks.create_task(self._page.evaluate(FRAME_TIMES, seconds * 1000))
             costs = tasks.create_task(core_percents(self._cluster, seconds, dashboard_ns))
-            writers = asyncio.gather(*(write(f"k{number}") for number in range(CALLERS)))
+            writers = asyncio.gather(*(write(f"k{number}") for number in range(WRITERS)))
 
             async def probe() -> None:
                 while view in LIST_VIEWS and not frames.done():
@@ -174,36 +177,31 @@ def report_view(report: Report, view: str, figures: dict[str, Any]) -> None:
     )
 
 
-async def main() -> int:
-    """Run the benchmark, and return the exit code."""
-    parser = make_parser(__doc__)
-    parser.add_argument("--seconds", type=float, default=2.5, help="length of each measurement under load")
-    parser.add_argument("--quiet-seconds", type=float, default=10.0, help="length of each measurement without load")
-    parser.add_argument("--views", nargs="+", choices=VIEWS, default=VIEWS)
-    options = parser.parse_args()
-    report = Report("dashboard", options)
+async def run(options: Options, report: Report) -> None:
     async with contextlib.AsyncExitStack() as stack:
         counters = stack.enter_context(tempfile.TemporaryDirectory())
 
         def dashboard_ns(pid: int) -> int:
             return int.from_bytes(Path(counters, str(pid)).read_bytes(), sys.byteorder)
 
-        node_command = (sys.executable, str(Path(__file__).with_name("dashboard_node.py")), counters, "node")
-        cluster = AsyncLocalCluster(options.nodes, command=node_command, arguments=options.node_argument)
-        await stack.enter_async_context(cluster)
+        node_command = (sys.executable, "-m", "bench.kit.dashboard_node", counters, "node")
+        cluster = await stack.enter_async_context(make_cluster("raftkv", options, command=node_command))
         client = await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=30))
         probe_lease = (await client.grant_lease(3600)).id
         await add_leases_and_locks(client)
         quiet_costs = {}
-        async with AsyncLocalCluster(options.nodes) as control, AsyncClient(control.endpoints) as control_client:
+        async with (
+            AsyncLocalCluster(options.nodes) as control,
+            AsyncClient(control.endpoints, timeout=30) as control_client,
+        ):
             await add_leases_and_locks(control_client)
-            await asyncio.sleep(2)
+            await asyncio.sleep(options.scaled(2.0))
             baseline, control_baseline = await quiet_percents(cluster, control, options.quiet_seconds)
             bench = Bench(cluster, client, await open_page(stack, cluster), probe_lease)
             for view in options.views:
                 await bench.open(view)
                 totals, control_total = await quiet_percents(cluster, control, options.quiet_seconds)
-                slowdown = control_total / control_baseline
+                slowdown = quotient(control_total, control_baseline)
                 rises = [total - base * slowdown for base, total in zip(baseline, totals, strict=True)]
                 quiet_costs[view] = round(max(rises), 2)
                 report.line(
@@ -216,8 +214,3 @@ async def main() -> int:
                 probe_count = 3 if view == "Failovers" else 10
                 figures["lag_ms"] = summary([await bench.leader_lag_ms(view) for _ in range(probe_count)])
             report_view(report, view, figures | await bench.under_load(view, options.seconds, dashboard_ns))
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import subprocess
 import sys
@@ -15,12 +16,21 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 
-from common import Report, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    highest_term,
+    make_cluster,
+)
+from bench.kit.load import (
+    CALLERS,
+    turns_until,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report
 from raftkv import AsyncClient, RaftkvError
 
 KEYS_PER_CALLER = 100
 SPIN_UNTIL_ORPHANED = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
+OPTIONS = [CALLERS, Option("--minutes", 60.0, "length of the run", quick=0.005)]
 
 
 @contextlib.contextmanager
@@ -47,9 +57,7 @@ class Writers:
 
     async def write(self, caller: int) -> None:
         """Put rising numbers until the deadline."""
-        number = 0
-        while time.monotonic() < self._deadline:
-            number += 1
+        for number, _ in enumerate(turns_until(self._deadline), 1):
             key = f"endurance/{caller}/{number % KEYS_PER_CALLER}"
             try:
                 await self._client.put(key, b"%0256d" % number)
@@ -66,37 +74,21 @@ class Writers:
         return sum(stored.get(key, 0) < number for key, number in self.acknowledged.items())
 
 
-async def highest_term(client: AsyncClient) -> int:
-    """Return the highest term of the nodes that answer."""
-    return max((each.status.raft_term for each in await client.cluster.status() if each.status), default=0)
-
-
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--minutes", type=int, default=60, help="length of the run")
-    options = parser.parse_args()
-    report = Report("endurance", options)
+async def run(options: Options, report: Report) -> None:
     async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints) as client:
         await client.put("endurance/start", "0")
-        first_term = term = await highest_term(client)
+        first_term = term = await highest_term(cluster)
         writers = Writers(client, time.monotonic() + options.minutes * 60)
         with busy_cores():
             async with asyncio.TaskGroup() as tasks:
                 for caller in range(options.callers):
                     tasks.create_task(writers.write(caller))
-                for minute in range(1, options.minutes + 1):
-                    await asyncio.sleep(60)
-                    term = await highest_term(client)
+                for minute in range(1, math.ceil(options.minutes) + 1):
+                    await asyncio.sleep(60 * min(1, options.minutes - minute + 1))
+                    term = await highest_term(cluster)
                     report.line(
                         f"minute {minute}: term {term}, {writers.puts} puts, errors {dict(writers.errors)}, "
                         f"load average {os.getloadavg()[0]:.1f}"
                     )
-        report.add("raftkv", {"puts": writers.puts, "errors": writers.errors, "lost": await writers.count_lost()})
+        report.add("raftkv", {"puts": writers.puts, "errors": dict(writers.errors), "lost": await writers.count_lost()})
     report.goal(f"no election: {term - first_term}", term == first_term)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import resource
-import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-import psutil
-from common import Report, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    make_cluster,
+)
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report, quotient
 from raftkv import AsyncClient
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest
 from raftkv.rpc.connection import Connection, dial
@@ -26,6 +27,7 @@ REQUEST = WatchRequest(create_request=WatchCreateRequest(key=b"a")).SerializeToS
 WAYS = GATEWAY, OWN, SHARED = "gateway", "gRPC, a connection each", "gRPC, one connection"
 
 Read = Callable[[], Awaitable[object]]
+OPTIONS = [nodes(1), Option("--watches", 10_000, "number of watches", quick=20)]
 
 
 async def open_watches(way: str, address: str, count: int, stack: contextlib.ExitStack) -> list[Read]:
@@ -49,32 +51,22 @@ async def open_watches(way: str, address: str, count: int, stack: contextlib.Exi
     return reads
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--watches", type=int, default=10_000, help="number of watches")
-    parser.set_defaults(nodes=1)
-    options = parser.parse_args()
+async def run(options: Options, report: Report) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (options.watches + 1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    report = Report("gateway", options)
     grown = {}
     for way in WAYS:
         async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints, timeout=60) as client:
-            node = psutil.Process(cluster.process("n1").pid)
+            node = cluster.process("n1")
             await client.put("a", "before")
-            before = node.memory_info().rss
+            before = node.rss_bytes()
             with contextlib.ExitStack() as stack:
                 reads = await open_watches(way, cluster.endpoint("n1"), options.watches, stack)
                 await client.put("a", "to all")
                 for read in reads:
                     await read()
-                grown[way] = (node.memory_info().rss - before) / 1e6
-        report.line(f"{way}: {grown[way]:.1f} MB more")
+                grown[way] = (node.rss_bytes() - before) / 1e6
     report.add("megabytes", grown)
+    report.add("watches", len(reads))
     for way in (OWN, SHARED):
-        report.goal(f"no more memory than {way}: {grown[GATEWAY] / grown[way]:.2f} times", grown[GATEWAY] <= grown[way])
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))
+        ratio = quotient(grown[GATEWAY], grown[way])
+        report.goal(f"no more memory than {way}: {ratio:.2f} times", ratio <= 1)

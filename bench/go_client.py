@@ -6,31 +6,42 @@ client needs Debian's packages golang-go and golang-etcd-server-dev.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import os
-import statistics
 import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
-from common import Report, kinds, make_cluster, make_parser
+from bench.kit.clusters import (
+    side_by_side,
+)
+from bench.kit.load import (
+    CALLERS,
+    alternating,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, median_ratio
 
 GOAL = 0.8
 """raftkv must serve this share of etcd's calls."""
+OPTIONS = [
+    CALLERS,
+    Option("--rounds", 7, "rounds with each cluster", quick=1),
+    Option("--seconds", 1.0, "length of a round", quick=0.1),
+    Option("--deadlines", False, "give each call a deadline, so that headers differ"),
+]
 
 
 def build(directory: Path) -> Path:
     """Compile the client, and return its path."""
     program = directory / "go_client"
-    environment = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", **os.environ}
+    environment = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "CGO_ENABLED": "0", **os.environ}
     subprocess.run(["go", "build", "-o", program, Path(__file__).with_suffix(".go")], env=environment, check=True)
     return program
 
 
-def calls_per_s(program: Path, endpoint: str, work: str, options: argparse.Namespace) -> float:
+def calls_per_s(program: Path, endpoint: str, work: str, options: Options) -> float:
     """Run one round."""
     command = [str(program), f"-endpoint={endpoint}", f"-work={work}", f"-callers={options.callers}"]
     return float(
@@ -38,33 +49,17 @@ def calls_per_s(program: Path, endpoint: str, work: str, options: argparse.Names
     )
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=7, help="rounds with each cluster")
-    parser.add_argument("--seconds", type=float, default=1.0, help="length of a round")
-    parser.add_argument("--deadlines", action="store_true", help="give each call a deadline, so that headers differ")
-    options = parser.parse_args()
-    report = Report("go_client", options)
+async def run(options: Options, report: Report) -> None:
     async with contextlib.AsyncExitStack() as stack:
         program = build(Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        leaders = {}
-        for kind in kinds(options):
-            cluster = await stack.enter_async_context(make_cluster(kind, options))
-            leaders[kind] = cluster.endpoint(await cluster.wait_leader())
+        clusters = await stack.enter_async_context(side_by_side(options))
+        leaders = {kind: cluster.endpoint(await cluster.wait_leader()) for kind, cluster in clusters.items()}
         for work in ("puts", "reads"):
             rates: dict[str, list[int]] = {kind: [] for kind in leaders}
             for number in range(options.rounds):
-                for kind, endpoint in list(leaders.items())[:: -1 if number % 2 else 1]:
+                for kind, endpoint in alternating(leaders.items(), number):
                     rates[kind].append(round(await asyncio.to_thread(calls_per_s, program, endpoint, work, options)))
-            report.add(work, rates)
-            report.line(f"{work} a second: {rates}")
+            report.add(f"{work}_per_s", rates)
             if "etcd" in rates:
-                ratio = statistics.median(ours / theirs for ours, theirs in zip(*rates.values(), strict=True))
+                ratio = median_ratio(rates["raftkv"], rates["etcd"])
                 report.goal(f"at least {GOAL:g} of etcd's {work}: {ratio:.2f}", ratio >= GOAL)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

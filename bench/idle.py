@@ -3,47 +3,31 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import sys
 
-from common import Report, cpu_s, kinds, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    cpu_s,
+    rss_mb,
+    side_by_side,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
 from raftkv import AsyncClient
-from raftkv.local import AsyncLocalCluster
 
 SETTLE_S = 3.0
+OPTIONS = [Option("--seconds", 30.0, "how long to measure", quick=0.2)]
 
 
-async def cluster_cpu_s(cluster: AsyncLocalCluster) -> float:
-    """Return the processor time that all nodes have used so far."""
-    return sum(cpu_s(node.pid) for node in await cluster.status() if node.pid)
-
-
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--seconds", type=float, default=30.0, help="how long to measure")
-    options = parser.parse_args()
-    report = Report("idle", options)
-    async with contextlib.AsyncExitStack() as stack:
-        clusters = {kind: await stack.enter_async_context(make_cluster(kind, options)) for kind in kinds(options)}
+async def run(options: Options, report: Report) -> None:
+    async with side_by_side(options) as clusters:
         for cluster in clusters.values():
             async with AsyncClient(cluster.endpoints) as client:
                 await client.put("idle", "")
-        await asyncio.sleep(SETTLE_S)
-        before = {kind: await cluster_cpu_s(cluster) for kind, cluster in clusters.items()}
+        await asyncio.sleep(options.scaled(SETTLE_S))
+        before = {kind: cpu_s(cluster) for kind, cluster in clusters.items()}
         await asyncio.sleep(options.seconds)
-        shares = {
-            kind: (await cluster_cpu_s(cluster) - before[kind]) / options.seconds for kind, cluster in clusters.items()
-        }
-    report.add("share_of_a_core", shares)
-    for kind, share in shares.items():
-        report.line(f"{kind}: {share:.1%} of a core for all nodes")
+        shares = {kind: (cpu_s(cluster) - before[kind]) / options.seconds for kind, cluster in clusters.items()}
+        for kind, share in shares.items():
+            report.add(kind, {"share_of_a_core": round(share, 3), "rss_mb": rss_mb(clusters[kind])})
     if "etcd" in shares:
-        ratio = shares["raftkv"] / shares["etcd"]
+        ratio = quotient(shares["raftkv"], shares["etcd"])
         report.goal(f"at most etcd's processor time: {ratio:.2f}", ratio <= 1)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -8,12 +8,10 @@ kube-apiserver serves lists from its cache only if it trusts the store's progres
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import itertools
 import os
 import statistics
-import sys
 import tempfile
 import threading
 import time
@@ -22,9 +20,13 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from common import Report, cpu_s, kinds, make_parser, summary
-
-sys.path.append(str(Path(__file__).parents[1]))
+from bench.kit.clusters import (
+    cpu_s,
+    kinds,
+    rss_mb,
+)
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report, summary
 from tests.compat.kubernetes import (
     CONFIG_MAPS,
     FAILURES,
@@ -34,10 +36,19 @@ from tests.compat.kubernetes import (
     Refused,
     running_apiserver,
 )
-from tests.support.clusters import Cluster, running_cluster, until
+from tests.support.clusters import Cluster, running_cluster
+from tests.support.waiting import until
 
 DATA = {"text": "x" * 1000}
 CONFLICT = 409
+OPTIONS = [
+    nodes(3),
+    Option("--objects", 50_000, "number of ConfigMaps", quick=20),
+    Option("--callers", 16, "number of concurrent creates", quick=2),
+    Option("--page-size", 500, "objects in each page of a list, as kubectl asks"),
+    Option("--rounds", 3, "number of lists of each sort", quick=1),
+    Option("--kills", 5, "number of leader kills", quick=0),
+]
 
 
 class Creator:
@@ -75,19 +86,14 @@ class Creator:
         return durations_ms
 
 
-def store_cpu_s(store: Cluster) -> float:
-    """The CPU time of all nodes so far."""
-    return sum(cpu_s(store.local.process(name).pid or 0) for name in store.local.names)
-
-
 def measure_creates(store: Cluster, creator: Creator, count: int) -> dict[str, Any]:
-    began, cpu_before = time.monotonic(), store_cpu_s(store)
+    began, cpu_before = time.monotonic(), cpu_s(store.local)
     durations_ms = creator.create(range(count))
     return {
         "per_s": round(count / (time.monotonic() - began)),
         "ms": summary(durations_ms),
-        "store_cpu_s": round(store_cpu_s(store) - cpu_before, 1),
-        "largest_node_mb": max(store.local.process(name).rss_bytes() or 0 for name in store.local.names) // 10**6,
+        "store_cpu_s": round(cpu_s(store.local) - cpu_before, 1),
+        "largest_node_mb": int(max(rss_mb(store.local))),
     }
 
 
@@ -95,8 +101,8 @@ def list_names(api: Api, page_size: int) -> set[str]:
     return {item["metadata"]["name"] for page in api.pages(CONFIG_MAPS, page_size) for item in page["items"]}
 
 
-def measure_lists(store: Cluster, api: Api, options: argparse.Namespace) -> dict[str, Any]:
-    durations_s, cpu_before = [], store_cpu_s(store)
+def measure_lists(store: Cluster, api: Api, options: Options) -> dict[str, Any]:
+    durations_s, cpu_before = [], cpu_s(store.local)
     for _ in range(options.rounds):
         began = time.monotonic()
         listed = len(list_names(api, options.page_size))
@@ -104,7 +110,7 @@ def measure_lists(store: Cluster, api: Api, options: argparse.Namespace) -> dict
     return {
         "objects": listed,
         "median_s": round(statistics.median(durations_s), 2),
-        "store_cpu_s_each": round((store_cpu_s(store) - cpu_before) / options.rounds, 2),
+        "store_cpu_s_each": round((cpu_s(store.local) - cpu_before) / options.rounds, 2),
     }
 
 
@@ -113,7 +119,7 @@ def kill_leader(store: Cluster, creator: Creator) -> float:
 
     def wait_for_creates() -> None:
         goal = len(creator.created) + 300
-        until(lambda: len(creator.created) >= goal, PATIENCE_S)
+        until(lambda: len(creator.created) >= goal, timeout_s=PATIENCE_S)
 
     is_over = threading.Event()
     with ThreadPoolExecutor(1) as pool:
@@ -129,7 +135,7 @@ def kill_leader(store: Cluster, creator: Creator) -> float:
     return round(max(creating.result()))
 
 
-def measure(kind: str, folder: Path, options: argparse.Namespace, report: Report) -> None:
+def measure(kind: str, folder: Path, options: Options, report: Report) -> None:
     results: dict[str, Any] = {}
 
     def note(name: str, figures: object) -> None:
@@ -152,22 +158,7 @@ def measure(kind: str, folder: Path, options: argparse.Namespace, report: Report
     report.add(kind, results)
 
 
-def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.set_defaults(nodes=3)
-    parser.add_argument("--objects", type=int, default=50_000, help="number of ConfigMaps")
-    parser.add_argument("--callers", type=int, default=16, help="number of concurrent creates")
-    parser.add_argument("--page-size", type=int, default=500, help="objects in each page of a list, as kubectl asks")
-    parser.add_argument("--rounds", type=int, default=3, help="number of lists of each sort")
-    parser.add_argument("--kills", type=int, default=5, help="number of leader kills")
-    options = parser.parse_args()
-    report = Report("kubernetes", options)
+def run(options: Options, report: Report) -> None:
     for kind in kinds(options):
         with tempfile.TemporaryDirectory(prefix="kubernetes-") as folder:
             measure(kind, Path(folder), options, report)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

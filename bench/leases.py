@@ -9,18 +9,26 @@ Each lease has a key, which shows when the lease has ended: no lease may end too
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import sys
 import time
 from typing import Any
 
 import grpc
 import grpc.aio
-from common import Report, cpu_s, kinds, make_cluster, make_parser, summary
 
-from raftkv import AsyncClient
+from bench.kit.clusters import (
+    cpu_s,
+    kinds,
+    make_cluster,
+    rss_mb,
+)
+from bench.kit.load import (
+    share_out,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, summary
+from raftkv import AsyncClient, LeaseNotFound
 from raftkv._pb import lease_pb2
 from raftkv.local import AsyncLocalCluster
 
@@ -28,33 +36,35 @@ KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"
 CORE_SHARE_GOAL = 0.5
 """The leader may use this share of a core for the keepalives of 100,000 leases with a TTL of 10 minutes."""
 PUT_GOAL_MS = 1_000.0
+OPTIONS = [
+    Option("--leases", 100_000, "number of leases", quick=50),
+    Option("--ttl-s", 600.0, "TTL of the leases that are kept alive", quick=60.0),
+    Option("--end-ttl-s", 120.0, "TTL of the leases that expire", quick=2.0),
+    Option("--seconds", 20.0, "how long the leases are kept alive", quick=0.5),
+]
 
 
 class Leases:
     """The leases of one run. Lease 1 has index 0 in `renewed`, and so on."""
 
-    def __init__(self, cluster: AsyncLocalCluster, options: argparse.Namespace) -> None:
-        self.cluster = cluster
-        self.options = options
-        self.count: int = options.leases
+    def __init__(self, cluster: AsyncLocalCluster, count: int, ttl_s: float) -> None:
+        self.cluster, self.count, self.ttl_s = cluster, count, ttl_s
         self.renewed = [0.0] * self.count  # when the grant or the last successful renewal was sent
         self.responses = 0
         self.not_found = 0  # number of renewals of leases that had already ended
 
     async def grant(self) -> float:
         """Grant all leases and attach a key to each. Returns the number of leases granted per second."""
-        numbers = iter(range(self.count))
         began = time.monotonic()
 
-        async def caller(client: AsyncClient) -> None:
-            for number in numbers:
-                self.renewed[number] = time.monotonic()
-                await client.grant_lease(self.options.ttl_s, id=number + 1)
+        async def grant_one(number: int) -> None:
+            self.renewed[number] = time.monotonic()
+            await client.grant_lease(self.ttl_s, id=number + 1)
+            with contextlib.suppress(LeaseNotFound):  # after a stall; the missing key shows if it has ended too early
                 await client.put(b"leases/%08d" % number, b"", lease=number + 1)
 
-        async with AsyncClient(self.cluster.endpoints, timeout=60.0) as client, asyncio.TaskGroup() as tasks:
-            for _ in range(100):
-                tasks.create_task(caller(client))
+        async with AsyncClient(self.cluster.endpoints, timeout=60.0) as client:
+            await share_out(grant_one, range(self.count), 100)
         return self.count / (time.monotonic() - began)
 
     async def keep_alive(self, seconds: float, interval_s: float) -> None:
@@ -99,47 +109,39 @@ class Leases:
         await asyncio.wait_for(reading, 30)
 
 
-async def measure_keepalive(
-    cluster: AsyncLocalCluster, options: argparse.Namespace, report: Report, kind: str
-) -> dict[str, Any]:
+async def measure_keepalive(cluster: AsyncLocalCluster, options: Options) -> dict[str, Any]:
     """Measure the CPU of the nodes, first without renewals and then with them."""
-    leases = Leases(cluster, options)
+    leases = Leases(cluster, options.leases, options.ttl_s)
     rate = await leases.grant()
-    report.line(f"{kind}: {leases.count} leases of {options.ttl_s:g} s granted, {rate:.0f} per second")
     leader = await cluster.wait_leader()
-    pids = {row.name: row.pid for row in await cluster.status() if row.pid}
 
     async def core_shares(seconds: float, keep_alive: bool) -> dict[str, float]:
-        before = {name: cpu_s(pid) for name, pid in pids.items()}
+        before = {name: cpu_s(cluster, name) for name in cluster.names}
         began = time.monotonic()
         await (leases.keep_alive(seconds, options.ttl_s / 3) if keep_alive else asyncio.sleep(seconds))
         passed = time.monotonic() - began
-        shares = {name: (cpu_s(pid) - before[name]) / passed for name, pid in pids.items()}
+        shares = {name: (cpu_s(cluster, name) - before[name]) / passed for name in cluster.names}
         others = [share for name, share in shares.items() if name != leader]
         return {"leader": round(shares[leader], 3), "others": round(sum(others) / max(1, len(others)), 3)}
 
     idle = await core_shares(options.seconds / 2, keep_alive=False)
     kept = await core_shares(options.seconds, keep_alive=True)
-    figures = {
+    return {
         "granted_per_s": round(rate),
         "keepalives_per_s": round(leases.responses / options.seconds),
         "core_share_idle": idle,
         "core_share_kept": kept,
         "us_per_keepalive_on_leader": round(
-            (kept["leader"] - idle["leader"]) * options.seconds * 1e6 / leases.responses
+            (kept["leader"] - idle["leader"]) * options.seconds * 1e6 / max(1, leases.responses)
         ),
-        "rss_mb": [round((row.rss_bytes or 0) / 1e6) for row in await cluster.status()],
+        "rss_mb": rss_mb(cluster),
         "lost": leases.not_found,
     }
-    report.line(f"{kind}: {figures}")
-    return figures
 
 
-async def measure_expiry(
-    cluster: AsyncLocalCluster, options: argparse.Namespace, report: Report, kind: str
-) -> dict[str, Any]:
+async def measure_expiry(cluster: AsyncLocalCluster, options: Options) -> dict[str, Any]:
     """Measure puts while all leases expire."""
-    leases = Leases(cluster, argparse.Namespace(leases=options.leases, ttl_s=options.end_ttl_s))
+    leases = Leases(cluster, options.leases, options.end_ttl_s)
     left: list[tuple[float, int]] = []  # seconds since the last lease was due, and how many keys were left
     before_ms: list[float] = []  # duration of each put before leases expired
     during_ms: list[float] = []  # and while they expired
@@ -151,7 +153,7 @@ async def measure_expiry(
             durations_ms.append((time.monotonic() - began) * 1000)
             await asyncio.sleep(0.01)
 
-        for _ in range(200):
+        for _ in range(options.scaled(200)):
             await put(before_ms)
         await leases.grant()
         ended_early = 0
@@ -171,40 +173,25 @@ async def measure_expiry(
                     all_ended = time.monotonic()
                     break
             await put(during_ms if left and left[-1][1] < leases.count else before_ms)
-    figures = {
+    return {
         "ended_s_after_the_last_was_due": round(all_ended - last_due, 1) if all_ended else None,
         "put_ms_before": summary(before_ms),
         "put_ms_during": summary(during_ms),
-        "left": left[:: max(1, len(left) // 20)],
+        "left": left[:: max(1, len(left) // 8)],
         "lost": ended_early + (0 if all_ended else left[-1][1]),
     }
-    report.line(f"{kind}: {figures}")
-    return figures
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--leases", type=int, default=100_000, help="number of leases")
-    parser.add_argument("--ttl-s", type=float, default=600.0, help="TTL of the leases that are kept alive")
-    parser.add_argument("--end-ttl-s", type=float, default=120.0, help="TTL of the leases that expire")
-    parser.add_argument("--seconds", type=float, default=20.0, help="how long the leases are kept alive")
-    options = parser.parse_args()
-    report = Report("leases", options)
+async def run(options: Options, report: Report) -> None:
     results: dict[str, dict[str, Any]] = {}
     for kind in kinds(options):
         results[kind] = {}
         for name, measure in (("alive", measure_keepalive), ("ending", measure_expiry)):
             async with make_cluster(kind, options) as cluster:
-                results[kind][name] = await measure(cluster, options, report, kind)
+                results[kind][name] = await measure(cluster, options)
         report.add(kind, results[kind])
     ours = results["raftkv"]
     share = ours["alive"]["core_share_kept"]["leader"]
     report.goal(f"at most {CORE_SHARE_GOAL:g} of a core on the leader: {share}", share <= CORE_SHARE_GOAL)
     longest = ours["ending"]["put_ms_during"]["max"]
     report.goal(f"no put takes longer than {PUT_GOAL_MS:g} ms while all leases end: {longest}", longest <= PUT_GOAL_MS)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

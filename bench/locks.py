@@ -10,20 +10,28 @@ the time of a hand-over is measured: from the release until the next holder has 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import importlib
 import importlib.util
 import json
 import statistics
-import sys
 import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from common import Report, cpu_s, kinds, make_cluster, make_parser, summary
-
+from bench.kit.clusters import (
+    aetcd_client,
+    cpu_s,
+    side_by_side,
+)
+from bench.kit.load import (
+    alternating,
+    child_command,
+    turns_until,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, median_ratio, summary
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
@@ -35,6 +43,12 @@ RATIO_GOAL = 1.0
 RATIO_AIM = 3.0
 """raftkv should give this many times as many."""
 PARTS = ("alone", "contended")
+OPTIONS = [
+    Option("--holders", 16, "number of holders that contend for one lock", quick=2),
+    Option("--rounds", 9, "rounds of each client and part", quick=1),
+    Option("--seconds", 2.0, "length of a round", quick=0.1),
+    Option("--hold-ms", 0.0, "how long each holder keeps the lock"),
+]
 
 
 # --- the clients; the first endpoint is the leader's ------------------------------------------------------------------
@@ -50,8 +64,7 @@ async def by_sdk(endpoints: list[str]) -> AsyncIterator[Lock]:
 @contextlib.asynccontextmanager
 async def by_aetcd(endpoints: list[str]) -> AsyncIterator[Lock]:
     """aetcd, connected to the leader, where it is fastest."""
-    host, port = endpoints[0].rsplit(":", 1)
-    async with importlib.import_module("aetcd").Client(host, int(port)) as client:
+    async with aetcd_client(endpoints[0]) as client:
 
         @contextlib.asynccontextmanager
         async def lock(name: str) -> AsyncIterator[object]:
@@ -86,7 +99,7 @@ async def alone(way: str, endpoints: list[str], seconds: float) -> dict[str, Any
             async with lock(f"warm/{way}/{number}"):
                 pass
         cpu, began = time.process_time(), time.monotonic()
-        while (lock_began := time.monotonic()) < began + seconds:
+        for lock_began in turns_until(began + seconds):
             async with lock(f"alone/{way}/{lock_began}"):
                 pass
             times.append((time.monotonic() - lock_began) * 1000)
@@ -107,7 +120,7 @@ async def contended(way: str, endpoints: list[str], seconds: float, holders: int
 
         async def holder(lock: Lock) -> None:
             nonlocal inside, released, fence, overlaps
-            while time.monotonic() < until:
+            for _ in turns_until(until):
                 async with lock(name) as held:
                     if released:
                         times.append((time.monotonic() - released) * 1000)
@@ -129,17 +142,19 @@ async def contended(way: str, endpoints: list[str], seconds: float, holders: int
     return {"times": times, "passed": passed, "cpu": cpu, "overlaps": overlaps}
 
 
+async def print_round(part: str, way: str, endpoints: list[str], seconds: float, holders: int, hold_s: float) -> None:
+    running = alone(way, endpoints, seconds) if part == "alone" else contended(way, endpoints, seconds, holders, hold_s)
+    print(json.dumps(await running))
+
+
 # --- all rounds -------------------------------------------------------------------------------------------------------
 
 
 class Contestant:
     """One client on one kind of cluster, and its results. The dicts are by part."""
 
-    def __init__(self, name: str, way: str, cluster: AsyncLocalCluster, options: argparse.Namespace) -> None:
-        self.name = name
-        self.way = way
-        self.cluster = cluster
-        self.options = options
+    def __init__(self, name: str, way: str, cluster: AsyncLocalCluster, options: Options) -> None:
+        self.name, self.way, self.cluster, self.options = name, way, cluster, options
         self.rates: dict[str, list[float]] = {}
         self.times_ms: dict[str, list[float]] = {}
         self.cpu_us: dict[str, dict[str, list[float]]] = {}  # for each lock: of the client and of all nodes
@@ -149,14 +164,9 @@ class Contestant:
         """Run one round of a part. Returns the number of locks per second."""
         leader = await self.cluster.wait_leader()
         names = [leader, *(name for name in self.cluster.names if name != leader)]
-        pids = [row.pid for row in await self.cluster.status() if row.pid]
-        options = self.options
-        before = sum(map(cpu_s, pids))
-        command = (
-            *(sys.executable, __file__, "--round", part, "--way", self.way),
-            *("--endpoints", ",".join(map(self.cluster.endpoint, names)), "--seconds", str(options.seconds)),
-            *("--holders", str(options.holders), "--hold-ms", str(options.hold_ms)),
-        )
+        endpoints, options, before = [*map(self.cluster.endpoint, names)], self.options, cpu_s(self.cluster)
+        settings = options.seconds, options.holders, options.hold_ms / 1000
+        command = child_command(print_round, part, self.way, endpoints, *settings)
         child = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
         output, _ = await child.communicate()
         if child.returncode:
@@ -168,7 +178,7 @@ class Contestant:
         self.times_ms.setdefault(part, []).extend(times)
         costs = self.cpu_us.setdefault(part, {})
         costs.setdefault("client", []).append(result["cpu"] * 1e6 / len(times))
-        costs.setdefault("nodes", []).append((sum(map(cpu_s, pids)) - before) * 1e6 / len(times))
+        costs.setdefault("nodes", []).append((cpu_s(self.cluster) - before) * 1e6 / len(times))
         self.overlaps += result["overlaps"]
         return rate
 
@@ -185,70 +195,32 @@ class Contestant:
         return figures
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--holders", type=int, default=16, help="number of holders that contend for one lock")
-    parser.add_argument("--rounds", type=int, default=9, help="rounds of each client and part")
-    parser.add_argument("--seconds", type=float, default=2.0, help="length of a round")
-    parser.add_argument("--hold-ms", type=float, default=0.0, help="how long each holder keeps the lock")
-    # The following options are for the process of a single round.
-    parser.add_argument("--round", choices=PARTS, help=argparse.SUPPRESS)
-    parser.add_argument("--way", choices=list(CLIENTS), help=argparse.SUPPRESS)
-    parser.add_argument("--endpoints", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.round:
-        endpoints = options.endpoints.split(",")
-        if options.round == "alone":
-            result = await alone(options.way, endpoints, options.seconds)
-        else:
-            result = await contended(options.way, endpoints, options.seconds, options.holders, options.hold_ms / 1000)
-        print(json.dumps(result))
-        return 0
-    return await measure(options)
-
-
-async def measure(options: argparse.Namespace) -> int:
-    """Run all rounds; returns the exit code."""
-    report = Report("locks", options)
-    async with contextlib.AsyncExitStack() as stack:
+async def run(options: Options, report: Report) -> None:
+    async with side_by_side(options) as clusters:
         contestants: list[Contestant] = []
-        for kind in kinds(options):
-            cluster = await stack.enter_async_context(make_cluster(kind, options))
+        for kind, cluster in clusters.items():
             ways = ["sdk"] if kind == "raftkv" else ["aetcd", "etcd3aio", "sdk"]
             installed = [way for way in ways if way == "sdk" or importlib.util.find_spec(way) is not None]
             contestants += [Contestant(f"{kind} by {way}", way, cluster, options) for way in installed]
         for number in range(options.rounds):
             for part in PARTS:
-                for contestant in contestants if number % 2 == 0 else reversed(contestants):
+                for contestant in alternating(contestants, number):
                     rate = await contestant.round(part)
                     report.line(f"round {number + 1} {contestant.name:>16} {part:>9}: {rate:7.1f}/s")
         results = {contestant.name: contestant.figures() for contestant in contestants}
     for name, figures in results.items():
         report.add(name, figures)
-        for part in PARTS:
-            report.line(f"{name} {part}: {figures[part]}")
     for part in PARTS:
         compare(report, results, part)
-    return report.finish()
 
 
 def compare(report: Report, results: dict[str, dict[str, Any]], part: str) -> None:
-    """Compare raftkv with the fastest client that users of etcd have.
-
-    Each round is compared with the round of the other client that ran next to it. The median of these ratios ignores
-    single rounds that were disturbed.
-    """
+    """Compare raftkv with the fastest client that users of etcd have."""
     theirs = {name: results[name][part]["per_s"] for name in results if name not in ("raftkv by sdk", "etcd by sdk")}
     if theirs:
         best = max(theirs, key=lambda name: theirs[name])
-        our_rates, their_rates = results["raftkv by sdk"][part]["rounds"], results[best][part]["rounds"]
-        ratio = statistics.median(ours / theirs for ours, theirs in zip(our_rates, their_rates, strict=True))
+        ratio = median_ratio(results["raftkv by sdk"][part]["rounds"], results[best][part]["rounds"])
         report.add(f"{part}_ratio", round(ratio, 2))
         report.goal(
             f"{part}: at least as many per second as {best}, aim {RATIO_AIM:g} times: {ratio:.2f}", ratio >= RATIO_GOAL
         )
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

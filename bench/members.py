@@ -12,53 +12,55 @@ time in which no writer got an acknowledgement. At the end, every acknowledged w
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import dataclasses
-import random
 import shutil
 import statistics
-import sys
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from common import Report, make_parser, summary
-
-from raftkv import AsyncClient, Member, Put
+from bench.kit.clusters import (
+    NEW_NODE,
+    make_cluster,
+    new_node,
+    votes,
+    wait_member,
+)
+from bench.kit.load import (
+    fill,
+    steady_load,
+    steady_options,
+)
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report, median_ratio, summary
+from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.load import Load
-from raftkv.local.ports import reserve_free
-from raftkv.local.process import NodeProcess
-from raftkv.local.supervisor import NODE_COMMAND
 
 RATIO_GOAL = 2.0
 """While a member is replaced, the 99th percentile of latency may be this many times that of undisturbed time."""
 GAP_GOAL_MS = 100
-POLL_S = 0.1  # how often the list of members is read
-TXN_OPERATIONS_MAX = 128  # a node allows no more in a transaction
-NEW_NODE = "n6"
 CALM_REPLACE, CALM_GROW = "calm before replace", "calm before grow"
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Window:
-    """The latencies of puts, and the longest gap, in some period of time."""
-
-    seconds: float
-    p50_ms: float
-    p99_ms: float
-    max_ms: float
-    gap_ms: float
+OPTIONS = [
+    nodes(quick=3),
+    *steady_options(pause_ms=20.0),
+    Option("--keys", 1_000_000, "number of keys before the first change", quick=200),
+    Option("--value-bytes", 100, "length of a value"),
+    Option("--times", 3, "how often each change is made", quick=1),
+    Option("--calm-s", 10.0, "how long the undisturbed latency is measured", quick=0.1),
+    Option("--settle-s", 3.0, "pause before this measurement", quick=0.0),
+    Option("--limit-s", 300.0, "longest time that a change may take"),
+    Option("--logs", None, "save the nodes' logs and the time of each put in DIR", type=Path, metavar="DIR"),
+]
 
 
 class LoadWindows:
     """Measures what the writers notice during each change."""
 
     def __init__(self, load: Load, report: Report) -> None:
-        self.windows: dict[str, list[Window]] = {}  # by the change that was made in them
+        self.windows: dict[str, list[dict[str, float]]] = {}  # by the change that was made in them
         self._load = load
         self._report = report
 
@@ -70,47 +72,13 @@ class LoadWindows:
         until = time.monotonic()
         # A put belongs to the window in which it was sent: if the change stalls it, it may return only afterwards.
         latency_ms = summary([(done - sent) * 1000 for sent, done in self._load.writes if since <= sent < until])
-        gap = self._load.longest_gap(since, until).length_ms
-        window = Window(round(until - since, 2), latency_ms["p50"], latency_ms["p99"], latency_ms["max"], round(gap, 1))
+        gap_ms = round(self._load.longest_gap(since, until).length_ms, 1)
+        window = {"seconds": round(until - since, 2), **latency_ms, "gap_ms": gap_ms}
         self.windows.setdefault(change, []).append(window)
-        self._report.line(
-            f"{change:>19}: {window.seconds:6.1f} s, {latency_ms['count']:6d} puts, p50 {window.p50_ms:6.1f}, "
-            f"p99 {window.p99_ms:6.1f}, longest {window.max_ms:6.1f}, gap {window.gap_ms:6.1f} ms"
-        )
+        self._report.line(f"{change}: {window}")
 
 
-async def fill(client: AsyncClient, options: argparse.Namespace) -> None:
-    """Put `options.keys` keys, with large and concurrent transactions."""
-    starts = iter(range(0, options.keys, TXN_OPERATIONS_MAX))
-    values = random.Random(1)
-
-    async def work() -> None:
-        for start in starts:
-            numbers = range(start, min(start + TXN_OPERATIONS_MAX, options.keys))
-            puts = [Put(b"members/%010d" % number, values.randbytes(options.value_bytes)) for number in numbers]
-            await client.txn().then(*puts).commit(timeout=60)
-
-    async with asyncio.TaskGroup() as group:
-        for _ in range(8):
-            group.create_task(work())
-
-
-async def wait_member(client: AsyncClient, name: str, condition: Callable[[Member], object], limit_s: float) -> None:
-    """Wait until the cluster lists a member with this name for which `condition` is true."""
-    members = client.cluster.members
-    async with asyncio.timeout(limit_s):
-        while not any(each.name == name and condition(each) for each in await members()):  # noqa: ASYNC110 - no event
-            await asyncio.sleep(POLL_S)
-
-
-def votes(member: Member) -> bool:
-    """Whether the member's votes count."""
-    return not (member.is_learner or member.joining or member.standing)
-
-
-async def replace(
-    cluster: AsyncLocalCluster, client: AsyncClient, windows: LoadWindows, options: argparse.Namespace
-) -> None:
+async def replace(cluster: AsyncLocalCluster, client: AsyncClient, windows: LoadWindows, options: Options) -> None:
     """Delete the data directory of a follower, restart it, and have the cluster accept its new disk."""
     name = (await cluster.resolve("followers"))[0]
     await cluster.kill(name)
@@ -122,32 +90,7 @@ async def replace(
         await wait_member(client, name, votes, options.limit_s)
 
 
-@contextlib.asynccontextmanager
-async def new_node(cluster: AsyncLocalCluster) -> AsyncIterator[NodeProcess]:
-    """A node that joins the cluster once the caller starts it."""
-    reserved = reserve_free(2)
-    client_port, peer_port = reserved.ports
-    directory = cluster.directory / NEW_NODE
-    flags = {
-        "name": NEW_NODE,
-        "data-dir": str(directory / "data"),
-        "listen-client": f"127.0.0.1:{client_port}",
-        "listen-peer": f"127.0.0.1:{peer_port}",
-        "join": cluster.endpoints[0],
-    }
-    command = [*NODE_COMMAND, *(f"--{flag}={value}" for flag, value in flags.items())]
-    process = NodeProcess(NEW_NODE, command, directory / "node.log")
-    try:
-        yield process
-    finally:
-        await process.end()
-        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-        reserved.release()
-
-
-async def grow(
-    cluster: AsyncLocalCluster, client: AsyncClient, windows: LoadWindows, options: argparse.Namespace
-) -> None:
+async def grow(cluster: AsyncLocalCluster, client: AsyncClient, windows: LoadWindows, options: Options) -> None:
     """Add a sixth node, wait until it is a voter, and remove it."""
     async with new_node(cluster) as process:
         with windows.during("add"):
@@ -155,10 +98,10 @@ async def grow(
             await wait_member(client, NEW_NODE, lambda member: True, options.limit_s)
         with windows.during("promote"):
             await wait_member(client, NEW_NODE, votes, options.limit_s)
-            await asyncio.sleep(1.0)  # the node votes now, and this may disturb the writers, too
+            await asyncio.sleep(options.scaled(1.0))  # the node votes now, and this may disturb the writers, too
         with windows.during("remove"):
             await client.cluster.remove(NEW_NODE)
-            await asyncio.sleep(2.0)
+            await asyncio.sleep(options.scaled(2.0))
 
 
 def save_logs(cluster: AsyncLocalCluster, load: Load, directory: Path) -> None:
@@ -171,92 +114,36 @@ def save_logs(cluster: AsyncLocalCluster, load: Load, directory: Path) -> None:
     (directory / "puts.txt").write_text("".join(lines))
 
 
-async def measure(options: argparse.Namespace, report: Report) -> dict[str, Any]:
-    """Fill a cluster and make all changes to it."""
-    async with (
-        AsyncLocalCluster(options.nodes, arguments=options.node_argument) as cluster,
-        contextlib.AsyncExitStack() as stack,
-    ):
-        clients = [await stack.enter_async_context(AsyncClient(cluster.endpoints)) for _ in range(options.clients)]
+def compare(found: list[dict[str, float]], calm: list[dict[str, float]]) -> dict[str, float]:
+    """The medians over the windows of one change, its p99 relative to the calm before, and the longest gap."""
+    medians = {key: round(statistics.median(each[key] for each in found), 2) for key in ("seconds", "p50", "p99")}
+    ratio = median_ratio([each["p99"] for each in found], [each["p99"] for each in calm])
+    return {**medians, "ratio": round(ratio, 2), "gap_ms": max(each["gap_ms"] for each in found)}
+
+
+async def run(options: Options, report: Report) -> None:
+    found: dict[str, Any] = {}
+    async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints) as client:
         began = time.monotonic()
-        await fill(clients[0], options)
-        fill_s = round(time.monotonic() - began, 1)
-        report.line(f"{options.keys} keys of {options.value_bytes} bytes put in {fill_s} s")
-        load = Load(*clients, writers=options.writers, readers=0, pause_s=options.pause_ms / 1000, prefix="bench/")
-        windows = LoadWindows(load, report)
-        try:
-            async with load:
-                await load.wait_writes(200, timeout_s=20)
+        await fill(client, options)
+        report.add("fill_s", round(time.monotonic() - began, 1))
+        async with steady_load(cluster, options, found) as load:
+            windows = LoadWindows(load, report)
+            try:
                 for change, calm in ((replace, CALM_REPLACE), (grow, CALM_GROW)):
                     for _ in range(options.times):
                         await asyncio.sleep(options.settle_s)
                         with windows.during(calm):
                             await asyncio.sleep(options.calm_s)
-                        await change(cluster, clients[0], windows, options)
-        finally:
-            if options.logs:
-                save_logs(cluster, load, options.logs)
-        verdict = await load.verify(clients[0])
-    return {
-        "fill_s": fill_s,
-        "windows": {change: [dataclasses.asdict(each) for each in found] for change, found in windows.windows.items()},
-        "writes": len(load.writes),
-        "errors": dict(load.errors),
-        "error_texts": load.error_texts[:5],
-        "acknowledged": verdict.acknowledged,
-        "found": verdict.found,
-        "lost": len(verdict.lost),
-        "lost_lines": verdict.lost[:20],
-    }
-
-
-def print_table(windows: dict[str, list[dict[str, float]]], report: Report) -> dict[str, dict[str, float]]:
-    """Print one line for each change; returns the figures in these lines."""
-    report.line(f"{'':>8}  {'seconds':>8} {'p50 ms':>8} {'p99 ms':>8} {'p99 : calm':>11} {'longest gap ms':>15}")
-    rows = {}
-    for what, calm in (
-        (CALM_REPLACE, CALM_REPLACE),
-        ("replace", CALM_REPLACE),
-        (CALM_GROW, CALM_GROW),
-        ("add", CALM_GROW),
-        ("promote", CALM_GROW),
-        ("remove", CALM_GROW),
-    ):
-        found = windows[what]
-        ratios = [one["p99_ms"] / other["p99_ms"] for one, other in zip(found, windows[calm], strict=True)]
-        medians = {key: statistics.median(each[key] for each in found) for key in ("seconds", "p50_ms", "p99_ms")}
-        rows[what] = {
-            **medians,
-            "ratio": round(statistics.median(ratios), 2),
-            "gap_ms": max(w["gap_ms"] for w in found),
-        }
-        report.line(
-            f"{what.split()[0]:>8}  {rows[what]['seconds']:8.1f} {rows[what]['p50_ms']:8.1f} "
-            f"{rows[what]['p99_ms']:8.1f} {rows[what]['ratio']:11.2f} {rows[what]['gap_ms']:15.1f}"
-        )
-    return rows
-
-
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys before the first change")
-    parser.add_argument("--value-bytes", type=int, default=100, help="length of a value")
-    parser.add_argument("--times", type=int, default=3, help="how often each change is made")
-    parser.add_argument("--writers", type=int, default=10, help="number of concurrent writers")
-    parser.add_argument("--clients", type=int, default=5, help="number of clients that the writers share")
-    parser.add_argument("--pause-ms", type=float, default=20.0, help="pause between two writes of a writer")
-    parser.add_argument("--calm-s", type=float, default=10.0, help="how long the undisturbed latency is measured")
-    parser.add_argument("--settle-s", type=float, default=3.0, help="pause before this measurement")
-    parser.add_argument("--limit-s", type=float, default=300.0, help="longest time that a change may take")
-    parser.add_argument("--logs", type=Path, metavar="DIR", help="save the nodes' logs and the time of each put in DIR")
-    options = parser.parse_args()
-    report = Report("member changes", options)
-    found = await measure(options, report)
+                        await change(cluster, client, windows, options)
+            finally:
+                if options.logs:
+                    save_logs(cluster, load, options.logs)
     report.add("raftkv", found)
-    rows = print_table(found["windows"], report)
-    report.add("rows", rows)
-    report.line(f"{found['writes']} writes, errors of callers: {found['errors'] or 'none'}, lost {found['lost']}")
+    report.content["windows"], rows = windows.windows, {}
+    for what, each in windows.windows.items():
+        rows[what] = compare(each, windows.windows[CALM_REPLACE if what.endswith("replace") else CALM_GROW])
+        report.add(what, rows[what])
     ratio = rows["replace"]["ratio"]
     report.goal(
         f"p99 within {RATIO_GOAL:g} times the undisturbed one while a member is replaced: {ratio}", ratio <= RATIO_GOAL
@@ -266,8 +153,3 @@ async def main() -> int:
         report.goal(f"{what}: no gap above {GAP_GOAL_MS} ms: {gap}", gap <= GAP_GOAL_MS)
     report.goal("no error for a caller", not found["errors"])
     report.goal("no acknowledged write lost", found["lost"] == 0)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -2,30 +2,43 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
-import sys
 import time
+from typing import Any
 
-from common import Report, kinds, make_cluster, make_parser
-
+from bench.kit.clusters import (
+    kinds,
+    make_cluster,
+    rss_mb,
+)
+from bench.kit.load import (
+    CALLERS,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report
 from raftkv import AsyncClient, RaftkvError
 
+OPTIONS = [
+    Option("--puts", 100_000, "number of keys", quick=200),
+    Option("--value-bytes", 256, "length of a value"),
+    CALLERS,
+    Option("--limit-s", 240.0, "stop after this time, on each cluster"),
+]
 
-async def measure(kind: str, options: argparse.Namespace, report: Report) -> dict[str, object]:
+
+async def measure(kind: str, options: Options, report: Report) -> dict[str, Any]:
     """Put all keys, and measure the memory of the nodes several times on the way."""
     acknowledged: dict[bytes, int] = {}  # the revision of each key
     errors = 0
-    samples: list[dict[str, object]] = []
+    samples: list[dict[str, Any]] = []
     async with make_cluster(kind, options) as cluster, contextlib.AsyncExitStack() as stack:
         clients = [await stack.enter_async_context(AsyncClient(cluster.endpoints)) for _ in range(options.nodes)]
         numbers = iter(range(options.puts))
 
-        async def sample() -> None:
-            rss = [round((row.rss_bytes or 0) / 1e6, 1) for row in await cluster.status()]
-            samples.append({"puts": len(acknowledged), "rss_mb": rss})
-            report.line(f"{kind}: {len(acknowledged):7d} puts, {rss} MB")
+        def sample() -> None:
+            samples.append({"puts": len(acknowledged), "rss_mb": rss_mb(cluster)})
+            report.line(f"{kind}: {samples[-1]}")
 
         async def caller(client: AsyncClient) -> None:
             nonlocal errors
@@ -38,7 +51,7 @@ async def measure(kind: str, options: argparse.Namespace, report: Report) -> dic
                 except RaftkvError:
                     errors += 1
 
-        await sample()
+        sample()
         before = time.monotonic()
         until = before + options.limit_s
         callers = [asyncio.create_task(caller(clients[n % len(clients)])) for n in range(options.callers)]
@@ -47,18 +60,16 @@ async def measure(kind: str, options: argparse.Namespace, report: Report) -> dic
         while not working.done():
             await asyncio.wait([working], timeout=0.2)
             if len(acknowledged) >= next_at:
-                await sample()
+                sample()
                 next_at += step
         await working
         passed = time.monotonic() - before
-        await asyncio.sleep(2.0)
-        await sample()
+        await asyncio.sleep(options.scaled(2.0))
+        sample()
         found = {item.key: item.mod_revision async for item in clients[0].scan("memory/", keys_only=True, timeout=60.0)}
     lost = sum(found.get(key) != revision for key, revision in acknowledged.items())
-    last_rss_mb = samples[-1]["rss_mb"]
-    assert isinstance(last_rss_mb, list)
     return {
-        "rss_mb_max": max(last_rss_mb),
+        "rss_mb_max": max(samples[-1]["rss_mb"]),
         "puts_per_s": round(len(acknowledged) / passed),
         "errors": errors,
         "acknowledged": len(acknowledged),
@@ -67,29 +78,12 @@ async def measure(kind: str, options: argparse.Namespace, report: Report) -> dic
     }
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__)
-    parser.add_argument("--puts", type=int, default=100_000, help="number of keys")
-    parser.add_argument("--value-bytes", type=int, default=256, help="length of a value")
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--limit-s", type=float, default=240.0, help="stop after this time, on each cluster")
-    options = parser.parse_args()
-    report = Report("memory", options)
+async def run(options: Options, report: Report) -> None:
     found = {}
     for kind in kinds(options):
         found[kind] = await measure(kind, options, report)
         report.add(kind, found[kind])
-        report.line(f"{kind}: {found[kind]['rss_mb_max']} MB at most, {found[kind]['puts_per_s']} puts/s")
+    most, puts = found["raftkv"]["rss_mb_max"], found["raftkv"]["acknowledged"]
     if "etcd" in found:
-        ratio = round(float(found["raftkv"]["rss_mb_max"]) / float(found["etcd"]["rss_mb_max"]), 2)
-        report.add("ratio", ratio)
-        report.line(f"ratio, raftkv to etcd: {ratio}")
-    rss_mb = float(found["raftkv"]["rss_mb_max"])
-    puts = found["raftkv"]["acknowledged"]
-    report.goal(f"at most 100 MB per node after {puts} puts: {rss_mb}", rss_mb <= 100 and puts == options.puts)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))
+        report.add("ratio", round(most / found["etcd"]["rss_mb_max"], 2))
+    report.goal(f"at most 100 MB per node after {puts} puts: {most}", most <= 100 and puts == options.puts)

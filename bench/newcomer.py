@@ -6,14 +6,12 @@ new node and of the leader are measured twice a second. Afterwards, the new node
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
 import os
 import random
 import shutil
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -21,11 +19,20 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from common import Report, make_parser, summary
-from members import NEW_NODE, fill, new_node, votes, wait_member
 
+from bench.kit.clusters import (
+    NEW_NODE,
+    make_cluster,
+    new_node,
+    votes,
+    wait_member,
+)
+from bench.kit.load import (
+    fill,
+)
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report, summary
 from raftkv import AsyncClient, RaftkvError
-from raftkv.local import AsyncLocalCluster
 
 DISK_GOAL = 2.0
 """The new node may use this many times the size of the state on its disk."""
@@ -33,6 +40,17 @@ SAMPLE_S = 0.5
 CATCH_UP_S = 1.0  # if writers fall behind their rate, they catch up on at most this much time
 BEHIND_MAX = 1000  # entries: less than a second of writes
 MB = 1e6
+OPTIONS = [
+    nodes(3),
+    Option("--keys", 250_000, "number of keys before the node joins", quick=200),
+    Option("--value-bytes", 4_000, "length of a value"),
+    Option("--rate", 5.0, "MB that all writers put per second", quick=0.2),
+    Option("--writers", 128, "number of concurrent writers", quick=2),
+    Option("--calm-s", 5.0, "how long they write before the node joins", quick=0.1),
+    Option("--after-s", 20.0, "how long the new node has to keep up", quick=0.1),
+    Option("--limit-s", 900.0, "longest time until the new node votes"),
+    Option("--logs", None, "save the nodes' logs in DIR", type=Path, metavar="DIR"),
+]
 
 
 def disk_bytes(directory: Path) -> int:
@@ -83,7 +101,7 @@ def events(log: Path, *names: str) -> Iterator[dict[str, object]]:
 class Writers:
     """Writers that together put at a fixed rate, to existing keys."""
 
-    def __init__(self, clients: list[AsyncClient], options: argparse.Namespace) -> None:
+    def __init__(self, clients: list[AsyncClient], options: Options) -> None:
         self.took_ms: list[float] = []
         self.errors: Counter[str] = Counter()
         self._clients = clients
@@ -120,10 +138,10 @@ async def sample(*usages: Usage) -> None:
         await asyncio.sleep(SAMPLE_S)
 
 
-async def measure(options: argparse.Namespace, report: Report) -> dict[str, Any]:
+async def measure(options: Options, report: Report) -> dict[str, Any]:
     """Fill a cluster, let a node join it, and measure what this takes."""
     async with (
-        AsyncLocalCluster(options.nodes, arguments=options.node_argument) as cluster,
+        make_cluster("raftkv", options) as cluster,
         AsyncClient(cluster.endpoints) as client,
         contextlib.AsyncExitStack() as stack,
     ):
@@ -149,6 +167,7 @@ async def measure(options: argparse.Namespace, report: Report) -> dict[str, Any]
             endpoint = next(flag.partition("=")[2] for flag in process.command if flag.startswith("--listen-client="))
             behind = await applied_index(cluster.endpoint(leader)) - await applied_index(endpoint)
             sampling.cancel()
+            await asyncio.to_thread(lambda: [usage.sample() for usage in (sender, receiver)])
         finally:
             for task in writing:
                 task.cancel()
@@ -172,44 +191,17 @@ async def measure(options: argparse.Namespace, report: Report) -> dict[str, Any]
     }
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--keys", type=int, default=250_000, help="number of keys before the node joins")
-    parser.add_argument("--value-bytes", type=int, default=4_000, help="length of a value")
-    parser.add_argument("--rate", type=float, default=5.0, help="MB that all writers put per second")
-    parser.add_argument("--writers", type=int, default=128, help="number of concurrent writers")
-    parser.add_argument("--calm-s", type=float, default=5.0, help="how long they write before the node joins")
-    parser.add_argument("--after-s", type=float, default=20.0, help="how long the new node has to keep up")
-    parser.add_argument("--limit-s", type=float, default=900.0, help="longest time until the new node votes")
-    parser.add_argument("--logs", type=Path, metavar="DIR", help="save the nodes' logs in DIR")
-    parser.set_defaults(nodes=3)
-    options = parser.parse_args()
-    report = Report("a new node while clients write", options)
+async def run(options: Options, report: Report) -> None:
     found = await measure(options, report)
     report.add("raftkv", found)
     size = found["state_bytes"]
-    report.line(
-        f"{size / MB:.0f} MB of state: the node votes after {found['seconds']} s; "
-        f"{found['written_mb_s']} MB/s written meanwhile, errors of callers: {found['errors'] or 'none'}"
-    )
-    for name in ("calm", "beside"):
-        each = found["put_ms"][name]
-        report.line(
-            f"{name:>7}: {each['count']:6d} puts, p50 {each['p50']:7.1f}, p99 {each['p99']:7.1f}, max {each['max']} ms"
-        )
     for name in ("new", "sender"):
         disk, memory = found["disk_bytes"][name], found["memory_bytes"][name]
         report.line(
-            f"{name:>7}: disk at most {max(disk) / MB:.0f} MB, at the end {disk[-1] / MB:.0f} MB; "
+            f"{name}: disk at most {max(disk) / MB:.0f} MB, at the end {disk[-1] / MB:.0f} MB; "
             f"memory at most {max(memory) / MB:.0f} MB"
         )
     most = max(found["disk_bytes"]["new"]) / size
     report.goal(f"the first transfer is the only one: {found['transfers']}", found["transfers"] == 1)
     report.goal(f"at most {DISK_GOAL:g} times the state's size on the new node's disk: {most:.2f}", most <= DISK_GOAL)
     report.goal(f"it keeps up: {found['entries_behind']} entries behind", found["entries_behind"] < BEHIND_MAX)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -16,10 +16,16 @@ import os
 import signal
 import statistics
 import sys
-import time
 
-from common import Report, make_parser
-
+from bench.kit.clusters import (
+    make_cluster,
+)
+from bench.kit.load import (
+    CALLERS,
+    put_rate,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, paired_cost
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
@@ -35,7 +41,11 @@ main()
 WAYS = ("unmeasured", "plain", "tls")
 SCRAPE_EVERY_S = 5
 GOALS = (("metrics cost", "plain", "unmeasured", 0.02), ("mutual TLS costs", "tls", "plain", 0.15))
-NUMBERS = itertools.count()
+OPTIONS = [
+    CALLERS,
+    Option("--rounds", 150, "rounds of each way", quick=2),
+    Option("--seconds", 0.2, "length of a round", quick=0.05),
+]
 
 
 async def scrape(cluster: AsyncLocalCluster, endpoint: str) -> None:
@@ -47,31 +57,14 @@ async def scrape(cluster: AsyncLocalCluster, endpoint: str) -> None:
     writer.close()
 
 
-async def put_for(client: AsyncClient, seconds: float) -> int:
-    """One caller; returns how many puts it has made."""
-    count, until = 0, time.monotonic() + seconds
-    while time.monotonic() < until:
-        await client.put(b"load/%09d" % next(NUMBERS), bytes(256))
-        count += 1
-    return count
-
-
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=150, help="rounds of each way")
-    parser.add_argument("--seconds", type=float, default=0.2, help="length of a round")
-    options = parser.parse_args()
-    report = Report("overheads", options)
+async def run(options: Options, report: Report) -> None:
     rates: dict[str, list[float]] = {way: [] for way in WAYS}
     async with contextlib.AsyncExitStack() as stack:
         running, command = {}, (sys.executable, "-c", SWITCHABLE_NODE, "node")
         for tls in (False, True):
-            cluster = AsyncLocalCluster(options.nodes, arguments=options.node_argument, command=command, tls=tls)
-            await stack.enter_async_context(cluster)
+            cluster = await stack.enter_async_context(make_cluster("raftkv", options, command=command, tls=tls))
             client = await stack.enter_async_context(AsyncClient(cluster.endpoints, tls=cluster.tls, timeout=30))
-            await put_for(client, 0.5)
+            await put_rate(client, b"load/", 256, 1, options.scaled(0.5))
             running[tls] = cluster, client
         rounds_per_scrape = max(1, round(SCRAPE_EVERY_S / options.seconds / options.nodes))
         for number, order in zip(range(options.rounds), itertools.cycle(itertools.permutations(WAYS))):
@@ -79,20 +72,12 @@ async def main() -> int:
                 cluster, client = running[way == "tls"]
                 for name in cluster.names:
                     os.kill(cluster.process(name).pid, signal.SIGUSR2 if way == "unmeasured" else signal.SIGUSR1)
-                began = time.monotonic()
-                puts = asyncio.gather(*(put_for(client, options.seconds) for _ in range(options.callers)))
+                rate = asyncio.create_task(put_rate(client, b"load/", 256, options.callers, options.seconds))
                 if way != "unmeasured" and number % rounds_per_scrape == 0:
                     await scrape(cluster, cluster.endpoints[number // rounds_per_scrape % options.nodes])
-                rates[way].append(sum(await puts) / (time.monotonic() - began))
+                rates[way].append(await rate)
     report.add("puts_per_s", rates)
     report.line(", ".join(f"{way}: {statistics.median(each):.0f} puts/s" for way, each in rates.items()))
     for text, way, without, most in GOALS:
-        usual = statistics.mean(rates[without])
-        costs = [(other - rate) / usual for rate, other in zip(rates[way], rates[without], strict=True)]
-        cost, error = statistics.mean(costs), statistics.stdev(costs) / len(costs) ** 0.5
+        cost, error = paired_cost(rates[way], rates[without])
         report.goal(f"{text} at most {most:.0%} of the puts: {cost:.1%}, give or take {error:.1%}", cost <= most)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

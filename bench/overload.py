@@ -13,7 +13,6 @@ Overload rounds alternate with rounds of the best load, because the rate drifts 
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import concurrent.futures
 import contextlib
@@ -22,7 +21,6 @@ import itertools
 import multiprocessing
 import os
 import statistics
-import sys
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
@@ -30,9 +28,14 @@ from typing import NamedTuple
 
 import psutil
 import uvloop
-from common import Report, make_cluster, make_parser, summary
-from unary_callers import run_callers
 
+from bench.kit.clusters import (
+    highest_term,
+    make_cluster,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient, summary
+from bench.kit.unary_callers import run_callers
 from raftkv import AsyncClient, Lease
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.session_pb2 import SESSION_METHOD_PUT, SessionRequests, SessionResponses
@@ -45,6 +48,16 @@ LEASES = 100
 CORES = sorted(os.sched_getaffinity(0))
 PATIENT = Limits(keepalive_s=60.0, ping_timeout_s=60.0, batches_writes=True)
 PUTS = [PutRequest(key=b"load/%05d" % number, value=bytes(128)).SerializeToString() for number in range(10_000)]
+OPTIONS = [
+    Option("--served", 1000, "--inflight-requests-max of the nodes", quick=50),
+    Option("--callers", 10_000, "number of callers in the overload", quick=200),
+    Option("--seconds", 12.0, "length of an overload round", quick=0.3),
+    Option("--arrivals", 5000.0, "new callers a second; inf starts all at once"),
+    Option("--ignore-delay", False, "callers retry at once after a refusal"),
+    Option("--leader-core", False, "give the leader a core that nothing else uses"),
+    Option("--rounds", 1, "overload rounds of each way"),
+    Option("--ways", ["stream", "unary"], "what to measure", choices=["stream", "unary"]),
+]
 
 
 class Outcome(NamedTuple):
@@ -137,7 +150,7 @@ class Load:
         return Outcome(self.done / passed, len(self.refusal_ms) / passed, self.refusal_ms, warm_up_refusal_ms)
 
 
-def run_load(options: argparse.Namespace, endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
+def run_load(options: Options, endpoint: str, way: str, callers: int, seconds: float) -> Outcome:
     load = Load(delay_factor=0 if options.ignore_delay else 1)
     return uvloop.run(load.run(endpoint, way, callers, seconds, options.arrivals))
 
@@ -167,26 +180,14 @@ def reserve_core(pid: int) -> None:
                 os.sched_setaffinity(thread.id, [reserved_core] if process.pid == pid else other_cores)
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--served", type=int, default=1000, help="--inflight-requests-max of the nodes")
-    parser.add_argument("--callers", type=int, default=10_000, help="number of callers in the overload")
-    parser.add_argument("--seconds", type=float, default=12.0, help="length of an overload round")
-    parser.add_argument("--arrivals", type=float, default=5000, help="new callers a second; inf starts all at once")
-    parser.add_argument("--ignore-delay", action="store_true", help="callers retry at once after a refusal")
-    parser.add_argument("--leader-core", action="store_true", help="give the leader a core that nothing else uses")
-    parser.add_argument("--rounds", type=int, default=1, help="overload rounds of each way")
-    parser.add_argument("--ways", nargs="+", choices=["stream", "unary"], default=["stream", "unary"])
-    options = parser.parse_args()
-    options.node_argument.append(f"--inflight-requests-max={options.served}")
-    report, loop = Report("overload", options), asyncio.get_running_loop()
+async def run(options: Options, report: Report) -> None:
+    loop, arguments = asyncio.get_running_loop(), [f"--inflight-requests-max={options.served}"]
     async with contextlib.AsyncExitStack() as stack:
         pool = stack.enter_context(concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")))
-        cluster = await stack.enter_async_context(make_cluster("raftkv", options))
+        cluster = await stack.enter_async_context(make_cluster("raftkv", options, arguments))
         client = await stack.enter_async_context(AsyncClient(cluster.endpoints, timeout=30))
         # Every measured put replaces a key. That costs more than creating one, so all rounds must do the same.
-        for first in range(0, len(PUTS), 500):
+        for first in range(0, options.scaled(len(PUTS)), 500):
             await asyncio.gather(
                 *(client.put(PutRequest.FromString(each).key, "") for each in PUTS[first : first + 500])
             )
@@ -195,7 +196,7 @@ async def main() -> int:
             async with contextlib.AsyncExitStack() as leases:
                 held, margins_s = [], []
                 for number in range(LEASES):
-                    lease = await leases.enter_async_context(client.lease(2.0))
+                    lease = await leases.enter_async_context(client.lease(60.0 if options.quick else 2.0))
                     await client.put(f"leased/{number}", "", lease=lease.id)
                     held.append(lease)
                 leases.callback(asyncio.create_task(sample_lease_margins(held, margins_s)).cancel)
@@ -207,7 +208,7 @@ async def main() -> int:
                     rate, *_ = await loop.run_in_executor(pool, load, callers, options.seconds / 8)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")
                     rates[callers] = rate
-                term = max(row.term or 0 for row in await cluster.status(timeout_s=10))
+                term = await highest_term(cluster)
                 best_load, rounds = (max(rates, key=rates.__getitem__), options.seconds / 3), []
                 for callers, seconds in [best_load, *[(options.callers, options.seconds), best_load] * options.rounds]:
                     rounds.append(await loop.run_in_executor(pool, load, callers, seconds))
@@ -215,7 +216,7 @@ async def main() -> int:
                 kept = len(await client.range("leased/", prefix=True))
                 for reason in {lease.why_lost for lease in held} - {""}:
                     report.line(f"a lease was lost: {reason}")
-                elections = max(row.term or 0 for row in await cluster.status(timeout_s=10)) - term
+                elections = await highest_term(cluster) - term
             best_rounds, overloads = rounds[::2], rounds[1::2]
             best = statistics.mean(each.puts_per_s for each in best_rounds)
             rate = statistics.mean(each.puts_per_s for each in overloads)
@@ -228,12 +229,6 @@ async def main() -> int:
                 "warm_up_refusal_ms": summary([ms for each in overloads for ms in each.warm_up_refusal_ms]),
             }
             report.add(way, {**figures, "refusal_ms": refusal_ms, "leases_kept": kept, "elections": elections})
-            report.line(f"{way}, {options.callers} callers: {report.content[way]}")
-            report.goal(f"{way}: at least 80 % of the best: {rate / best:.0%}", rate >= 0.8 * best)
+            report.goal(f"{way}: at least 80 % of the best: {quotient(rate, best):.0%}", rate >= 0.8 * best)
             report.goal(f"{way}: every lease is kept, and there is no election", kept == LEASES and not elections)
             report.goal(f"{way}: 90 % of refusals within 50 ms: {refusal_ms['p90']}", 0 < refusal_ms["p90"] <= 50)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -1,126 +1,64 @@
-"""How many puts per second a client of etcd gets from raftkv and from etcd: aetcd, with 100 concurrent callers.
-
-Both clusters run all the time and the rounds alternate, so other work on the machine affects both alike.
-"""
+"""How many puts per second a client of etcd gets from raftkv and from etcd: aetcd, with 100 concurrent callers."""
 
 from __future__ import annotations
 
-import argparse
-import asyncio
 import contextlib
 import statistics
-import sys
-import time
+from collections.abc import AsyncIterator
+from functools import partial
 
 import aetcd
-from common import Report, kinds, make_cluster, make_parser, summary
 
-from raftkv import AsyncClient
+from bench.kit.clusters import (
+    aetcd_client,
+    rss_mb,
+    side_by_side,
+)
+from bench.kit.load import (
+    CALLERS,
+    PutCall,
+    PutRounds,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
 from raftkv.local import AsyncLocalCluster
 
-
-class Callers:
-    """Concurrent callers on one cluster. They remember every acknowledged put."""
-
-    def __init__(self, cluster: AsyncLocalCluster, options: argparse.Namespace) -> None:
-        self.cluster = cluster
-        self.options = options
-        self.acknowledged: dict[bytes, tuple[bytes, int]] = {}  # value and revision
-        self.rates: list[float] = []
-        self.latencies: list[float] = []
-        self.errors = 0
-        self._last_number = 0
-
-    async def round(self, seconds: float, *, count: bool) -> float:
-        """Put for some seconds; returns the puts per second. `count` is false for a warm-up."""
-        leader = await self.cluster.wait_leader()
-        names = {"leader": [leader], "followers": [name for name in self.cluster.names if name != leader]}
-        chosen = names.get(self.options.to, list(self.cluster.names))
-        async with contextlib.AsyncExitStack() as stack:
-            clients = []
-            for name in chosen:
-                host, port = self.cluster.endpoint(name).rsplit(":", 1)
-                clients.append(await stack.enter_async_context(aetcd.Client(host, int(port))))
-            for client in clients:  # connect now, so that the first put is not slower than the others
-                await client.get(b"warm")
-            before = time.monotonic()
-            until = before + seconds
-            done = await asyncio.gather(
-                *(self._call(clients[n % len(clients)], until) for n in range(self.options.callers))
-            )
-            passed = time.monotonic() - before
-        rate = sum(len(each) for each in done) / passed
-        if count:
-            self.rates.append(rate)
-            self.latencies += [latency for each in done for latency in each]
-        return rate
-
-    async def _call(self, client: aetcd.Client, until: float) -> list[float]:
-        latencies = []
-        while (sent := time.monotonic()) < until:
-            self._last_number += 1
-            key = b"puts/%08d" % self._last_number
-            value = (b"%d." % self._last_number).ljust(self.options.value_bytes, b"v")
-            try:
-                answer = await client.put(key, value)
-            except aetcd.ClientError:
-                self.errors += 1
-                continue
-            latencies.append((time.monotonic() - sent) * 1000)
-            self.acknowledged[key] = (value, answer.header.revision)
-        return latencies
-
-    async def verify(self) -> int:
-        """Read all keys; returns the number of acknowledged puts that are lost."""
-        async with AsyncClient(self.cluster.endpoints) as client:
-            items = client.scan("puts/", timeout=60.0)
-            found = {item.key: (item.value, item.mod_revision) async for item in items}
-        return sum(found.get(key) != put for key, put in self.acknowledged.items())
+OPTIONS = [
+    CALLERS,
+    Option("--rounds", 3, "rounds on each cluster", quick=1),
+    Option("--seconds", 5.0, "length of a round", quick=0.1),
+    Option("--value-bytes", 128, "length of a value"),
+    Option("--to", "leader", "nodes that get the puts", choices=["leader", "followers", "all"]),
+]
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=3, help="rounds on each cluster")
-    parser.add_argument("--seconds", type=float, default=5.0, help="length of a round")
-    parser.add_argument("--value-bytes", type=int, default=128, help="length of a value")
-    parser.add_argument(
-        "--to", choices=["leader", "followers", "all"], default="leader", help="nodes that get the puts"
-    )
-    options = parser.parse_args()
-    report = Report("puts", options)
+@contextlib.asynccontextmanager
+async def connect(to: str, cluster: AsyncLocalCluster, leader: str) -> AsyncIterator[list[PutCall]]:
+    async def put(client: aetcd.Client, key: bytes, value: bytes) -> int:
+        return (await client.put(key, value)).header.revision
+
+    names = [name for name in cluster.names if to == "all" or (name == leader) == (to == "leader")]
     async with contextlib.AsyncExitStack() as stack:
-        callers = {}
-        for kind in kinds(options):
-            callers[kind] = Callers(await stack.enter_async_context(make_cluster(kind, options)), options)
+        clients = [await stack.enter_async_context(aetcd_client(cluster.endpoint(name))) for name in names]
+        for client in clients:  # connect now, so that the first put is not slower than the others
+            await client.get(b"warm")
+        yield [partial(put, client) for client in clients]
+
+
+async def run(options: Options, report: Report) -> None:
+    async with side_by_side(options) as clusters:
+        callers = {
+            kind: PutRounds(cluster, options, "puts/", partial(connect, options.to), aetcd.ClientError)
+            for kind, cluster in clusters.items()
+        }
         for each in callers.values():
-            await each.round(1.0, count=False)
+            await each.round(options.scaled(1.0), count=False)
         for number in range(options.rounds):
             for kind, each in callers.items():
-                report.line(
-                    f"round {number + 1} {kind:>6}: {await each.round(options.seconds, count=True):8.0f} puts/s"
-                )
-        medians = {}
+                report.line(f"round {number + 1} {kind:>6}: {await each.round(options.seconds):8.0f} puts/s")
         for kind, each in callers.items():
-            medians[kind] = statistics.median(each.rates)
-            rows = await each.cluster.status()
-            figures = {
-                "puts_per_s": round(medians[kind]),
-                "latency_ms": summary(each.latencies),
-                "errors": each.errors,
-                "acknowledged": len(each.acknowledged),
-                "lost": await each.verify(),
-                "rss_mb": [round((row.rss_bytes or 0) / 1e6) for row in rows],
-            }
-            report.add(kind, figures)
-            report.line(f"{kind}: {figures}")
-    if "etcd" in medians:
-        ratio = medians["raftkv"] / medians["etcd"]
+            report.add(kind, {**await each.figures(), "rss_mb": rss_mb(clusters[kind])})
+    if "etcd" in callers:
+        ratio = quotient(statistics.median(callers["raftkv"].rates), statistics.median(callers["etcd"].rates))
         report.add("ratio", round(ratio, 3))
         report.goal(f"at least 0.45 of etcd's puts: {ratio:.2f}", ratio >= 0.45)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

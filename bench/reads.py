@@ -10,15 +10,21 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import statistics
-import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 
-import aetcd
-from common import Report, kinds, make_cluster, make_parser, summary
-
+from bench.kit.clusters import (
+    aetcd_client,
+    side_by_side,
+)
+from bench.kit.load import (
+    CALLERS,
+    alternating,
+    turns_until,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, median_ratio, summary
 from raftkv import AsyncClient
-from raftkv.local import AsyncLocalCluster
 
 KEYS = [b"reads/%04d" % number for number in range(1_000)]
 READS_GOAL = 4.0
@@ -28,32 +34,22 @@ SINGLE_GOAL = 0.8
 
 Get = Callable[[bytes], Awaitable[object]]
 Put = Callable[[bytes, bytes], Awaitable[object]]
+OPTIONS = [
+    CALLERS,
+    Option("--rounds", 5, "rounds with each cluster", quick=1),
+    Option("--seconds", 3.0, "length of a round", quick=0.1),
+]
 
 
-@contextlib.asynccontextmanager
-async def by_sdk(cluster: AsyncLocalCluster) -> AsyncIterator[tuple[Get, Put]]:
-    """The SDK with its default settings."""
-    async with AsyncClient(cluster.endpoints) as client:
-        yield client.get, client.put
-
-
-@contextlib.asynccontextmanager
-async def by_aetcd(cluster: AsyncLocalCluster) -> AsyncIterator[tuple[Get, Put]]:
-    """aetcd, connected to the leader, where it is fastest."""
-    host, port = cluster.endpoint(await cluster.wait_leader()).rsplit(":", 1)
-    async with aetcd.Client(host, int(port)) as client:
-        yield client.get, client.put
-
-
-async def read(get: Get, callers: int, seconds: float) -> list[float]:
+async def read(get: Get, keys: list[bytes], callers: int, seconds: float) -> list[float]:
     """Read for some seconds; returns the latencies in ms."""
     latencies: list[float] = []
     until = time.monotonic() + seconds
 
     async def call(number: int) -> None:
-        while (sent := time.monotonic()) < until:
-            number = (number + 7) % len(KEYS)
-            assert await get(KEYS[number]) is not None
+        for sent in turns_until(until):
+            number = (number + 7) % len(keys)
+            assert await get(keys[number]) is not None
             latencies.append((time.monotonic() - sent) * 1000)
 
     await asyncio.gather(*(call(number) for number in range(callers)))
@@ -73,52 +69,32 @@ async def one_by_one(get: Get, put: Put, count: int) -> tuple[list[float], list[
     return reads, puts
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--callers", type=int, default=100, help="number of concurrent callers")
-    parser.add_argument("--rounds", type=int, default=5, help="rounds with each cluster")
-    parser.add_argument("--seconds", type=float, default=3.0, help="length of a round")
-    options = parser.parse_args()
-    report = Report("reads", options)
-    async with contextlib.AsyncExitStack() as stack:
+async def run(options: Options, report: Report) -> None:
+    keys = KEYS[: options.scaled(len(KEYS))]
+    async with side_by_side(options) as clusters, contextlib.AsyncExitStack() as stack:
         clients = {}
-        for kind in kinds(options):
-            cluster = await stack.enter_async_context(make_cluster(kind, options))
-            clients[kind] = await stack.enter_async_context((by_sdk if kind == "raftkv" else by_aetcd)(cluster))
-            for key in KEYS:
-                await clients[kind][1](key, b"v" * 256)
-            await read(clients[kind][0], options.callers, 1.0)  # a warm-up
-        rates, singles = _no_results(clients), _no_results(clients)
+        for kind, cluster in clusters.items():
+            # aetcd is connected to the leader, where it is fastest.
+            leader = cluster.endpoint(await cluster.wait_leader())
+            client = AsyncClient(cluster.endpoints) if kind == "raftkv" else aetcd_client(leader)
+            clients[kind] = await stack.enter_async_context(client)
+            for key in keys:
+                await client.put(key, b"v" * 256)
+            await read(client.get, keys, options.callers, options.scaled(1.0))  # a warm-up
+        rates, singles = {kind: [] for kind in clients}, {kind: [] for kind in clients}
         for number in range(options.rounds):
-            for kind, (get, put) in list(clients.items())[:: -1 if number % 2 else 1]:
-                latencies = await read(get, options.callers, options.seconds)
+            for kind, client in alternating(clients.items(), number):
+                latencies = await read(client.get, keys, options.callers, options.seconds)
                 rates[kind].append(len(latencies) / options.seconds)
-                reads, puts = await one_by_one(get, put, 300)
-                singles[kind].append(statistics.median(reads) + statistics.median(puts))
+                read_ms, put_ms = map(statistics.median, await one_by_one(client.get, client.put, options.scaled(300)))
+                singles[kind].append(read_ms + put_ms)
                 report.line(
-                    f"round {number + 1} {kind:>6}: {rates[kind][-1]:8.0f} reads/s, {summary(latencies)}; one caller: "
-                    f"read {statistics.median(reads):.2f} ms, put {statistics.median(puts):.2f} ms"
+                    f"round {number + 1} {kind:>6}: {rates[kind][-1]:8.0f} reads/s, {summary(latencies)}; "
+                    f"one caller: read {read_ms:.2f} ms, put {put_ms:.2f} ms"
                 )
-        report.add("reads_per_s", {kind: round(statistics.median(each)) for kind, each in rates.items()})
+    report.add("reads_per_s", {kind: round(statistics.median(each)) for kind, each in rates.items()})
     if "etcd" in clients:
-        _compare(report, rates, singles)
-    return report.finish()
-
-
-def _no_results(clients: dict[str, tuple[Get, Put]]) -> dict[str, list[float]]:
-    return {kind: [] for kind in clients}
-
-
-def _compare(report: Report, rates: dict[str, list[float]], singles: dict[str, list[float]]) -> None:
-    """Compare round by round. The median ignores single disturbed rounds."""
-    ratio = statistics.median(ours / theirs for ours, theirs in zip(rates["raftkv"], rates["etcd"], strict=True))
-    report.goal(f"at least {READS_GOAL:g} times the reads of aetcd on etcd: {ratio:.2f}", ratio >= READS_GOAL)
-    share = statistics.median(ours / theirs for ours, theirs in zip(singles["raftkv"], singles["etcd"], strict=True))
-    report.goal(
-        f"one caller's read and put take at most {SINGLE_GOAL:g} of their time: {share:.2f}", share <= SINGLE_GOAL
-    )
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))
+        ratio, share = median_ratio(rates["raftkv"], rates["etcd"]), median_ratio(singles["raftkv"], singles["etcd"])
+        report.goal(f"at least {READS_GOAL:g} times the reads of aetcd on etcd: {ratio:.2f}", ratio >= READS_GOAL)
+        goal = f"one caller's read and put take at most {SINGLE_GOAL:g} of their time: {share:.2f}"
+        report.goal(goal, share <= SINGLE_GOAL)

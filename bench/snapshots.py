@@ -7,19 +7,20 @@ receiver. It does not include the writing of the snapshot file, which the sender
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import random
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
-from common import Report
-
+from bench.kit.load import (
+    child_command,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report
 from raftkv._pb import raft_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.raft.types import ConfState, SnapshotMeta
@@ -36,6 +37,11 @@ from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
 
 COMMANDS = 500  # in each log entry
+OPTIONS = [
+    Option("--keys", 300_000, "number of keys in the state", quick=1000),
+    Option("--changed", 0.01, "share of keys that differ in the older copy"),
+    Option("--times", 3, "transfers of each kind; the fastest counts", quick=1),
+]
 
 
 def put(directory: Path, numbers: list[int], seed: int) -> None:
@@ -61,9 +67,9 @@ def change_record(directory: Path) -> None:
         store.write([(key, value[:-1] + bytes((value[-1] ^ 1,)))], ())
 
 
-async def serve(directory: Path) -> None:
+async def serve(folder: str) -> None:
     """Print the port, receive one snapshot, and print the name of the new state's directory."""
-    received = asyncio.Event()
+    directory, received = Path(folder), asyncio.Event()
 
     async def snapshot(call: Call) -> None:
         call.send_response_headers()
@@ -78,8 +84,9 @@ async def serve(directory: Path) -> None:
         received.set()
 
     server = Server({SNAPSHOT_PATH: snapshot})
-    print(await server.bind("127.0.0.1:0"), flush=True)
+    port = await server.bind("127.0.0.1:0")
     await server.start()
+    print(port, flush=True)
     await received.wait()
     await server.stop(5)
 
@@ -101,19 +108,7 @@ def same(one: Path, other: Path) -> bool:
         return all(x == y for x, y in zip(a.iterate(b"", None), b.iterate(b"", None), strict=True))
 
 
-def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--keys", type=int, default=300_000, help="number of keys in the state")
-    parser.add_argument("--changed", type=float, default=0.01, help="share of keys that differ in the older copy")
-    parser.add_argument("--times", type=int, default=3, help="transfers of each kind; the fastest counts")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to FILE")
-    parser.add_argument("--receive", type=Path, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.receive:
-        asyncio.run(serve(options.receive))
-        return 0
-    report = Report("snapshots", options)
+def run(options: Options, report: Report) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         root = Path(scratch)
         numbers = list(range(options.keys))
@@ -134,18 +129,13 @@ def main() -> int:
                 receiver.mkdir()
                 if kind != "empty":
                     shutil.copytree(root / kind, receiver / "state-1")
-                command = (sys.executable, __file__, "--receive", str(receiver))
-                with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
-                    assert process.stdout is not None
+                command = child_command(serve, str(receiver))
+                with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process, ExitStack() as stack:
+                    stack.callback(process.kill)  # if the transfer fails, it would wait for another
                     found.append(asyncio.run(send(file, int(process.stdout.readline()))))
-                    lost += not same(root / "newest", receiver / process.stdout.readline().strip())
+                    new_state = receiver / process.stdout.read().strip()
+                lost += not same(root / "newest", new_state)
             sent, took = min(found, key=lambda each: each[1])
-            share = sent / file.size
-            report.add(kind, {"sent_bytes": sent, "share": round(share, 5), "seconds": round(took, 2)})
-            report.line(f"{kind:>6}: {sent / 1e6:.2f} of {file.size / 1e6:.1f} MB ({share:.2%}) in {took:.2f} s")
+            figures = {"sent_bytes": sent, "file_bytes": file.size, "share": round(sent / file.size, 5)}
+            report.add(kind, {**figures, "seconds": round(took, 2)})
     report.add("lost", lost)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -12,25 +12,34 @@ for raftkv and etcd. The clusters take turns.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import math
 import random
-import sys
 import time
 from dataclasses import dataclass, field
 from typing import Any
 
 import grpc.aio
-from common import Report, kinds, make_cluster, make_parser, summary
 
+from bench.kit.clusters import (
+    kinds,
+    side_by_side,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, summary
 from raftkv._pb import kv_pb2, watch_pb2
 from raftkv.local import AsyncLocalCluster
 
 TIMEOUT_S = 10.0
 TOLERANCE_MS = 0.5
 """Averages that differ by less are considered equal: a node is read only about once per millisecond."""
+OPTIONS = [
+    Option("--rounds", 100, "number of puts that are read, in each turn", quick=4),
+    Option("--turns", 3, "turns of each cluster under each load", quick=1),
+    Option("--pause-ms", 40.0, "the longest pause between two rounds", quick=5.0),
+    Option("--callers", [0, 1, 20], "busy writers of each load", quick=[1]),
+]
 
 
 @dataclass
@@ -136,7 +145,7 @@ async def watch_round(nodes: list[Node], number: int, results: Results) -> None:
     await asyncio.gather(*map(read, watches))
 
 
-async def measure(cluster: AsyncLocalCluster, options: argparse.Namespace, callers: int, results: Results) -> None:
+async def measure(cluster: AsyncLocalCluster, rounds: int, pause_ms: float, callers: int, results: Results) -> None:
     """Run some rounds while this many writers (`callers`) put other keys."""
     ended = False
 
@@ -150,11 +159,11 @@ async def measure(cluster: AsyncLocalCluster, options: argparse.Namespace, calle
             await stack.enter_async_context(node.channel)
             await node.put(b"warm")
         writers = [asyncio.create_task(write(nodes[number % len(nodes)], number)) for number in range(callers)]
-        for number in range(options.rounds):
-            await asyncio.sleep(random.uniform(0, options.pause_ms / 1000))
+        for number in range(rounds):
+            await asyncio.sleep(random.uniform(0, pause_ms / 1000))
             await read_round(nodes, number, results)
             if number % 4 == 0:
-                await asyncio.sleep(random.uniform(0, options.pause_ms / 1000))
+                await asyncio.sleep(random.uniform(0, pause_ms / 1000))
                 await watch_round(nodes, number // 4, results)
         ended = True
         await asyncio.gather(*writers)
@@ -174,27 +183,16 @@ def compare(
     )
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--rounds", type=int, default=100, help="number of puts that are read, in each turn")
-    parser.add_argument("--turns", type=int, default=3, help="turns of each cluster under each load")
-    parser.add_argument("--pause-ms", type=float, default=40.0, help="the longest pause between two rounds")
-    parser.add_argument("--callers", type=int, nargs="+", default=[0, 1, 20], help="busy writers of each load")
-    options = parser.parse_args()
-    report = Report("staleness", options)
+async def run(options: Options, report: Report) -> None:
     found = {(kind, callers): Results() for callers in options.callers for kind in kinds(options)}
-    async with contextlib.AsyncExitStack() as stack:
-        clusters = {kind: await stack.enter_async_context(make_cluster(kind, options)) for kind in kinds(options)}
+    async with side_by_side(options) as clusters:
         for cluster in clusters.values():
-            await measure(cluster, argparse.Namespace(rounds=10, pause_ms=10.0), 0, Results())
+            await measure(cluster, 10, 10.0, 0, Results())
         for _ in range(options.turns):
             for (kind, callers), each in found.items():
-                await measure(clusters[kind], options, callers, each)
+                await measure(clusters[kind], options.rounds, options.pause_ms, callers, each)
     for (kind, callers), each in found.items():
-        figures = each.figures()
-        report.add(f"{kind} beside {callers}", figures)
-        report.line(f"{kind} beside {callers} writers: {figures}")
+        report.add(f"{kind} beside {callers} writers", each.figures())
     for callers in options.callers if "etcd" in clusters else ():
         ours, theirs = found["raftkv", callers], found["etcd", callers]
         compare(report, f"reads beside {callers} writers", ours.late_ms, ours.reads, theirs.late_ms, theirs.reads)
@@ -203,8 +201,3 @@ async def main() -> int:
             f"watches beside {callers} writers",
             *(ours.watch_late_ms, ours.watches, theirs.watch_late_ms, theirs.watches),
         )
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
-import sys
 import time
 
-from common import Report, kinds, make_cluster, make_parser, summary
-
+from bench.kit.clusters import (
+    kinds,
+    make_cluster,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, summary
 from raftkv import AsyncClient
 
+OPTIONS = [Option("--times", 5, "number of starts of each cluster", quick=1)]
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__)
-    parser.add_argument("--times", type=int, default=5, help="number of starts of each cluster")
-    options = parser.parse_args()
-    report = Report("startup", options)
+
+async def run(options: Options, report: Report) -> None:
     first_write_s: dict[str, list[float]] = {kind: [] for kind in kinds(options)}
     lost = 0
     for number in range(options.times):
@@ -34,15 +33,8 @@ async def main() -> int:
             )
     for kind, durations in first_write_s.items():
         report.add(kind, {"first_write_s": summary(durations)})
-        report.line(f"{kind}: first write {summary(durations)} s")
     report.add("lost", lost)
     ours = summary(first_write_s["raftkv"])
     if "etcd" in first_write_s:
         report.add("ratio_p50", round(ours["p50"] / summary(first_write_s["etcd"])["p50"], 2))
-        report.line(f"ratio of the medians, raftkv to etcd: {report.content['ratio_p50']}")
     report.goal(f"five nodes up and first write done in at most 3 s: {ours['max']} at worst", ours["max"] <= 3)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

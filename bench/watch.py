@@ -12,19 +12,28 @@ Everything is the same for raftkv and etcd.
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import contextlib
 import json
 import os
-import sys
 import time
 from typing import Any
 
 import grpc
 import grpc.aio
-from common import Report, cpu_s, kinds, make_cluster, make_parser, summary
 
+from bench.kit.clusters import (
+    cpu_s,
+    kinds,
+    make_cluster,
+    rss_mb,
+)
+from bench.kit.load import (
+    child_command,
+    share_out,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, summary
 from raftkv import AsyncClient
 from raftkv._pb import watch_pb2
 from raftkv.local import AsyncLocalCluster
@@ -46,6 +55,18 @@ SMALL_WINDOWS = [
 ]
 """Without these limits, each stream buffers 4 MB of unread events in its client. For 1,000 streams, these are gigabytes
 on this machine, and the memory of the nodes grows until the buffers are full."""
+OPTIONS = [
+    Option("--watchers", 1000, "number of watches", quick=10),
+    Option("--processes", 2, "number of processes that have the watches", quick=1),
+    Option("--per-stream", 20, "watches on each gRPC stream"),
+    Option("--clients", 1, "clients of the SDK in each process"),
+    Option("--events", 40, "number of changes whose delivery is measured", quick=2),
+    Option("--pause-ms", 250.0, "pause between two of these changes", quick=10.0),
+    Option("--megabytes", 1000.0, "unread events; 0: skip unread watches", quick=1.0),
+    Option("--growing-windows", False, "let gRPC enlarge the windows of unread watches"),
+    Option("--value-bytes", 16_384, "length of a value in unread events"),
+    Option("--callers", 4, "number of callers that put the unread events"),
+]
 
 
 def open_watch(channel: grpc.aio.Channel) -> Any:
@@ -100,7 +121,7 @@ async def read(endpoints: list[str], watchers: int, per_stream: int, events: int
         print(json.dumps({"times": times_ms, "cpu": time.process_time() - cpu}), flush=True)
 
 
-async def read_by_sdk(endpoints: list[str], watchers: int, clients: int, events: int) -> None:
+async def read_by_sdk(endpoints: list[str], watchers: int, clients: int, events: int, settle_s: float) -> None:
     """Do the same as `read` with this many clients of the SDK."""
     times_ms: list[float] = []
     ready = asyncio.Semaphore(0)
@@ -119,24 +140,21 @@ async def read_by_sdk(endpoints: list[str], watchers: int, clients: int, events:
                 tasks.create_task(watch(found[number % clients]))
             for _ in range(watchers):
                 await ready.acquire()
-            await asyncio.sleep(SETTLE_S)
+            await asyncio.sleep(settle_s)
             print("ready", flush=True)
             cpu = time.process_time()
         print(json.dumps({"times": times_ms, "cpu": time.process_time() - cpu}), flush=True)
 
 
-async def delivery(cluster: AsyncLocalCluster, options: argparse.Namespace, clients: int) -> dict[str, Any]:
+async def delivery(cluster: AsyncLocalCluster, options: Options, clients: int) -> dict[str, Any]:
     """Measure the delivery to clients of the SDK; with `clients` 0, to gRPC streams."""
-    endpoints = ",".join(map(cluster.endpoint, cluster.names))
-    pids = [row.pid for row in await cluster.status() if row.pid]
-    share = options.watchers // options.processes
+    share, endpoints = options.watchers // options.processes, [*cluster.endpoints]
+    if clients:
+        command = child_command(read_by_sdk, endpoints, share, clients, options.events, options.scaled(SETTLE_S))
+    else:
+        command = child_command(read, endpoints, share, options.per_stream, options.events)
     readers = [
-        await asyncio.create_subprocess_exec(
-            *(sys.executable, __file__, "--read", str(share), "--per-stream", str(options.per_stream)),
-            *("--events", str(options.events), "--endpoints", endpoints, "--clients", str(clients)),
-            stdout=asyncio.subprocess.PIPE,
-            limit=1 << 30,
-        )
+        await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE, limit=1 << 30)
         for _ in range(options.processes)
     ]
     try:
@@ -145,7 +163,7 @@ async def delivery(cluster: AsyncLocalCluster, options: argparse.Namespace, clie
             assert await asyncio.wait_for(reader.stdout.readline(), 60) == b"ready\n"
         async with AsyncClient(cluster.endpoints) as client:
             await client.put(b"warm", b"")
-            nodes = sum(map(cpu_s, pids))
+            nodes = cpu_s(cluster)
             for _ in range(options.events):
                 await client.put(KEY, b"%.6f" % time.monotonic())
                 await asyncio.sleep(options.pause_ms / 1000)
@@ -156,7 +174,7 @@ async def delivery(cluster: AsyncLocalCluster, options: argparse.Namespace, clie
             found = json.loads(await asyncio.wait_for(reader.stdout.readline(), READ_TIMEOUT_S + options.events))
             times += found["times"]
             cpu += found["cpu"]
-        nodes = sum(map(cpu_s, pids)) - nodes
+        nodes = cpu_s(cluster) - nodes
     finally:
         for reader in readers:
             if reader.returncode is None:
@@ -172,38 +190,28 @@ async def delivery(cluster: AsyncLocalCluster, options: argparse.Namespace, clie
 # --- watches whose clients do not read --------------------------------------------------------------------------------
 
 
-async def puts(cluster: AsyncLocalCluster, options: argparse.Namespace, megabytes: float) -> list[float]:
+async def puts(cluster: AsyncLocalCluster, options: Options, megabytes: float) -> list[float]:
     """Put this many megabytes of values; returns the duration of each put in milliseconds."""
-    left = int(megabytes * 1e6 / options.value_bytes)
     times: list[float] = []
     value = os.urandom(options.value_bytes)
 
-    async def caller(client: AsyncClient) -> None:
-        nonlocal left
-        while left > 0:
-            left -= 1
-            before = time.monotonic()
-            await client.put(b"unread/%d" % (left % 100), value)
-            times.append((time.monotonic() - before) * 1000)
+    async def put(number: int) -> None:
+        before = time.monotonic()
+        await client.put(b"unread/%d" % (number % 100), value)
+        times.append((time.monotonic() - before) * 1000)
 
     async with AsyncClient(cluster.endpoints, timeout=60.0) as client:
         await client.put(b"warm", b"")
-        async with asyncio.TaskGroup() as tasks:
-            for _ in range(options.callers):
-                tasks.create_task(caller(client))
+        await share_out(put, reversed(range(int(megabytes * 1e6 / options.value_bytes))), options.callers)
     return times
 
 
-async def unread(cluster: AsyncLocalCluster, options: argparse.Namespace, report: Report) -> dict[str, Any]:
+async def unread(cluster: AsyncLocalCluster, options: Options, report: Report) -> dict[str, Any]:
     """Measure memory and puts while the clients of many watches do not read."""
-
-    async def memory() -> list[float]:
-        return [round((row.rss_bytes or 0) / 1e6, 1) for row in await cluster.status()]
-
     await puts(cluster, options, options.megabytes / 10)  # so that the nodes already have the memory that puts need
     before_ms = await puts(cluster, options, options.megabytes / 2)
     endpoints = [cluster.endpoint(name) for name in cluster.names]
-    rss_before = await memory()
+    rss_before = rss_mb(cluster)
     async with contextlib.AsyncExitStack() as stack:
         calls = []
         for number in range(options.watchers):
@@ -220,14 +228,14 @@ async def unread(cluster: AsyncLocalCluster, options: argparse.Namespace, report
             await call.write(request)
             await call.read()
             calls.append(call)
-        rss_watched = await memory()
+        rss_watched = rss_mb(cluster)
         report.line(f"{len(calls)} watchers, memory {rss_before} -> {rss_watched} MB")
         during_ms: list[float] = []
         rss_max = rss_watched
         steps = 5
         for _ in range(steps):
             during_ms += await puts(cluster, options, options.megabytes / steps)
-            rss_max = list(map(max, rss_max, await memory()))
+            rss_max = list(map(max, rss_max, rss_mb(cluster)))
             report.line(f"{len(during_ms) * options.value_bytes / 1e6:.0f} MB of events, memory {rss_max} MB")
         for call in calls:
             call.cancel()
@@ -243,41 +251,15 @@ async def unread(cluster: AsyncLocalCluster, options: argparse.Namespace, report
     }
 
 
-async def main() -> int:
-    """Run the benchmark; returns the exit code."""
-    parser = make_parser(__doc__.partition("\n")[0])
-    parser.add_argument("--watchers", type=int, default=1000, help="number of watches")
-    parser.add_argument("--processes", type=int, default=2, help="number of processes that have the watches")
-    parser.add_argument("--per-stream", type=int, default=20, help="watches on each gRPC stream")
-    parser.add_argument("--clients", type=int, default=1, help="clients of the SDK in each process")
-    parser.add_argument("--events", type=int, default=40, help="number of changes whose delivery is measured")
-    parser.add_argument("--pause-ms", type=float, default=250.0, help="pause between two of these changes")
-    parser.add_argument("--megabytes", type=float, default=1000.0, help="unread events; 0: skip unread watches")
-    parser.add_argument("--growing-windows", action="store_true", help="let gRPC enlarge the windows of unread watches")
-    parser.add_argument("--value-bytes", type=int, default=16_384, help="length of a value in unread events")
-    parser.add_argument("--callers", type=int, default=4, help="number of callers that put the unread events")
-    # The following options are for the processes that have the watches.
-    parser.add_argument("--read", type=int, help=argparse.SUPPRESS)
-    parser.add_argument("--endpoints", help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if options.read:
-        endpoints = options.endpoints.split(",")
-        if options.clients:
-            await read_by_sdk(endpoints, options.read, options.clients, options.events)
-        else:
-            await read(endpoints, options.read, options.per_stream, options.events)
-        return 0
-    report = Report("watch", options)
+async def run(options: Options, report: Report) -> None:
     found: dict[str, dict[str, Any]] = {}
     for kind in kinds(options):
         async with make_cluster(kind, options) as cluster:
             found[kind] = {}
             for name, clients in (("delivery", 0), ("delivery_sdk", options.clients)):
                 found[kind][name] = await delivery(cluster, options, clients)
-                report.line(f"{kind} {name}: {found[kind][name]}")
             if options.megabytes:
                 found[kind]["unread"] = await unread(cluster, options, report)
-                report.line(f"{kind} unread: {found[kind]['unread']}")
         report.add(kind, found[kind])
     ours = found["raftkv"]
     on_wire, by_sdk = (ours[name]["ms"]["p99"] for name in ("delivery", "delivery_sdk"))
@@ -291,11 +273,4 @@ async def main() -> int:
         report.goal(f"p99 of puts at most {PUT_RATIO_GOAL:g} times what it was: {ratio}", ratio <= PUT_RATIO_GOAL)
     if "etcd" in found:
         for name, p99 in (("delivery", on_wire), ("delivery_sdk", by_sdk)):
-            ratio = p99 / found["etcd"][name]["ms"]["p99"]
-            report.add(f"{name}_p99_ratio", round(ratio, 2))
-            report.line(f"p99 of the {name}, raftkv to etcd: {ratio:.2f}")
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))
+            report.add(f"{name}_p99_ratio", round(p99 / found["etcd"][name]["ms"]["p99"], 2))

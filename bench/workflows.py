@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-import argparse
 import asyncio
 import random
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from common import Report, kinds, make_cluster, make_parser, summary
-
+from bench.kit.clusters import (
+    kinds,
+    make_cluster,
+)
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, summary
 from raftkv import AsyncClient, Client, Put
 from raftkv.recipes import EventLog, Ids, LogEvent, Saga, Step, StepAttempt, blocking, current_attempt, once
 
 IDS = 2_000_000
 SAGAS = 500
+OPTIONS = [
+    Option("--events", 1_000_000, "number of events in the log", quick=100),
+    Option("--batch", 1000, "events in each append that fills the log", quick=50),
+]
 
 
 async def median_ms(call: Callable[[int], Awaitable[object]], count: int = 100) -> float:
@@ -28,31 +34,31 @@ async def median_ms(call: Callable[[int], Awaitable[object]], count: int = 100) 
     return summary(times)["p50"]
 
 
-def rates(name: str, started: float, started_cpu: float) -> dict[str, float]:
+def rates(name: str, count: int, started: float, started_cpu: float) -> dict[str, float]:
     """Ids in a second since the start, by the clock and by this process's processor time."""
     return {
-        f"{name}_per_s": round(IDS / (time.perf_counter() - started)),
-        f"{name}_per_cpu_s": round(IDS / (time.process_time() - started_cpu)),
+        f"{name}_per_s": round(count / (time.perf_counter() - started)),
+        f"{name}_per_cpu_s": round(count / (time.process_time() - started_cpu)),
     }
 
 
-def ids_in_a_thread(endpoints: Sequence[str]) -> dict[str, float]:
+def ids_in_a_thread(endpoints: Sequence[str], count: int) -> dict[str, float]:
     """Ids in a second from the blocking recipe."""
     with Client(endpoints) as client, blocking.Ids(client) as ids:
         started = time.perf_counter(), time.process_time()
-        for _ in range(IDS):
+        for _ in range(count):
             ids.next()
-        return rates("thread", *started)
+        return rates("thread", count, *started)
 
 
-async def measure_ids(client: AsyncClient) -> dict[str, float]:
+async def measure_ids(client: AsyncClient, count: int) -> dict[str, float]:
     """Ids in a second, in one process."""
     async with Ids(client) as ids:
         started = time.perf_counter(), time.process_time()
-        for _ in range(IDS):
+        for _ in range(count):
             await ids.next()
-        figures = rates("asyncio", *started)
-    return figures | await asyncio.to_thread(ids_in_a_thread, client.endpoints)
+        figures = rates("asyncio", count, *started)
+    return figures | await asyncio.to_thread(ids_in_a_thread, client.endpoints, count)
 
 
 async def measure_once(client: AsyncClient) -> dict[str, float]:
@@ -66,18 +72,18 @@ async def measure_once(client: AsyncClient) -> dict[str, float]:
     return {"plain_ms": plain_ms, "first_ms": await median_ms(put), "repeated_ms": await median_ms(put)}
 
 
-async def measure_sagas(client: AsyncClient) -> dict[str, float]:
+async def measure_sagas(client: AsyncClient, count: int) -> dict[str, float]:
     """Sagas of three steps that write a key each: one at a time, and many at once."""
 
     async def put(step: StepAttempt) -> None:
         step.write(Put(f"steps/{step.id}", "x"))
 
     saga = Saga(client, "saga", [Step(put, name=name) for name in "abc"])
-    all_ms = await median_ms(lambda _: asyncio.gather(*(saga.run(f"many/{n}") for n in range(SAGAS))), 1)
-    return {"one_ms": await median_ms(saga.run, 50), "per_s": round(SAGAS / all_ms * 1000)}
+    all_ms = await median_ms(lambda _: asyncio.gather(*(saga.run(f"many/{n}") for n in range(count))), 1)
+    return {"one_ms": await median_ms(saga.run, max(1, count // 10)), "per_s": round(count / all_ms * 1000)}
 
 
-async def measure_log(client: AsyncClient, options: argparse.Namespace) -> dict[str, float]:
+async def measure_log(client: AsyncClient, options: Options) -> dict[str, float]:
     """Fill a log, and then use it."""
     log, chance = EventLog(client, "log"), random.Random(1)
     event = {"kind": "deposited", "amount": 1}
@@ -106,27 +112,15 @@ async def measure_log(client: AsyncClient, options: argparse.Namespace) -> dict[
     }
 
 
-async def main() -> int:
-    parser = make_parser(__doc__)
-    parser.add_argument("--events", type=int, default=1_000_000, help="number of events in the log")
-    parser.add_argument("--batch", type=int, default=1000, help="events in each append that fills the log")
-    options = parser.parse_args()
-    report = Report("workflows", options)
+async def run(options: Options, report: Report) -> None:
     for kind in kinds(options):
         async with make_cluster(kind, options) as cluster, AsyncClient(cluster.endpoints, timeout=60) as client:
             figures = {
-                "ids": await measure_ids(client),
+                "ids": await measure_ids(client, options.scaled(IDS)),
                 "once": await measure_once(client),
-                "sagas": await measure_sagas(client),
+                "sagas": await measure_sagas(client, options.scaled(SAGAS)),
                 "event log": await measure_log(client, options),
             }
         report.add(kind, figures)
-        for name, each in figures.items():
-            report.line(f"{kind} {name}: {each}")
     slowest = min(report.content["raftkv"]["ids"].values())
     report.goal(f"a million ids a second in a process: {slowest:,}", slowest >= 1e6)
-    return report.finish()
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main()))

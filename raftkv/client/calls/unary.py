@@ -1,7 +1,6 @@
 """The retry loop for a unary call: pick an endpoint, send the request, and retry on failure.
 
-The loop needs no task or timer per call, because gRPC enforces the deadline. If the first attempt succeeds, the loop
-adds a few microseconds to the cost of grpc.aio (see bench/client_overhead.py). A retry library would not simplify the
+The loop needs no task or timer per call, because gRPC enforces the deadline. A retry library would not simplify the
 code, because most of the work is switching endpoints and waiting for connections under one deadline.
 
 The `Pool` holds a client's endpoints, routing state and call counters. A `Fault` says why one attempt failed.

@@ -1,14 +1,14 @@
-"""Shared by the benchmarks: common options, clusters of raftkv and etcd, facts about the machine, and the report."""
+"""Statistics, facts about the machine, and the report."""
 
 from __future__ import annotations
 
-import argparse
 import json
+import math
 import os
 import platform
 import shutil
+import statistics
 import subprocess
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -17,34 +17,10 @@ from pathlib import Path
 from typing import Any
 
 import raftkv
-from raftkv.local import AsyncLocalCluster
+from bench.kit.options import Options
 from raftkv.local.load import percentile
 
-ETCD_NODE = Path(__file__).with_name("etcd_node.py")
-
-
-def make_parser(description: str) -> argparse.ArgumentParser:
-    """A parser with the options that most benchmarks have."""
-    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.ArgumentDefaultsHelpFormatter)
-    parser.add_argument("--nodes", type=int, default=5, help="number of nodes in each cluster")
-    parser.add_argument("--no-etcd", action="store_true", help="measure only raftkv, even if etcd is installed")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to FILE")
-    parser.add_argument(
-        "--node-argument", action="append", default=[], help="an argument for every raftkv node; can be repeated"
-    )
-    return parser
-
-
-def make_cluster(kind: str, options: argparse.Namespace, etcd_arguments: Sequence[str] = ()) -> AsyncLocalCluster:
-    """A cluster of this `kind`, on free ports and in a temporary directory. It is not started yet."""
-    if kind == "etcd":
-        return AsyncLocalCluster(options.nodes, command=(sys.executable, str(ETCD_NODE)), arguments=etcd_arguments)
-    return AsyncLocalCluster(options.nodes, arguments=options.node_argument)
-
-
-def kinds(options: argparse.Namespace) -> list[str]:
-    """The kinds of cluster to measure: "raftkv", and "etcd" if it is installed."""
-    return ["raftkv", *(["etcd"] if not options.no_etcd and shutil.which("etcd") else [])]
+PRINTED_ITEMS_MAX = 15
 
 
 def machine_facts() -> dict[str, Any]:
@@ -65,13 +41,8 @@ def machine_facts() -> dict[str, Any]:
         facts["memory_gb"] = round(int(memory[memory.index("MemTotal:") + 1]) / 1e6)
     except (OSError, StopIteration, ValueError):
         pass
-    git = subprocess.run(
-        ["git", "describe", "--always", "--dirty"],
-        cwd=Path(__file__).parent,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    describe = ["git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty"]
+    git = subprocess.run(describe, capture_output=True, text=True, check=False)
     facts["commit"] = git.stdout.strip() or None
     if shutil.which("etcd"):
         version = subprocess.run(["etcd", "--version"], capture_output=True, text=True, check=False).stdout
@@ -86,16 +57,27 @@ def summary(values: Sequence[float]) -> dict[str, float]:
     return {"count": len(values), **percentiles, "max": round(max(values, default=0.0), 2)}
 
 
-def cpu_s(pid: int) -> float:
-    """CPU time that a process has used so far, in user mode and in the kernel."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+def quotient(dividend: float, divisor: float) -> float:
+    """NaN if the run was too short to measure the divisor. Such a figure reaches no goal."""
+    return dividend / divisor if divisor else math.nan
+
+
+def median_ratio(ours: Sequence[float], theirs: Sequence[float]) -> float:
+    """Compare rounds that ran next to each other. The median ignores single disturbed rounds."""
+    return statistics.median(quotient(*pair) for pair in zip(ours, theirs, strict=True))
+
+
+def paired_cost(rates: Sequence[float], without: Sequence[float]) -> tuple[float, float]:
+    """The share of the rate that a feature costs, and its standard error. `without` has the paired rounds."""
+    usual = statistics.mean(without)
+    costs = [(other - rate) / usual for rate, other in zip(rates, without, strict=True)]
+    return statistics.mean(costs), statistics.stdev(costs) / len(costs) ** 0.5
 
 
 class Report:
     """The results of a benchmark. It prints them as they come, and writes them as JSON at the end."""
 
-    def __init__(self, name: str, options: argparse.Namespace) -> None:
+    def __init__(self, name: str, options: Options) -> None:
         self._json: Path | None = options.json
         settings = {key: value for key, value in vars(options).items() if key != "json"}
         self.content: dict[str, Any] = {"benchmark": name, "settings": settings, "machine": machine_facts()}
@@ -107,8 +89,9 @@ class Report:
         print("settings: " + ", ".join(f"{key} {value}" for key, value in settings.items()), flush=True)
 
     def add(self, key: str, value: Any) -> None:
-        """Add a result to the JSON."""
+        """Add a result to the JSON, and print it."""
         self.content[key] = value
+        self.line(f"{key}: {abridged(value)}")
 
     def line(self, text: str) -> None:
         """Print a line."""
@@ -125,7 +108,8 @@ class Report:
         lost = find(self.content, "lost")
         if self._json is not None:
             self._json.parent.mkdir(parents=True, exist_ok=True)
-            self._json.write_text(json.dumps(self.content, indent=2, default=str) + "\n")
+            content = json.loads(json.dumps(self.content, default=str), parse_constant=lambda _: None)  # without NaN
+            self._json.write_text(json.dumps(content, indent=2) + "\n")
             print(f"written to {self._json}")
         print(f"took {self.content['took_s']} s; acknowledged writes lost: {sum(lost)}")
         return 1 if sum(lost) else 0
@@ -139,3 +123,10 @@ def find(content: object, key: str) -> list[int]:
     if isinstance(content, list):
         return [found for value in content for found in find(value, key)]
     return []
+
+
+def abridged(value: object) -> object:
+    """`value` without its long lists, which only the JSON has."""
+    if isinstance(value, Mapping):
+        return {key: abridged(each) for key, each in value.items()}
+    return f"{len(value)} values" if isinstance(value, list) and len(value) > PRINTED_ITEMS_MAX else value

@@ -1,4 +1,4 @@
-"""A node that measures the CPU time that it spends on the dashboard. `dashboard.py` starts it.
+"""A node that measures the CPU time that it spends on the dashboard. The benchmark `dashboard` starts it.
 
 Under full load, a node's total CPU time varies by much more than 1 %, so comparing two totals shows nothing. This node
 times the work directly: server-streaming calls, the socket writes that they schedule, and the samplers' write hooks.

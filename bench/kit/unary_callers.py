@@ -1,4 +1,4 @@
-"""A minimal HTTP/2 client for `overload.py`, which sends each put as a unary gRPC call.
+"""A minimal HTTP/2 client for the benchmark `overload`, which sends each put as a unary gRPC call.
 
 A complete Python client needs more CPU time per call than the node. Calls would then queue in the load generator, and
 the benchmark would measure that queue. This client omits flow control: its few small requests never fill a window.

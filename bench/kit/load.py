@@ -1,0 +1,184 @@
+"""Callers that keep a cluster busy."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import random
+import statistics
+import sys
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from typing import Any, TypeVar
+
+from bench.kit.clusters import cpu_s
+from bench.kit.options import Option, Options
+from bench.kit.report import summary
+from raftkv import AsyncClient, Put
+from raftkv.local import AsyncLocalCluster
+from raftkv.local.load import Load
+
+T = TypeVar("T")
+PutCall = Callable[[bytes, bytes], Awaitable[int]]
+"""Puts a key with a value; returns the revision."""
+Connect = Callable[[AsyncLocalCluster, str], contextlib.AbstractAsyncContextManager[Sequence[PutCall]]]
+"""Takes a cluster and its leader, and gives a function for each connection that it has opened."""
+
+CALLERS = Option("--callers", 100, "number of concurrent callers", 4)
+NUMBERS = itertools.count()
+TXN_OPERATIONS_MAX = 128  # a node allows no more in a transaction
+
+
+def turns_until(deadline: float) -> Iterator[float]:
+    """Yield the monotonic time until the deadline. There is always a first turn, so no round is empty after a stall."""
+    yield time.monotonic()
+    while (now := time.monotonic()) < deadline:
+        yield now
+
+
+def alternating(items: Iterable[T], round_number: int) -> list[T]:
+    """Reverse every second round. Otherwise one item would always suffer from the disk writes of another."""
+    return list(items)[:: -1 if round_number % 2 else 1]
+
+
+def child_command(function: Callable[..., Awaitable[None]], *arguments: object) -> list[str]:
+    """The command that runs a coroutine function in a process of its own. The arguments must be literals."""
+    module, name = function.__module__, function.__name__
+    return [sys.executable, "-c", f"import asyncio, {module}; asyncio.run({module}.{name}(*{arguments!r}))"]
+
+
+async def share_out(call: Callable[[T], Awaitable[object]], items: Iterable[T], callers: int) -> None:
+    """Call `call` once for each item, from concurrent callers."""
+    shared = iter(items)
+
+    async def caller() -> None:
+        for item in shared:
+            await call(item)
+
+    await asyncio.gather(*(caller() for _ in range(callers)))
+
+
+async def fill(client: AsyncClient, options: Options) -> None:
+    """Put `options.keys` keys, with large and concurrent transactions."""
+    values = random.Random(1)
+
+    async def put_from(start: int) -> None:
+        numbers = range(start, min(start + TXN_OPERATIONS_MAX, options.keys))
+        puts = [Put(b"members/%010d" % number, values.randbytes(options.value_bytes)) for number in numbers]
+        await client.txn().then(*puts).commit(timeout=60)
+
+    await share_out(put_from, range(0, options.keys, TXN_OPERATIONS_MAX), 8)
+
+
+async def put_rate(client: AsyncClient, prefix: bytes, value_bytes: int, callers: int, seconds: float) -> float:
+    """Put new keys without a pause, and return the puts per second."""
+    began, count = time.monotonic(), 0
+
+    async def caller() -> None:
+        nonlocal count
+        for _ in turns_until(began + seconds):
+            await client.put(b"%s%09d" % (prefix, next(NUMBERS)), bytes(value_bytes))
+            count += 1
+
+    await asyncio.gather(*(caller() for _ in range(callers)))
+    return count / (time.monotonic() - began)
+
+
+class PutRounds:
+    """Rounds of puts by one sort of client. It remembers every acknowledged put, and counts each `failure`."""
+
+    def __init__(
+        self, cluster: AsyncLocalCluster, options: Options, prefix: str, connect: Connect, *failures: type[Exception]
+    ) -> None:
+        self._cluster, self._options, self._prefix = cluster, options, prefix.encode()
+        self._connect, self._failures = connect, failures
+        self.rates: list[float] = []
+        self._acknowledged: dict[bytes, tuple[bytes, int]] = {}  # value and revision of each key
+        self._latencies_ms: list[float] = []
+        self._cpu_us: dict[str, list[float]] = {}  # for each put, by process
+        self._errors = 0
+        self._numbers = itertools.count(1)
+
+    async def round(self, seconds: float, *, count: bool = True) -> float:
+        """Put for some seconds; returns the puts per second. `count` is false for a warm-up."""
+        cluster, leader = self._cluster, await self._cluster.wait_leader()
+        async with self._connect(cluster, leader) as puts:
+            nodes = {name: cpu_s(cluster, name) for name in cluster.names}
+            own, began = time.process_time(), time.monotonic()
+            callers = (self._call(puts[n % len(puts)], began + seconds) for n in range(self._options.callers))
+            latencies_ms = [*itertools.chain(*await asyncio.gather(*callers))]
+            rate, own = len(latencies_ms) / (time.monotonic() - began), time.process_time() - own
+            nodes = {name: cpu_s(cluster, name) - before for name, before in nodes.items()}
+        if count:
+            self.rates.append(rate)
+            self._latencies_ms += latencies_ms
+            costs = {"client": own, "all": own + sum(nodes.values()), "leader": nodes.pop(leader)}
+            if nodes:
+                costs |= {"follower": statistics.mean(nodes.values()), "busiest follower": max(nodes.values())}
+            for process, spent_s in costs.items() if latencies_ms else ():
+                self._cpu_us.setdefault(process, []).append(spent_s * 1e6 / len(latencies_ms))
+        return rate
+
+    async def _call(self, put: PutCall, until: float) -> list[float]:
+        latencies_ms = []
+        for sent in turns_until(until):
+            number = next(self._numbers)
+            key, value = b"%s%08d" % (self._prefix, number), (b"%d." % number).ljust(self._options.value_bytes, b"v")
+            try:
+                revision = await put(key, value)
+            except self._failures:
+                self._errors += 1
+                continue
+            latencies_ms.append((time.monotonic() - sent) * 1000)
+            self._acknowledged[key] = (value, revision)
+        return latencies_ms
+
+    async def figures(self) -> dict[str, Any]:
+        """The results. `lost` is the number of acknowledged puts that are not found now."""
+        async with AsyncClient(self._cluster.endpoints, timeout=60) as client:
+            found = {item.key: (item.value, item.mod_revision) async for item in client.scan(self._prefix)}
+        return {
+            "puts_per_s": round(statistics.median(self.rates)),
+            "rounds": [round(rate) for rate in self.rates],
+            "latency_ms": summary(self._latencies_ms),
+            "cpu_us_per_put": {name: round(statistics.median(costs)) for name, costs in self._cpu_us.items()},
+            "errors": self._errors,
+            "acknowledged": len(self._acknowledged),
+            "lost": sum(found.get(key) != put for key, put in self._acknowledged.items()),
+        }
+
+
+def steady_options(pause_ms: float) -> list[Option]:
+    """The options of `steady_load`."""
+    return [
+        Option("--writers", 10, "number of concurrent writers", 2),
+        Option("--clients", 5, "number of clients that the writers share", 1),
+        Option("--pause-ms", pause_ms, "pause between two writes of a writer", 20.0),
+    ]
+
+
+@contextlib.asynccontextmanager
+async def steady_load(
+    cluster: AsyncLocalCluster, options: Options, figures: dict[str, Any], **settings: Any
+) -> AsyncIterator[Load]:
+    """Write at a steady rate, with clients of these `settings`. Then read every write back, and add to `figures`."""
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [AsyncClient(cluster.endpoints, **settings) for _ in range(options.clients)]
+        for client in clients:
+            await stack.enter_async_context(client)
+        load = Load(*clients, writers=options.writers, readers=0, pause_s=options.pause_ms / 1000, prefix="bench/")
+        async with load:
+            await load.wait_writes(options.scaled(200), timeout_s=20)
+            yield load
+        verdict = await load.verify(clients[0])
+    figures |= {
+        "write_latency_ms": summary([(done - sent) * 1000 for sent, done in load.writes]),
+        "errors": dict(load.errors),
+        "error_texts": load.error_texts[:5],
+        "acknowledged": verdict.acknowledged,
+        "found": verdict.found,
+        "unknown": verdict.unknown,
+        "lost": len(verdict.lost),
+        "lost_lines": verdict.lost[:20],
+    }

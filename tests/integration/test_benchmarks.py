@@ -1,0 +1,54 @@
+"""Every benchmark that `python -m bench` lists still runs and reports figures."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+BESIDE_ETCD = {"session"}
+NEED_PROGRAMS = {"dashboard", "go_client", "kubernetes", *BESIDE_ETCD}
+NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
+
+
+def bench(*arguments: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "bench", *arguments]
+    return subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True, timeout=280)
+
+
+def numbers(value: object) -> list[float]:
+    if isinstance(value, dict | list):
+        return [each for part in (value.values() if isinstance(value, dict) else value) for each in numbers(part)]
+    return [value] if isinstance(value, int | float) else []
+
+
+NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
+
+
+def test_the_list_has_every_benchmark_of_the_manual() -> None:
+    page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
+    named = set(re.findall(r"(?:\| |`, )`(\w+)[^`|]*`(?= \|$|, `)", page, re.MULTILINE))
+    assert {"failover", "cache_and_limits"} <= named <= set(NAMES)
+
+
+def test_an_unknown_name_is_an_error() -> None:
+    result = bench("kit")
+    assert (result.returncode, result.stderr) == (1, "there is no benchmark 'kit'; `python -m bench` lists them\n")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=[pytest.mark.system] if name in NEED_PROGRAMS else []) for name in NAMES]
+)
+def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    result = bench(name, "--quick", f"--json={file}", *([] if name in BESIDE_ETCD else ["--no-etcd"]))
+    assert result.returncode == 0, result.stdout + result.stderr
+    figures = {key: value for key, value in json.loads(file.read_text()).items() if key not in NO_FIGURES}
+    assert any(numbers(figures)), figures
+    assert f"\n{next(iter(figures))}: " in result.stdout
