@@ -8,8 +8,8 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
-from tests.compat.kubernetes import CONFIG_MAPS, FAILURES, PATIENCE_S, Api, Refused, eventually, version
-from tests.support.clusters import until
+from tests.compat.kubernetes import CONFIG_MAPS, FAILURES, PATIENCE_S, Api, Refused, first_answer, version
+from tests.support.waiting import until
 
 WRITERS = 3
 PAUSE_S = 0.1
@@ -73,7 +73,7 @@ class Traffic:
             assert not self.stopped.is_set(), "a client has failed"
             return all(len(record) >= goal for record, goal in zip(records, goals, strict=True))
 
-        until(is_reached, PATIENCE_S)
+        until(is_reached, timeout_s=PATIENCE_S)
 
     def check(self) -> None:
         """Check all that was acknowledged so far against the store's content and the watcher's events."""
@@ -89,7 +89,7 @@ class Traffic:
         assert not lost, f"lost: {lost}"
 
         expected = {*acknowledged, *(write for write in stored.items() if write[0].startswith("w"))}
-        until(lambda: self.stopped.is_set() or self._position >= max(stored.values()), PATIENCE_S)
+        until(lambda: self.stopped.is_set() or self._position >= max(stored.values()), timeout_s=PATIENCE_S)
         missed = [write for write in expected - set(self._events) if not any(write[1] in gap for gap in self._gaps)]
         assert not missed, f"the watcher missed these without being told: {missed}"
         # The watcher would also have heard of a write that was applied, never acknowledged, and then lost.
@@ -103,7 +103,7 @@ class Traffic:
         return f"{writes} writes, {len(self._events)} events, skipped after 410: {self._gaps}"
 
     def _list(self) -> tuple[int, dict[str, int]]:
-        listed = eventually(lambda: self._api.call("GET", CONFIG_MAPS))
+        listed = first_answer(lambda: self._api.call("GET", CONFIG_MAPS))
         return version(listed), {item["metadata"]["name"]: version(item) for item in listed["items"]}
 
 

@@ -14,8 +14,9 @@ from raftkv.local.certificates import NODE_NAME, CertificateFiles
 from raftkv.local.layout import TLS_FOLDER, Layout
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.servers import running_server
-from tests.support.clusters import ETCD_COMMAND, until
+from tests.support.clusters import ETCD_COMMAND
 from tests.support.ports import own_port
+from tests.support.waiting import until
 
 # With the interval that kubeadm sets.
 STORE_COMMANDS = {
@@ -43,17 +44,14 @@ class Refused(Exception):
 FAILURES = (Refused, OSError, http.client.HTTPException)
 
 
-def eventually(question: Callable[[], Any]) -> Any:
+def first_answer(question: Callable[[], Any]) -> Any:
     """The first true answer. kube-apiserver has a connection for each kind, and they come back one by one."""
-    answers: list[Any] = [None]
 
-    def is_answered() -> Any:
+    def ask() -> Any:
         with contextlib.suppress(*FAILURES):
-            answers[0] = question()
-        return answers[0]
+            return question()
 
-    until(is_answered, PATIENCE_S, pause_s=0.25)
-    return answers[0]
+    return until(ask, question, PATIENCE_S)
 
 
 def version(thing: dict[str, Any]) -> int:
@@ -163,7 +161,7 @@ def running_apiserver(store: Layout, folder: Path, *arguments: str) -> Iterator[
             assert process.poll() is None, "kube-apiserver has exited"
             return api.status("/readyz") == 200 and api.status(NAMESPACE) == 200
 
-        until(is_ready, PATIENCE_S, pause_s=0.25)
+        until(is_ready, timeout_s=PATIENCE_S)
         yield api
 
 

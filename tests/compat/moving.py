@@ -3,25 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-import subprocess
-import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
-from tests.support.clusters import Cluster, Etcdctl, until
+from tests.support.clusters import Cluster, Etcdctl
+from tests.support.commands import run_raftkv
 from tests.support.ports import own_port
+from tests.support.waiting import until
 
 
 def etcdctl_with_tls(layout: Layout, endpoints: Sequence[str]) -> Etcdctl:
     flags = tuple(f"--{option}={path}" for option, path in layout.client_files().items())
     return Etcdctl(tuple(f"https://{endpoint}" for endpoint in endpoints), flags)
-
-
-def run_raftkv(*arguments: str) -> None:
-    done = subprocess.run([sys.executable, "-m", "raftkv", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
 
 
 @contextlib.contextmanager
@@ -43,7 +38,7 @@ def save_last_snapshot(cluster: Cluster, file: Path) -> None:
     with hidden_from_clients(cluster) as endpoints:
         etcdctl = etcdctl_with_tls(cluster.local.layout, endpoints[:1])
         # A snapshot shows one member's state. After a linearizable read, that member has caught up.
-        until(lambda: etcdctl.run("get", "any").returncode == 0, 120)
+        until(lambda: etcdctl.run("get", "any").returncode == 0, timeout_s=120)
         etcdctl("snapshot", "save", str(file))
 
 
@@ -56,7 +51,7 @@ def move(cluster: Cluster, command: Sequence[str], folder: Path) -> Cluster:
     save_last_snapshot(cluster, snapshot)
     if kind == "etcd":
         backup, snapshot = snapshot, folder / "exported.snapshot"
-        run_raftkv("snapshot", "export", str(backup), str(snapshot))
+        run_raftkv("snapshot", "export", backup, snapshot, code=0)
 
     members = ",".join(f"{node.name}=https://{layout.peer(node)}" for node in layout.nodes)
     for node in layout.nodes:
@@ -67,6 +62,6 @@ def move(cluster: Cluster, command: Sequence[str], folder: Path) -> Cluster:
         if kind == "etcd":
             Etcdctl(())(*restore, f"--initial-advertise-peer-urls=https://{layout.peer(node)}")
         else:
-            run_raftkv(*restore)
+            run_raftkv(*restore, code=0)
     cluster.local.restart("all", command=command, timeout_s=120)
     return Cluster(kind, cluster.local)

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import subprocess
 import threading
-import time
 from collections.abc import Callable, Iterator
 from typing import IO
 
-from tests.support.clusters import Cluster, etcdctl_environment
+from tests.support.clusters import Cluster, Etcdctl, etcdctl_environment
+from tests.support.waiting import until
 
 
 class Running:
@@ -42,11 +43,8 @@ class Running:
         self.stdin.write(line + "\n")
         self.stdin.flush()
 
-    def wait(self, condition: Callable[[list[str]], object], timeout_s: float = 30.0) -> list[str]:
-        deadline = time.monotonic() + timeout_s
-        while not condition(self.lines):
-            assert time.monotonic() < deadline, self.lines
-            time.sleep(0.02)
+    def wait(self, condition: Callable[[list[str]], object]) -> list[str]:
+        until(lambda: condition(self.lines), self.lines)
         return self.lines
 
     def settled(self) -> None:
@@ -80,3 +78,16 @@ def running(cluster: Cluster, *arguments: str) -> Iterator[Running]:
         yield process
     finally:
         process.close()
+
+
+def grant(etcdctl: Etcdctl, ttl_s: int) -> str:
+    found = re.fullmatch(
+        rf"lease ([0-9a-f]{{1,16}}) granted with TTL\({ttl_s}s\)\n", etcdctl("lease", "grant", str(ttl_s))
+    )
+    assert found
+    return found[1]
+
+
+def wait_queued(etcdctl: Etcdctl, name: str) -> None:
+    """Wait until a lock or an election has its second contender."""
+    until(lambda: etcdctl.json("get", f"{name}/", "--prefix").get("count") == 2)

@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import aetcd
 import pytest
 
-from tests.support.clusters import Cluster, until
+from tests.support.clusters import Cluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -226,6 +227,6 @@ async def test_the_leaders_death(mortal: Cluster, p: bytes) -> None:
             assert await held.is_acquired()
         assert await client.get(p + b"leased") is not None
         assert (await client.get_prefix(p + b"n/", keys_only=True)).count == written
-        await asyncio.to_thread(until, lambda: len(seen) and seen[-1] == b"%d" % (written - 1))
+        await eventually(lambda: len(seen) and seen[-1] == b"%d" % (written - 1))
         watching.cancel()
     assert list(dict.fromkeys(seen)) == [b"%d" % number for number in range(written)]

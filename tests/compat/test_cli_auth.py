@@ -5,20 +5,17 @@ from __future__ import annotations
 import os
 import pty
 import subprocess
-import sys
 from collections.abc import Iterator
 
 import psutil
 import pytest
-from click.testing import CliRunner
 
-from raftkv.cli import run
-from tests.compat.users import PASSWORD, add_user, cluster_with_auth
 from tests.support.clusters import Cluster, Etcdctl
+from tests.support.commands import RAFTKV
+from tests.support.users import PASSWORD, add_user, cluster_with_auth, raftkv
 
 pytestmark = pytest.mark.integration
 
-RAFTKV = (sys.executable, "-m", "raftkv")
 STORY = (
     "role add r",
     "role grant-permission r read a/ --prefix",
@@ -57,16 +54,6 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 def _environment(cluster, monkeypatch):
     monkeypatch.setenv("RAFTKV_ENDPOINTS", cluster.endpoints[0])
     monkeypatch.setenv("RAFTKV_TIMEOUT", "30")
-
-
-def raftkv(line: str, *, code: int = 0, stdin: str | bytes = "", **variables: str | None) -> str:
-    """Run a command in this process, as root unless `variables` say otherwise. Returns stdout and stderr."""
-    with CliRunner().isolation(stdin, {"ETCDCTL_USER": f"root:{PASSWORD}", **variables}) as streams:
-        ended = run(line.split())
-        text = "".join(stream.getvalue().decode() for stream in streams[:2] if stream)
-    assert ended == code, text
-    assert PASSWORD not in text
-    return text
 
 
 @pytest.mark.system

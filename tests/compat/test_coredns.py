@@ -12,8 +12,9 @@ import dns.rcode
 import pytest
 
 from tests.compat.servers import running_server
-from tests.support.clusters import Cluster, Etcdctl, until
+from tests.support.clusters import Cluster, Etcdctl
 from tests.support.ports import own_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 
@@ -43,7 +44,7 @@ def test_records_are_answered_until_they_are_deleted(cluster: Cluster, etcdctl: 
     (tmp_path / "Corefile").write_text(COREFILE.format(port=port, endpoints=endpoints))
     etcdctl("put", "/skydns/test/shop/web/one", json.dumps({"host": "192.0.2.1"}))
     with running_server("coredns", tmp_path):
-        until(lambda: look_up("web.shop.test", port) == {"192.0.2.1"}, 60)
+        until(lambda: look_up("web.shop.test", port) == {"192.0.2.1"})
         etcdctl("put", "/skydns/test/shop/web/two", json.dumps({"host": "192.0.2.2"}))
         until(lambda: look_up("web.shop.test", port) == {"192.0.2.1", "192.0.2.2"})
         etcdctl("del", "--prefix", "/skydns/test/shop/web/")

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from tests.compat.stories import tell, telling
-from tests.support.clusters import Cluster, Etcdctl, running_cluster, until
+from tests.support.clusters import Cluster, Etcdctl, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 
@@ -23,7 +24,7 @@ STORIES = {
 @pytest.fixture(scope="module")
 def protected(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """A cluster with authentication on. The user `app` may read and write the prefixes of the tests, and no more."""
-    with running_cluster(cluster.kind, tmp_path_factory.mktemp(cluster.kind), size=3) as running:
+    with running_cluster(cluster.kind, tmp_path_factory.mktemp(cluster.kind)) as running:
         etcdctl = Etcdctl((running.leader(),))
         for name, password in (("root", "root's own"), ("app", PASSWORD)):
             etcdctl("user", "add", f"{name}:{password}")

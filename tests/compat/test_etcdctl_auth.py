@@ -13,8 +13,9 @@ import pytest
 from raftkv.local.certificates import Authority
 from tests.compat.logins import DENIED, NO_USER
 from tests.compat.running import running
-from tests.integration.members.test_joining import Spare
-from tests.support.clusters import Etcdctl, running_cluster, until
+from tests.support.clusters import Etcdctl, running_cluster
+from tests.support.nodes import Nodes
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -73,26 +74,24 @@ def test_users_and_roles(kind: str, tmp_path: Path) -> None:
 
 
 def test_certificates_name_users_and_a_jwt_takes_precedence(tmp_path: Path) -> None:
-    authority, spare = Authority(tmp_path), Spare(tmp_path)
+    authority = Authority(tmp_path)
     node = authority.issue("node")
     app, stranger = (
         [f"--cacert={files.ca}", f"--cert={files.cert}", f"--key={files.key}"]
         for files in map(authority.issue, ("app", "stranger"))
     )
     tokens = f"--auth-token=jwt,priv-key={node.key},sign-method=ES256"
-    with subprocess.Popen(spare.command("n1", tokens, *node.node_arguments())) as process:
-        try:
-            etcdctl = Etcdctl((f"https://{spare.client}",))
-            until(lambda: etcdctl.run(*app, "get", "k").returncode == 0, 60)
-            set_up(etcdctl, *app)
-            etcdctl(*app, "put", "app/k", "v")
-            assert DENIED in etcdctl.refused(*app, "put", "other", "v")
-            assert DENIED in etcdctl.refused(*stranger, "get", "app/k")
-            etcdctl(*app, ROOT, "user", "add", "stranger", "--no-password")
-            etcdctl(*app, ROOT, "user", "grant-role", "stranger", "app")
-            assert etcdctl(*stranger, "get", "app/k") == "app/k\nv\n"
-            # pyetcd sends a token only over TLS, to etcd too.
-            command = [sys.executable, "-c", PYETCD, *spare.client.split(":"), node.ca, node.key, node.cert]
-            assert subprocess.check_output(command, timeout=60) == b"v\n"
-        finally:
-            process.terminate()
+    with Nodes(tmp_path, 0) as nodes:
+        nodes.start("n1", tokens, *node.node_arguments())
+        etcdctl = Etcdctl((f"https://{nodes.client['n1']}",))
+        until(lambda: etcdctl.run(*app, "get", "k").returncode == 0)
+        set_up(etcdctl, *app)
+        etcdctl(*app, "put", "app/k", "v")
+        assert DENIED in etcdctl.refused(*app, "put", "other", "v")
+        assert DENIED in etcdctl.refused(*stranger, "get", "app/k")
+        etcdctl(*app, ROOT, "user", "add", "stranger", "--no-password")
+        etcdctl(*app, ROOT, "user", "grant-role", "stranger", "app")
+        assert etcdctl(*stranger, "get", "app/k") == "app/k\nv\n"
+        # pyetcd sends a token only over TLS, to etcd too.
+        command = [sys.executable, "-c", PYETCD, *nodes.client["n1"].split(":"), node.ca, node.key, node.cert]
+        assert subprocess.check_output(command, timeout=60) == b"v\n"

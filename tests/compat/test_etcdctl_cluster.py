@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.clusters import Cluster, Etcdctl, until
+from tests.support.clusters import Cluster, Etcdctl, running_cluster
+from tests.support.commands import run_raftkv
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -166,8 +166,7 @@ def test_a_new_cluster_can_begin_with_what_etcdctl_saved(
     Etcdctl(etcdctl.endpoints[:1])("get", f"{prefix}k")  # linearizable: this member has applied the put now
     Etcdctl(etcdctl.endpoints[:1])("snapshot", "save", str(tmp_path / "saved"))
     options = ["--name", "n1", "--data-dir", str(tmp_path / "data"), "--initial-cluster", "n1=127.0.0.1:1"]
-    command = [sys.executable, "-m", "raftkv", "snapshot", "restore", str(tmp_path / "saved"), *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = run_raftkv("snapshot", "restore", tmp_path / "saved", *options)
     if cluster.kind == "etcd":
         assert (done.returncode, "not a raftkv snapshot" in done.stderr) == (1, True)
         return
@@ -184,14 +183,13 @@ def test_every_member_takes_writes(etcdctl: Etcdctl, prefix: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
-def test_check_perf(cluster: Cluster, etcdctl: Etcdctl) -> None:
+def test_check_perf(tmp_path: Path) -> None:
     """etcdctl's small load, up to 150 writes a second for a minute, runs to its verdict without an error.
 
     The verdict is about speed, which depends on what else the machine does during the tests.
     """
-    if cluster.kind == "etcd":
-        return  # etcd passing its own check says nothing about our expectations
-    done = etcdctl.run("check", "perf", "--load=s", timeout_s=150)
+    with running_cluster("raftkv", tmp_path, 1) as cluster:
+        done = Etcdctl(cluster.endpoints).run("check", "perf", "--load=s", timeout_s=150)
     verdict = (done.stdout + done.stderr).replace("\r", "\n")
     assert re.search(r"Throughput (is|too low:) [1-9]\d* writes/s", verdict), verdict
     assert "error" not in verdict.lower(), verdict

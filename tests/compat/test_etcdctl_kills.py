@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.compat.running import Running, running
-from tests.compat.test_etcdctl_lease import grant
-from tests.support.clusters import Cluster, Etcdctl, put_surely, until
+from tests.compat.running import Running, grant, running, wait_queued
+from tests.support.clusters import Cluster, Etcdctl, put_surely
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -31,7 +31,7 @@ def test_a_watch_loses_and_repeats_nothing(mortal: Cluster, etcdctl: Etcdctl, pr
             if number % 4 == 3:
                 mortal.restart(victim)
         etcdctl("del", f"{prefix}k")
-        watch.wait(lambda _: any(event.get("type") == 1 for event in events(watch)), 30)
+        watch.wait(lambda _: any(event.get("type") == 1 for event in events(watch)))
         seen = events(watch)
     revisions = [event["kv"]["mod_revision"] for event in seen]
     assert revisions == sorted(set(revisions))
@@ -71,7 +71,7 @@ def test_a_lease_is_kept_alive_and_then_runs_out(mortal: Cluster, etcdctl: Etcdc
             keeper.wait(lambda lines: len(lines) >= 2)
         assert etcdctl("get", f"{prefix}k", "--print-value-only") == "v\n"
         assert set(keeper.lines) == {f"lease {lease} keepalived with TTL(9)"}
-    until(lambda: etcdctl("get", f"{prefix}k") == "", 30)
+    until(lambda: etcdctl("get", f"{prefix}k") == "")
 
 
 def test_leases_outlive_leaders_and_all_members_tell_the_same(mortal: Cluster, etcdctl: Etcdctl, prefix: str) -> None:
@@ -86,7 +86,7 @@ def test_leases_outlive_leaders_and_all_members_tell_the_same(mortal: Cluster, e
         look = one.json("lease", "timetolive", lasting, "--keys")
         assert (look["granted-ttl"], len(look["keys"])) == (500, 1)
         assert 400 < look["ttl"] <= 500
-    until(lambda: etcdctl("get", f"{prefix}brief") == "", 30)
+    until(lambda: etcdctl("get", f"{prefix}brief") == "")
     assert etcdctl("lease", "timetolive", brief) == f"lease {brief} already expired\n"
     assert etcdctl("get", f"{prefix}lasting", "--print-value-only") == "v\n"
 
@@ -95,12 +95,12 @@ def test_a_lock_stays_held(mortal: Cluster, etcdctl: Etcdctl, prefix: str) -> No
     with running(mortal, "lock", f"{prefix}l") as holder:
         holder.wait(lambda lines: lines)
         with running(mortal, "lock", f"{prefix}l") as waiter:
-            until(lambda: etcdctl.json("get", f"{prefix}l/", "--prefix").get("count") == 2)
+            wait_queued(etcdctl, f"{prefix}l")
             mortal.kill_leaders(2)
             assert waiter.lines == []
             assert holder.process.poll() is None
             holder.close()
-            waiter.wait(lambda lines: lines, 30)
+            waiter.wait(lambda lines: lines)
             assert waiter.lines[0].startswith(f"{prefix}l/")
 
 
@@ -108,10 +108,10 @@ def test_the_lock_of_a_dead_holder_passes_on(mortal: Cluster, etcdctl: Etcdctl, 
     with running(mortal, "lock", "--ttl=3", f"{prefix}l") as holder:
         holder.wait(lambda lines: lines)
         with running(mortal, "lock", "--ttl=10", f"{prefix}l") as waiter:
-            until(lambda: etcdctl.json("get", f"{prefix}l/", "--prefix").get("count") == 2)
+            wait_queued(etcdctl, f"{prefix}l")
             holder.process.kill()  # with no chance to revoke its lease
             mortal.kill_leaders(1)
-            waiter.wait(lambda lines: lines, 30)
+            waiter.wait(lambda lines: lines)
             assert etcdctl("get", f"{prefix}l/", "--prefix", "--keys-only").split() == [waiter.lines[0]]
 
 
@@ -133,22 +133,23 @@ def test_an_election_outlives_leaders(mortal: Cluster, etcdctl: Etcdctl, prefix:
         first.wait(lambda lines: "first" in lines)
         observer.wait(lambda lines: "first" in lines)
         with running(mortal, "elect", name, "second") as second:
-            until(lambda: etcdctl.json("get", f"{name}/", "--prefix").get("count") == 2)
+            wait_queued(etcdctl, name)
             mortal.kill_leaders(2)
             assert "second" not in second.lines
             first.close()
-            second.wait(lambda lines: "second" in lines, 30)
-            observer.wait(lambda lines: "second" in lines, 30)
+            second.wait(lambda lines: "second" in lines)
+            observer.wait(lambda lines: "second" in lines)
 
 
 def test_a_dead_candidate_is_followed_by_the_next(mortal: Cluster, etcdctl: Etcdctl, prefix: str) -> None:
     """etcdctl's candidates have a lease of 60 s: here it is revoked, as its expiry would do."""
     name = f"{prefix}e"
     with running(mortal, "elect", name, "first") as first, running(mortal, "elect", name, "second") as second:
-        until(lambda: etcdctl.json("get", f"{name}/", "--prefix").get("count") == 2)
+        wait_queued(etcdctl, name)
+        until(lambda: "first" in first.lines or "second" in second.lines)
         leader, follower = (first, second) if "first" in first.lines else (second, first)
         leader.process.kill()
         oldest = etcdctl.json("get", f"{name}/", "--prefix", "--sort-by=CREATE", "--limit=1")["kvs"][0]
         mortal.kill_leaders(1)
         etcdctl("lease", "revoke", f"{oldest['lease']:x}")
-        follower.wait(lambda lines: "first" in lines or "second" in lines, 30)
+        follower.wait(lambda lines: "first" in lines or "second" in lines)

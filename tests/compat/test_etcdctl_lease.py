@@ -10,18 +10,11 @@ from click.testing import CliRunner
 
 from raftkv import Client
 from raftkv.cli import cli
-from tests.compat.running import running
-from tests.support.clusters import Cluster, Etcdctl, until
+from tests.compat.running import grant, running
+from tests.support.clusters import Cluster, Etcdctl
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
-
-
-def grant(etcdctl: Etcdctl, ttl_s: int) -> str:
-    found = re.fullmatch(
-        rf"lease ([0-9a-f]{{1,16}}) granted with TTL\({ttl_s}s\)\n", etcdctl("lease", "grant", str(ttl_s))
-    )
-    assert found
-    return found[1]
 
 
 def test_grant_look_revoke(etcdctl: Etcdctl, prefix: str) -> None:
@@ -79,28 +72,25 @@ def test_times_out_of_bounds(etcdctl: Etcdctl) -> None:
     assert "etcdserver: too large lease TTL" in etcdctl.refused("lease", "grant", "9000000001")
 
 
-def test_a_lease_that_is_kept_alive_lives(etcdctl: Etcdctl, prefix: str) -> None:
-    lease = grant(etcdctl, 6)
-    etcdctl("put", f"{prefix}k", "v", f"--lease={lease}")
-    for _ in range(4):
-        time.sleep(2)
-        renewed = time.monotonic()
-        assert etcdctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(6)\n"
-    assert etcdctl("get", f"{prefix}k", "--print-value-only") == "v\n"
+def test_a_lease_that_is_kept_alive_lives(cluster: Cluster, etcdctl: Etcdctl, prefix: str) -> None:
+    """One lease is renewed call by call, and meanwhile another by an etcdctl that goes on by itself."""
+    lease, kept = grant(etcdctl, 6), grant(etcdctl, 6)
+    with running(cluster, "lease", "keep-alive", kept) as keeper:
+        etcdctl("put", f"{prefix}k", "v", f"--lease={lease}")
+        etcdctl("put", f"{prefix}also", "v", f"--lease={kept}")
+        count = 1
+        while count <= 5:  # a line every third of the TTL: longer than the TTL
+            keeper.wait(lambda lines, count=count: len(lines) >= count)
+            count = len(keeper.lines) + 1
+            renewed = time.monotonic()
+            assert etcdctl("lease", "keep-alive", "--once", lease) == f"lease {lease} keepalived with TTL(6)\n"
+        assert etcdctl("get", prefix, "--prefix", "--print-value-only") == "v\nv\n"
+        keeper.process.kill()
+    assert set(keeper.lines) == {f"lease {kept} keepalived with TTL(6)"}
     until(lambda: etcdctl("get", f"{prefix}k") == "")
     assert 6 <= time.monotonic() - renewed < 12, "not before its time, and not after twice its time"
-
-
-def test_keep_alive_goes_on_by_itself(cluster: Cluster, etcdctl: Etcdctl, prefix: str) -> None:
-    lease = grant(etcdctl, 6)
-    etcdctl("put", f"{prefix}k", "v", f"--lease={lease}")
-    with running(cluster, "lease", "keep-alive", lease) as keeper:
-        keeper.wait(lambda lines: len(lines) >= 5)  # one every third of its time: longer than its time
-        assert etcdctl("get", f"{prefix}k", "--print-value-only") == "v\n"
-        keeper.process.kill()
-    assert set(keeper.lines) == {f"lease {lease} keepalived with TTL(6)"}
-    until(lambda: etcdctl("get", f"{prefix}k") == "")
-    assert etcdctl("lease", "timetolive", lease) == f"lease {lease} already expired\n"
+    until(lambda: etcdctl("get", f"{prefix}also") == "")
+    assert etcdctl("lease", "timetolive", kept) == f"lease {kept} already expired\n"
 
 
 def test_a_put_without_lease_detaches_the_key(etcdctl: Etcdctl, prefix: str) -> None:

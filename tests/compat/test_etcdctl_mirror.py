@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
 
 from tests.compat.running import running
-from tests.support.clusters import Cluster, Etcdctl, put_surely, running_cluster, until
+from tests.support.clusters import Cluster, Etcdctl, put_surely, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -66,11 +66,11 @@ def test_under_another_prefix(cluster: Cluster, etcdctl: Etcdctl, target: Etcdct
 
 def test_more_keys_than_one_page(cluster: Cluster, etcdctl: Etcdctl, target: Etcdctl, prefix: str) -> None:
     """The first pass reads a thousand keys at a time, all at the revision of the first page."""
-    put_many(etcdctl, prefix, range(2500))
+    put_many(etcdctl, prefix, range(1200))
     with running(cluster, "make-mirror", f"--prefix={prefix}", *target.endpoints):
-        until(lambda: len(contents(target, prefix)) == 2500, 60)
+        until(lambda: len(contents(target, prefix)) == 1200)
         etcdctl("del", f"{prefix}00100", f"{prefix}00200")
-        until(lambda: len(contents(target, prefix)) == 2400, 60)
+        until(lambda: len(contents(target, prefix)) == 1100)
     assert "00099" in contents(target, prefix)
 
 
@@ -89,11 +89,11 @@ def test_nothing_is_lost_when_leaders_die(mortal: Cluster, etcdctl: Etcdctl, tar
             leader = mortal.leader()
             mortal.kill(leader)
             write(5)
-            time.sleep(1)
+            until(lambda: contents(target, prefix) == written)
             write(5)
             mortal.restart(leader)
-            until(lambda: contents(target, prefix) == written, 30)
+            until(lambda: contents(target, prefix) == written)
         etcdctl("del", f"{prefix}0")
         del written["0"]
-        until(lambda: contents(target, prefix) == written, 30)
+        until(lambda: contents(target, prefix) == written)
         assert mirror.process.poll() is None

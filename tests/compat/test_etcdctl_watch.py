@@ -13,7 +13,7 @@ import pytest
 from raftkv._pb import election_pb2 as election
 from raftkv._pb import lease_pb2 as lease
 from raftkv._pb import lock_pb2 as lock
-from tests.compat.running import running
+from tests.compat.running import running, wait_queued
 from tests.support.clusters import Cluster, Etcdctl
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
@@ -93,7 +93,8 @@ def test_locks_of_etcdctl_exclude_each_other(etcdctl: Etcdctl, cluster: Cluster,
         first.wait(lambda lines: lines)
         assert first.lines[0].startswith(f"{prefix}l/")
         with running(cluster, "lock", f"{prefix}l") as second:
-            time.sleep(0.5)
+            wait_queued(etcdctl, f"{prefix}l")
+            time.sleep(0.1)  # time to get it by mistake
             assert second.lines == []
             first.close()
             second.wait(lambda lines: lines)
@@ -118,13 +119,15 @@ async def test_etcdctl_and_the_lock_service_exclude_each_other(etcdctl: Etcdctl,
     held = await call(cluster.endpoints[1], "/v3lockpb.Lock/Lock", request, lock.LockResponse)
     assert held.key == name + b"/%x" % granted.ID
     with running(cluster, "lock", name.decode()) as other:
-        await asyncio.sleep(0.5)
+        await asyncio.to_thread(wait_queued, etcdctl, name.decode())
+        await asyncio.sleep(0.1)
         assert other.lines == []
         unlock = lock.UnlockRequest(key=held.key)
         await call(cluster.endpoints[2], "/v3lockpb.Lock/Unlock", unlock, lock.UnlockResponse)
         await asyncio.to_thread(other.wait, lambda lines: lines)
         waiter = asyncio.ensure_future(call(cluster.endpoints[0], "/v3lockpb.Lock/Lock", request, lock.LockResponse))
-        await asyncio.sleep(0.5)
+        await asyncio.to_thread(wait_queued, etcdctl, name.decode())
+        await asyncio.sleep(0.1)
         assert not waiter.done()
         await asyncio.to_thread(other.close)
         again = await asyncio.wait_for(waiter, 60)
@@ -141,7 +144,8 @@ async def test_etcdctl_and_the_election_service_share_elections(
     won = await call(cluster.endpoints[0], "/v3electionpb.Election/Campaign", request, election.CampaignResponse)
     with running(cluster, "elect", "-l", name) as observer, running(cluster, "elect", name, "ctl") as candidate:
         await asyncio.to_thread(observer.wait, lambda lines: "service" in lines)
-        await asyncio.sleep(0.3)
+        await asyncio.to_thread(wait_queued, etcdctl, name)
+        await asyncio.sleep(0.1)
         assert "ctl" not in candidate.lines
         resign = election.ResignRequest(leader=won.leader)
         await call(cluster.endpoints[1], "/v3electionpb.Election/Resign", resign, election.ResignResponse)

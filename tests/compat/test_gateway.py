@@ -7,7 +7,7 @@ import json
 import pytest
 
 from tests.compat.gateway import ask, b64, opened, post, result
-from tests.support.clusters import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 

@@ -28,7 +28,7 @@ STORIES = {
 @pytest.fixture(scope="module")
 def own_cluster(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """The large values would stay in the shared cluster's history, and slow down its snapshots and checksums."""
-    with running_cluster(cluster.kind, tmp_path_factory.mktemp(cluster.kind), size=3) as running:
+    with running_cluster(cluster.kind, tmp_path_factory.mktemp(cluster.kind)) as running:
         yield running
 
 

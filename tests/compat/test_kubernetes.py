@@ -15,7 +15,7 @@ from tests.compat.kubernetes import (
     NAMESPACE,
     STORE_COMMANDS,
     Api,
-    eventually,
+    first_answer,
     running_apiserver,
     running_controllers,
     version,
@@ -38,7 +38,7 @@ def create(api: Api, path: str, name: str, **fields: object) -> Any:
             api.call("POST", path, {"metadata": {"name": name}, **fields})
         return api.call("GET", f"{path}/{name}")
 
-    return eventually(attempt)
+    return first_answer(attempt)
 
 
 def create_deployment(api: Api) -> None:
@@ -52,14 +52,14 @@ def create_deployment(api: Api) -> None:
 def add_pods(api: Api, old_pods: set[str]) -> set[str]:
     """Scale the Deployment up, which takes both controllers and the scheduler. Returns the UIDs of all Pods."""
     replicas = len(old_pods) + 2
-    eventually(lambda: api.call("PATCH", f"{DEPLOYMENTS}/web", {"spec": {"replicas": replicas}}))
+    first_answer(lambda: api.call("PATCH", f"{DEPLOYMENTS}/web", {"spec": {"replicas": replicas}}))
 
     def scheduled() -> set[str] | None:
         pods = api.call("GET", f"{NAMESPACE}/pods")["items"]
         uids = {pod["metadata"]["uid"] for pod in pods if "nodeName" in pod["spec"]}
         return uids if len(uids) >= replicas else None
 
-    pods: set[str] = eventually(scheduled)
+    pods: set[str] = first_answer(scheduled)
     assert pods > old_pods
     return pods
 
@@ -82,7 +82,7 @@ def check_lists_from_the_cache(store: Cluster, folder: Path) -> None:
             labels = 'resource="podtemplates"', 'success="true"', 'fallback="false"'
             return api.metric("apiserver_watch_cache_consistent_read_total", *labels)
 
-        eventually(list_from_cache)
+        first_answer(list_from_cache)
 
 
 @pytest.mark.timeout(600)
@@ -104,9 +104,9 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None
             nonlocal pods
             traffic.wait_for_more(20)
             pods = add_pods(api, pods)
-            assert eventually(lambda: api.call("GET", EVENT)) == event
+            assert first_answer(lambda: api.call("GET", EVENT)) == event
             assert lease_of_event(etcdctl) == (lease, ttl)
-            eventually(lambda: api.status("/readyz") == 200)
+            first_answer(lambda: api.status("/readyz") == 200)
             traffic.check()
             print(f"on {store.kind}: {traffic}")
 
@@ -114,7 +114,7 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None
 
         store = move(store, STORE_COMMANDS["raftkv"], tmp_path / "in")
         check_that_all_works()
-        before_failover = version(eventually(lambda: api.call("GET", CONFIG_MAPS)))
+        before_failover = version(first_answer(lambda: api.call("GET", CONFIG_MAPS)))
 
         leader = store.leader()
         store.kill(leader)
@@ -123,11 +123,11 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None
         check_that_all_works()
         check_lists_from_the_cache(store, tmp_path / "second")
         # kube-apiserver has compacted raftkv.
-        eventually(lambda: "compacted" in etcdctl.run("get", EVENT_KEY, f"--rev={before_failover}").stderr)
+        first_answer(lambda: "compacted" in etcdctl.run("get", EVENT_KEY, f"--rev={before_failover}").stderr)
         old_list = f"{CONFIG_MAPS}?resourceVersion={before_failover}&resourceVersionMatch=Exact"
-        eventually(lambda: api.status(old_list) == 410)
+        first_answer(lambda: api.status(old_list) == 410)
 
         store = move(store, STORE_COMMANDS["etcd"], tmp_path / "out")
         check_that_all_works()
-        eventually(lambda: "lease not found" in etcdctl.run("lease", "revoke", lease).stderr)
-        eventually(lambda: api.status(EVENT) == 404)
+        first_answer(lambda: "lease not found" in etcdctl.run("lease", "revoke", lease).stderr)
+        first_answer(lambda: api.status(EVENT) == 404)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import random
 import subprocess
-import sys
 
 import grpc
 import pytest
@@ -14,14 +13,15 @@ from raftkv import Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
-from tests.support.clusters import Etcdctl, get_json, until
+from tests.support.clusters import Etcdctl, get_json
+from tests.support.commands import NODE, run_raftkv
 from tests.support.ports import own_port
+from tests.support.waiting import until
 from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import write_backup
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
-RAFTKV = (sys.executable, "-m", "raftkv")
 KEYS = [b"\0", b"a\0\xff", b"\xff\xff", *(b"team/%d" % number for number in range(40))]
 PASSWORDS = {"root": "secret", "anna": "pässwort", "long": "x" * 72 + "etcd ignores the rest"}
 
@@ -44,7 +44,7 @@ class Store:
         with (self.folder / f"{data_dir}.log").open("ab") as log:
             process = subprocess.Popen(command, stdout=log, stderr=log)
         try:
-            until(lambda: get_json(self.address, "/health").get("health") == "true", 60)
+            until(lambda: get_json(self.address, "/health").get("health") == "true")
             with grpc.insecure_channel(self.address, [("grpc.use_local_subchannel_pool", 1)]) as self.channel:
                 self.metadata = ()
                 yield
@@ -102,9 +102,7 @@ class Store:
 
 
 def raftkv(*arguments):
-    done = subprocess.run([*RAFTKV, *map(str, arguments)], capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0, done.stderr
-    return done
+    return run_raftkv(*arguments, code=0)
 
 
 def add_users(store):
@@ -186,7 +184,7 @@ def test_a_round_trip_changes_nothing(tmp_path, seed):
     key_count = before[before["revision"]].count
     assert f", {before['revision']}, {key_count}, " in raftkv("snapshot", "status", snapshot).stdout
     assert f"{key_count} keys" in raftkv("snapshot", "restore", snapshot, *store.flags("raftkv")).stdout
-    with store.serving([*RAFTKV, "node"], "raftkv"):
+    with store.serving(NODE, "raftkv"):
         assert everything(store, compact_revision) == before
         compact_revision = random_history(store, choose, 300)
         before, backup = everything(store, compact_revision), store.save("backup")
@@ -221,7 +219,7 @@ def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(tmp_pa
         token = store.call("KV", "Put", key=b"job/ab", lease=0xAB).header.revision
         store.save("unused")  # makes etcd write its database file
     raftkv("snapshot", "restore", tmp_path / "etcd/member/snap/db", "--skip-hash-check", *store.flags("raftkv"))
-    with store.serving([*RAFTKV, "node"], "raftkv"), Client(store.address) as client:
+    with store.serving(NODE, "raftkv"), Client(store.address) as client:
         assert client.get("job/ab", revision=token).lease == 0xAB
         with client.lock("job", timeout=60) as lock:
             assert (lock.fence > token, client.get("job/ab")) == (True, None)

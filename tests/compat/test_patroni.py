@@ -9,28 +9,29 @@ from pathlib import Path
 import pytest
 
 from tests.compat.patroni import Server, query, running_servers, writing
-from tests.support.clusters import Cluster, running_cluster, until
+from tests.support.clusters import Cluster, running_cluster
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 
 
 def settled_primary(servers: list[Server]) -> Server:
     """Wait until one server is the primary, and the store names all others as its synchronous standbys."""
-    primaries: list[Server] = []
 
-    def is_settled() -> bool:
-        primaries[:] = [server for server in servers if server.ask("/primary")]
+    def settled() -> list[Server]:
+        time.sleep(0.4)  # every question costs a server a query
+        primaries = [server for server in servers if server.ask("/primary")]
         assert len(primaries) <= 1, "two primaries at once"
-        return bool(primaries) and all(server.ask("/synchronous") for server in servers if server not in primaries)
+        standbys = (server for server in servers if server not in primaries)
+        return primaries if primaries and all(server.ask("/synchronous") for server in standbys) else []
 
-    until(is_settled, 150, pause_s=0.5)
-    return primaries[0]
+    return until(settled, timeout_s=150)[0]
 
 
 def check_writes(servers: list[Server], acknowledged: list[str]) -> None:
     """Wait for more commits. The primary must have every row that was ever acknowledged."""
     before = len(acknowledged)
-    until(lambda: len(acknowledged) > before + 25, 60)
+    until(lambda: len(acknowledged) > before + 25)
     expected = set(acknowledged)
     assert not expected - set(query(servers, "SELECT id FROM orders"))
 
@@ -50,7 +51,7 @@ def kill_leader_of_store(store: Cluster, servers: list[Server], primary: Server,
     store.kill(store.leader())
     store.leader()
     later = time.time() + 3  # some rounds of Patroni's loop
-    until(lambda: all(server.ask("/patroni").get("dcs_last_seen", 0) > later for server in servers), 60, pause_s=0.5)
+    until(lambda: all(server.ask("/patroni").get("dcs_last_seen", 0) > later for server in servers))
     check_writes(servers, acknowledged)
     after = primary.ask("/primary")
     assert after.get("timeline") == before["timeline"]
@@ -58,7 +59,7 @@ def kill_leader_of_store(store: Cluster, servers: list[Server], primary: Server,
 
 
 def survive_kills(kind: str, folder: Path) -> None:
-    with running_cluster(kind, folder, size=3) as store, running_servers(store.endpoints) as servers:
+    with running_cluster(kind, folder) as store, running_servers(store.endpoints) as servers:
         first = settled_primary(servers)
         with writing(servers) as acknowledged:
             check_writes(servers, acknowledged)

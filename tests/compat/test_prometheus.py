@@ -17,11 +17,13 @@ import yaml
 
 import raftkv
 from raftkv.local.ports import reserve_free
-from tests.support.clusters import get_json, running_cluster, until
+from tests.support import ROOT
+from tests.support.clusters import get_json, running_cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.system
 
-OBSERVE = Path(__file__).parents[2] / "cluster" / "observe"
+OBSERVE = ROOT / "cluster" / "observe"
 RULES = yaml.safe_load((OBSERVE / "alerts.yml").read_text())["groups"][0]["rules"]
 
 
@@ -35,8 +37,7 @@ class Prometheus:
         return [series for series in answer["data"]["result"] if series["value"][1] != "NaN"] if answer else []
 
     def wait_for(self, expression: str) -> None:
-        print("waiting for", expression)
-        until(lambda: self.query(expression), 90, pause_s=0.25)
+        until(lambda: self.query(expression), expression, 90)
 
 
 @contextlib.contextmanager

@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.client import Client
 from tests.compat import stories
-from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
 from tests.support.clusters import Cluster
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = pytest.mark.integration
 

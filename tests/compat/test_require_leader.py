@@ -9,7 +9,8 @@ import grpc
 import pytest
 
 from raftkv._pb import kv_pb2, watch_pb2
-from tests.support.clusters import Cluster, until
+from tests.support.clusters import Cluster
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -68,8 +69,7 @@ def test_a_member_without_a_leader_says_so(mortal: Cluster) -> None:
         assert watch.created()
         for endpoint in (mortal.leader(), *others):
             mortal.kill(endpoint)
-        unary = until(lambda: put(channel) == NO_LEADER, ENDS_S)
+        until(lambda: put(channel) == NO_LEADER)
         assert watch.end() == NO_LEADER
         assert Watching(channel).end() == NO_LEADER
         assert put(channel) == NO_LEADER
-        print(f"{mortal.kind}: said so after {unary:.1f} s")

@@ -17,9 +17,8 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftkv._pb import session_pb2
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.logins import BAD_TOKEN, DENIED, METHODS, NO_USER, OK, Login, under
-from tests.support.clusters import ETCD_COMMAND
+from tests.support.clusters import COMMANDS
 
 pytestmark = pytest.mark.integration
 
@@ -175,9 +174,8 @@ def kind(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 async def anonymous(kind: str, tmp_path: Path) -> AsyncIterator[Login]:
-    command = ETCD_COMMAND if kind == "etcd" else NODE_COMMAND
     async with (
-        AsyncLocalCluster(1, directory=tmp_path, command=command, arguments=["--bcrypt-cost", "4"]) as cluster,
+        AsyncLocalCluster(1, directory=tmp_path, command=COMMANDS[kind], arguments=["--bcrypt-cost", "4"]) as cluster,
         grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
     ):
         yield Login(channel)

@@ -23,8 +23,9 @@ from raftkv.client import (
     Unauthenticated,
     User,
 )
-from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
 from tests.support.clusters import Cluster
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -154,8 +155,7 @@ async def test_writes_a_watch_and_locks_go_on_while_tokens_end(root, settings):
         async def disturb(change):
             await change
             enough = len(written) + 40
-            while len(written) < enough:  # noqa: ASYNC110 - the writers tell nobody
-                await asyncio.sleep(0.01)
+            await eventually(lambda: len(written) >= enough)
 
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             for _ in range(8):

@@ -7,8 +7,9 @@ import subprocess
 
 import pytest
 
-from tests.compat.installed import ROOT, installed
+from tests.compat.installed import installed
 from tests.compat.stories import tell, tell_while_leaders_die
+from tests.support import ROOT
 from tests.support.clusters import Cluster
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]

@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 from tests.compat.servers import running_server
-from tests.support.clusters import Cluster, Etcdctl, get_json, until
+from tests.support.clusters import Cluster, Etcdctl, get_json
 from tests.support.ports import own_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 
@@ -38,7 +39,7 @@ def test_a_route_is_served_changed_and_removed(cluster: Cluster, etcdctl: Etcdct
         f"--providers.etcd.endpoints={','.join(cluster.endpoints)}",
         "--providers.providersThrottleDuration=10ms",
     ):
-        until(lambda: served() == ["/old"], 60)
+        until(lambda: served() == ["/old"])
         etcdctl("put", "traefik/http/routers/shop/rule", "Path(`/new`)")
         until(lambda: served() == ["/new"])
         etcdctl("del", "--prefix", "traefik/http/routers/")

@@ -12,8 +12,9 @@ from typing import Any
 import pytest
 
 from tests.compat.servers import running_server
-from tests.support.clusters import Cluster, Etcdctl, get_json, until
+from tests.support.clusters import Cluster, Etcdctl, get_json
 from tests.support.ports import own_port
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system]
 
@@ -51,7 +52,7 @@ class Vault:
         with running_server(
             "vault", self._folder, "server", "-config=vault.json", environment=STAY_ON_THIS_MACHINE
         ) as process:
-            until(lambda: get_json(self._address, "/v1/sys/seal-status"), 60)
+            until(lambda: get_json(self._address, "/v1/sys/seal-status"))
             yield
             process.terminate()
             process.wait(60)
@@ -59,7 +60,7 @@ class Vault:
     def unseal(self, key: str) -> None:
         """Returns when this server has the lock and is the active one."""
         self.call("PUT", "sys/unseal", key=key)
-        until(lambda: get_json(self._address, "/v1/sys/health"), 60)
+        until(lambda: get_json(self._address, "/v1/sys/health"))
 
     def call(self, method: str, path: str, **fields: object) -> Any:
         with contextlib.closing(http.client.HTTPConnection(self._address, timeout=60)) as connection:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
+from raftkv import AsyncClient, Client
+from raftkv.local import LocalCluster
+from tests.support.clusters import Cluster, running_cluster
 from tests.support.commands import Terminal
 from tests.support.operated import Site
 from tests.support.released import FIRST, LAST, Release, unpack
@@ -39,3 +42,41 @@ def site(tmp_path: Path) -> Iterator[Site]:
         site.wait_healthy(*site.names)
         site.put("n1", "k", "old")
         yield site
+
+
+@pytest.fixture(scope="module")
+def _etcd_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster("etcd", tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def etcd(_etcd_of_module: Cluster) -> LocalCluster:
+    """Three members of etcd, which the tests of a file share. Each test finds them healthy."""
+    _etcd_of_module.heal()
+    return _etcd_of_module.local
+
+
+@pytest.fixture
+def endpoints(raftkv_cluster: LocalCluster) -> tuple[str, ...]:
+    """Where the following clients connect. Override it to run tests on etcd."""
+    return raftkv_cluster.endpoints
+
+
+@pytest.fixture
+async def client(endpoints: tuple[str, ...], raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(endpoints, timeout=30, namespace=raftkv_namespace) as client:
+        yield client
+
+
+@pytest.fixture
+async def other(endpoints: tuple[str, ...], raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
+    """A second client with the same keys."""
+    async with AsyncClient(endpoints, timeout=30, namespace=raftkv_namespace) as client:
+        yield client
+
+
+@pytest.fixture
+def blocking_client(endpoints: tuple[str, ...], raftkv_namespace: str) -> Iterator[Client]:
+    with Client(endpoints, timeout=30, namespace=raftkv_namespace) as client:
+        yield client

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import ROOT
 from tests.support.ports import free_row
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-ROOT = Path(__file__).resolve().parents[2]
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs/start/tutorial.md"
 BLOCK = re.compile(r"^(?:<!-- (.+) -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
 

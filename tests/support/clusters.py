@@ -8,19 +8,18 @@ import json
 import os
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raftkv.local import LocalCluster
+from raftkv.local import AsyncLocalCluster, LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
+from tests.support.waiting import until
 
 ETCD_COMMAND = (sys.executable, str(Path(__file__).with_name("etcd_node.py")))
 """Pass this as `command` to a `LocalCluster` or an `AsyncLocalCluster`, with or without TLS, and its nodes are etcd."""
 COMMANDS = {"etcd": ETCD_COMMAND, "raftkv": NODE_COMMAND}
-SIZES = {"etcd": 3, "raftkv": 5}
 
 
 @dataclass(frozen=True)
@@ -58,19 +57,18 @@ class Cluster:
         self.local.wait_healthy()
 
     def heal(self) -> None:
-        """Start again whatever a test has killed."""
+        """Start again whatever a test has killed or paused."""
         for row in self.local.status():
-            if row.process == "exited":
+            if row.process in ("exited", "paused"):
                 self.local.restart(row.name, wait=False)
         self.local.wait_healthy()
 
-    def kill_leaders(self, times: int, *, pause_s: float = 1.0) -> None:
+    def kill_leaders(self, times: int) -> None:
         """Kill the leader and start it again, as often as said."""
         for _ in range(times):
             leader = self.leader()
             self.kill(leader)
             self.local.wait_leader(timeout_s=20, other_than=self._name(leader))
-            time.sleep(pause_s)
             self.restart(leader)
 
     def _name(self, endpoint: str) -> str:
@@ -139,26 +137,22 @@ class Etcdctl:
 
 @contextlib.contextmanager
 def running_cluster(
-    kind: str, folder: Path, size: int | None = None, *, command: Sequence[str] = (), tls: bool = False
+    kind: str, folder: Path, size: int = 3, *, command: Sequence[str] = (), **settings: Any
 ) -> Iterator[Cluster]:
     """Processes on loopback: real etcd, or our own nodes."""
-    with LocalCluster(size or SIZES[kind], directory=folder, command=command or COMMANDS[kind], tls=tls) as local:
+    with LocalCluster(size, directory=folder, command=command or COMMANDS[kind], **settings) as local:
         yield Cluster(kind, local)
         local.close(grace_s=0)  # after SIGTERM, a leader tries to hand over to members that are gone
 
 
-def until(condition: Callable[[], object], timeout_s: float = 30.0, *, pause_s: float = 0.05) -> float:
-    """Wait until it holds; the seconds it took."""
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < timeout_s, "waited in vain"
-        time.sleep(pause_s)
-    return time.monotonic() - began
-
-
 def put_surely(etcdctl: Etcdctl, key: str, value: str) -> None:
     """Again while the answer is an error: for keys of which only the last value counts."""
-    until(lambda: etcdctl.run("put", key, value).returncode == 0, 60)
+    until(lambda: etcdctl.run("put", key, value).returncode == 0)
+
+
+def installed_a_snapshot(cluster: AsyncLocalCluster, name: str) -> bool:
+    lines = cluster.log(name).read_text().splitlines()
+    return any(json.loads(line)["event"] == "snapshot_installed" for line in lines if line.startswith("{"))
 
 
 def get_json(address: str, path: str) -> dict[str, Any]:

@@ -53,7 +53,7 @@ def turn(client: raftkv.Client, lock: BlockingLock, guarded: bool, once: bool) -
         sys.stdin.readline()  # stopped meanwhile, and continued
         tell("check says held" if believes(lock) else "check says lost")
     else:
-        time.sleep(random.random() * 0.05)
+        time.sleep(random.random() * 0.15)
     value = json.dumps({"count": old + 1, "fence": fence})
     try:
         put = client.put(KEY, value, guards=guards)

@@ -6,7 +6,6 @@ import asyncio
 import json
 import signal
 import sys
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,50 +22,32 @@ from raftkv.client import (
     LockLost,
     Put,
 )
-from tests.integration.coordination.test_on_etcd import Etcd
+from raftkv.local import LocalCluster
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 WORKER = Path(__file__).with_name("fencing_worker.py")
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    etcd = Etcd(tmp_path_factory.mktemp("etcd"), 3)
-    try:
-        with Client(etcd.endpoints, timeout=30) as client:
-            client.put("ready", "yes")
-        yield etcd
-    finally:
-        etcd.stop()
+@pytest.fixture
+def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
+    return etcd.endpoints
 
 
 @pytest.fixture
-async def client(etcd: Etcd) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=20) as client:
-        yield client
+def raftkv_namespace() -> str:
+    """None, because other programs share the keys."""
+    return ""
 
 
-@pytest.fixture
-async def other(etcd: Etcd) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=20) as client:
-        yield client
-
-
-async def kill_the_leader(etcd: Etcd, client: AsyncClient) -> None:
+async def kill_the_leader(etcd: LocalCluster, client: AsyncClient) -> None:
     """And start it again when there is another."""
-    number = await asyncio.to_thread(etcd.leader)
-    await asyncio.to_thread(etcd.kill, number)
-    try:
-        await client.get("ready", timeout=30)  # linearizable: there is a leader
-    finally:
-        etcd.restart(number)
-    async with asyncio.timeout(30):
-        while any(each.status is None for each in await client.cluster.status()):  # noqa: ASYNC110 - it is starting
-            await asyncio.sleep(0.1)
+    (name,) = await asyncio.to_thread(etcd.kill, "leader")
+    await client.get("any")  # linearizable: there is a leader
+    await asyncio.to_thread(etcd.restart, name)
 
 
-async def test_a_lock_is_held_on_while_leaders_die(etcd: Etcd, client: AsyncClient, other: AsyncClient) -> None:
+async def test_a_lock_is_held_on_while_leaders_die(etcd: LocalCluster, client: AsyncClient, other: AsyncClient) -> None:
     entered = asyncio.Event()
 
     async def wait() -> int:
@@ -87,7 +68,7 @@ async def test_a_lock_is_held_on_while_leaders_die(etcd: Etcd, client: AsyncClie
 
 
 async def test_leadership_outlives_leaders_of_etcd_and_is_observed(
-    etcd: Etcd, client: AsyncClient, other: AsyncClient
+    etcd: LocalCluster, client: AsyncClient, other: AsyncClient
 ) -> None:
     seen: list[bytes] = []
 
@@ -117,7 +98,9 @@ async def test_leadership_outlives_leaders_of_etcd_and_is_observed(
 
 
 @pytest.mark.slow
-async def test_a_holder_that_was_stopped_beyond_its_time_writes_nothing(etcd: Etcd, client: AsyncClient) -> None:
+async def test_a_holder_that_was_stopped_beyond_its_time_writes_nothing(
+    etcd: LocalCluster, client: AsyncClient
+) -> None:
     """A process, stopped by SIGSTOP between looking and writing; on etcd its guard is a transaction."""
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, str(WORKER), ",".join(etcd.endpoints), "guarded", "6", "once"),
@@ -214,7 +197,7 @@ async def test_progress_of_an_idle_watch_moves_on(client: AsyncClient) -> None:
         assert watch.revision >= batch.revision
 
 
-def test_the_blocking_twins(etcd: Etcd) -> None:
+def test_the_blocking_twins(etcd: LocalCluster) -> None:
     with Client(etcd.endpoints, timeout=20) as client:
         with client.lease(30) as lease, client.watch("twin", prefix=True) as watch:
             client.put("twin/a", "1", lease=lease.id)

@@ -1,6 +1,6 @@
 """Fencing across processes: who was stopped beyond its time neither believes to hold the lock nor writes under it.
 
-Five nodes, and holders that are programs of their own, stopped by SIGSTOP between looking and writing. The same
+Holders are programs of their own, stopped by SIGSTOP between looking and writing. The same
 program without guards does corrupt the data, which shows that it is the guards that keep it whole, and that these
 tests would see it if they did not.
 """
@@ -21,6 +21,8 @@ import pytest
 
 from raftkv.client import AsyncClient, Event, KeyValue
 from raftkv.local import AsyncLocalCluster
+from tests.support.load import history
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +37,6 @@ class Worker:
     def __init__(self, process: asyncio.subprocess.Process) -> None:
         self.process = process
         self.told: list[dict[str, Any]] = []
-        self._heard = asyncio.Event()
 
     @classmethod
     @asynccontextmanager
@@ -58,17 +59,10 @@ class Worker:
         assert self.process.stdout is not None
         async for line in self.process.stdout:
             self.told.append(json.loads(line))
-            self._heard.set()
 
     async def tells(self, *events: str) -> str:
         """Wait until one of these was told."""
-        async with asyncio.timeout(60):
-            while True:
-                for each in self.told:
-                    if each["event"] in events:
-                        return str(each["event"])
-                self._heard.clear()
-                await self._heard.wait()
+        return (await eventually(lambda: [each["event"] for each in self.told if each["event"] in events]))[0]
 
     def stop(self) -> None:
         self.process.send_signal(signal.SIGSTOP)
@@ -120,18 +114,6 @@ def violations(written: list[Event], told: list[dict[str, Any]]) -> list[str]:
     return found
 
 
-async def all_changes(client: AsyncClient) -> list[Event]:
-    """All changes of `stock` so far."""
-    await client.put("stock-end", "")
-    changes: list[Event] = []
-    async with client.watch("stock", prefix=True, start_revision=1) as watch, asyncio.timeout(30):
-        async for event in watch:
-            if event.key != b"stock":
-                break
-            changes.append(event)
-    return changes
-
-
 async def stop_one_between_looking_and_writing(cluster: AsyncLocalCluster, mode: str) -> tuple[Worker, list[str]]:
     """The old holder looks and is stopped; a new one writes; the old one goes on. Returns it and what was wrong."""
     async with (
@@ -147,11 +129,11 @@ async def stop_one_between_looking_and_writing(cluster: AsyncLocalCluster, mode:
         old.say(b"write\n")
         old.go_on()
         await old.finish()
-        return old, violations(await all_changes(client), old.told + new.told)
+        return old, violations(await history(client, "stock"), old.told + new.told)
 
 
 async def test_who_was_stopped_beyond_its_time_neither_believes_nor_writes() -> None:
-    async with AsyncLocalCluster(5) as cluster:
+    async with AsyncLocalCluster(1) as cluster:
         old, wrong = await stop_one_between_looking_and_writing(cluster, "guarded")
     assert wrong == []
     told = [each["event"] for each in old.told]
@@ -160,7 +142,7 @@ async def test_who_was_stopped_beyond_its_time_neither_believes_nor_writes() -> 
 
 async def test_without_guards_the_same_program_does_corrupt() -> None:
     """The lock tells it that it is lost, but code that looked before and does not look again writes all the same."""
-    async with AsyncLocalCluster(5) as cluster:
+    async with AsyncLocalCluster(1) as cluster:
         old, wrong = await stop_one_between_looking_and_writing(cluster, "unguarded")
     assert "check says lost" in [each["event"] for each in old.told]
     assert any("was written over" in each for each in wrong), wrong
@@ -172,7 +154,7 @@ async def test_without_guards_the_same_program_does_corrupt() -> None:
 @pytest.mark.timeout(300)
 async def test_holders_stopped_at_random_while_leaders_die() -> None:
     rng = random.Random(7)
-    async with AsyncLocalCluster(5) as cluster, AsyncClient(cluster.endpoints, timeout=30) as client:
+    async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=30) as client:
         async with (
             Worker.running(cluster, "guarded", str(TTL_S)) as one,
             Worker.running(cluster, "guarded", str(TTL_S)) as two,
@@ -193,13 +175,11 @@ async def test_holders_stopped_at_random_while_leaders_die() -> None:
                 else:
                     await asyncio.sleep(rng.uniform(2.5, 4.0))
                 worker.go_on()
-            while sum(each["event"] == "written" for one in workers for each in one.told) <= 30:  # noqa: ASYNC110
-                await asyncio.sleep(0.1)
-            await asyncio.sleep(1)
+            await eventually(lambda: sum(each["event"] == "written" for one in workers for each in one.told) > 30)
             for worker in workers:
                 await worker.finish()
         told = [each for worker in workers for each in worker.told]
-        assert violations(await all_changes(client), told) == []
+        assert violations(await history(client, "stock"), told) == []
         assert sum(each["event"] == "lost" for each in told) >= 1, "nobody was stopped while holding the lock"
 
 

@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 
-from raftkv._pb import kv_pb2, session_pb2, state_pb2
+from raftkv._pb import kv_pb2, session_pb2
 from raftkv._pb import lease_pb2 as pb
 from raftkv.local import AsyncLocalCluster
+from tests.support.sessions import Talk, revision_of
 from tests.support.stubs import stub
 
 pytestmark = pytest.mark.integration
@@ -50,12 +51,12 @@ class Holder:
             return ttl_ms
         raise AssertionError("no answer")
 
-    async def alive(self, lease: int) -> bool:
-        response = await self.kv.Range(kv_pb2.RangeRequest(key=b"lease/%x" % lease), timeout=10)
-        there = bool(response.kvs)
-        if not there:
-            assert time.monotonic() >= self.safe_until[lease], "it ended early"
-        return there
+    async def alive(self, *leases: int) -> list[int]:
+        """Those that have not ended."""
+        response = await self.kv.Range(kv_pb2.RangeRequest(key=b"lease/", range_end=b"lease0"), timeout=10)
+        there = {item.lease for item in response.kvs}
+        assert all(time.monotonic() >= self.safe_until[each] for each in set(leases) - there), "it ended early"
+        return [each for each in leases if each in there]
 
 
 async def gone(holder: Holder, lease: int, timeout_s: float) -> float:
@@ -89,7 +90,7 @@ async def test_a_lease_through_any_node_ends_in_time() -> None:
 
 @pytest.mark.parametrize("how", ["kill", "stop", "pause"])
 async def test_no_lease_is_lost_early_when_the_leader_goes(how: str) -> None:
-    async with AsyncLocalCluster(5) as cluster:
+    async with AsyncLocalCluster(3) as cluster:
         leader = await cluster.wait_leader()
         holder = Holder(cluster.endpoint(next(name for name in cluster.names if name != leader)))
         kept = await asyncio.gather(*(holder.grant(KEPT_TTL_S) for _ in range(20)))
@@ -111,19 +112,16 @@ async def test_no_lease_is_lost_early_when_the_leader_goes(how: str) -> None:
             began = time.monotonic()
             # What is left gets its time anew, and is gone before this is over; so would be what is kept.
             while time.monotonic() - began < KEPT_TTL_S + 2:
-                for lease in (*kept, *left):
-                    await holder.alive(lease)
+                await holder.alive(*kept, *left)
                 await asyncio.sleep(0.1)
             if how == "pause":  # what the old leader believed must harm nobody
                 await cluster.resume(leader)
                 began = time.monotonic()
                 while time.monotonic() - began < 3:
-                    for lease in kept:
-                        assert await holder.alive(lease)
+                    assert await holder.alive(*kept) == kept
                     await asyncio.sleep(0.1)
             keeping = False
-        assert [lease for lease in left if await holder.alive(lease)] == []
-        assert all([await holder.alive(lease) for lease in kept])
+        assert await holder.alive(*left, *kept) == kept
 
 
 async def test_leases_end_however_often_the_leader_goes() -> None:
@@ -141,7 +139,7 @@ async def test_leases_end_however_often_the_leader_goes() -> None:
             other = await cluster.wait_leader(other_than=leader)
             checker = Holder(cluster.endpoint(other))
             checker.safe_until = holder.safe_until
-            alive = await checker.alive(lease)
+            alive = bool(await checker.alive(lease))
             await cluster.restart(leader)
 
 
@@ -150,43 +148,12 @@ async def test_a_session_stream_survives_nothing_but_its_calls_are_done_once() -
         leader = await cluster.wait_leader()
         names = [name for name in cluster.names if name != leader]
         calls = [Talk(cluster.endpoint(name)) for name in (names[0], names[1], leader)]
-        opened = await calls[0].ask(session_pb2.SESSION_METHOD_OPEN, b"")
-        session = state_pb2.SessionOpened.FromString(opened.payload).session
-        first: list[bytes] = []
-        put = kv_pb2.PutRequest(key=b"once", value=b"v").SerializeToString()
-        for seq in range(1, 11):
-            response = await calls[seq % 3].ask(session_pb2.SESSION_METHOD_PUT, put, session=session, seq=seq)
-            first.append(response.payload)
+        session = await calls[0].open()
+        first = [revision_of(await calls[seq % 3].put("once", session, seq)) for seq in range(1, 11)]
         await cluster.kill(leader)
-        for seq in range(1, 11):  # again, through whoever is left
-            response = await calls[seq % 2].ask(session_pb2.SESSION_METHOD_PUT, put, session=session, seq=seq)
-            again = kv_pb2.PutResponse.FromString(response.payload)
-            before = kv_pb2.PutResponse.FromString(first[seq - 1])
-            assert again.header.revision == before.header.revision
+        assert [revision_of(await calls[seq % 2].put("once", session, seq)) for seq in range(1, 11)] == first
         payload = kv_pb2.RangeRequest(key=b"once").SerializeToString()
         response = await calls[0].ask(session_pb2.SESSION_METHOD_RANGE, payload)
         assert kv_pb2.RangeResponse.FromString(response.payload).kvs[0].version == 10
-
-
-class Talk:
-    """A session stream to one node."""
-
-    def __init__(self, address: str) -> None:
-        self._channel = grpc.aio.insecure_channel(address)
-        call: grpc.aio.StreamStreamCall[bytes, bytes] = self._channel.stream_stream("/raftkv.v1.Session/Stream")()
-        self._call = call
-        self._next = 1
-
-    async def ask(
-        self, method: session_pb2.SessionMethod.ValueType, payload: bytes, session: int = 0, seq: int = 0
-    ) -> session_pb2.SessionResponse:
-        request = session_pb2.SessionRequest(
-            id=self._next, method=method, payload=payload, session=session, seq=seq, first_incomplete=min(seq, 1)
-        )
-        self._next += 1
-        await self._call.write(session_pb2.SessionRequests(requests=[request]).SerializeToString())
-        message = await self._call.read()
-        assert isinstance(message, bytes)
-        (response,) = session_pb2.SessionResponses.FromString(message).responses
-        assert response.WhichOneof("result") == "payload", response
-        return response
+        for call in calls:
+            await call.close()

@@ -3,18 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
-import subprocess
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from pathlib import Path
 
 import pytest
 
 from raftkv.client import (
     AsyncClient,
-    Client,
     Compacted,
     Guard,
     Key,
@@ -26,90 +19,24 @@ from raftkv.client import (
     OutcomeUnknown,
     Put,
     Unavailable,
+    clock,
 )
-from raftkv.local.ports import reserve_free
+from raftkv.local import LocalCluster
+from tests.support.clusters import etcdctl_environment
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 
-class Etcd:
-    """A cluster of etcd processes."""
-
-    def __init__(self, directory: Path, size: int) -> None:
-        # Not ephemeral ports: while a member is down, any connection, even one to it, might be given its port.
-        self._reserved = reserve_free(2 * size)
-        ports = list(self._reserved.ports)
-        self.clients, self.peers = ports[:size], ports[size:]
-        self.endpoints = [f"127.0.0.1:{port}" for port in self.clients]
-        self.directory = directory
-        self.processes = [self.launch(number) for number in range(size)]
-
-    def launch(self, number: int) -> subprocess.Popen[bytes]:
-        client, peer = f"http://{self.endpoints[number]}", f"http://127.0.0.1:{self.peers[number]}"
-        everyone = ",".join(f"e{n}=http://127.0.0.1:{port}" for n, port in enumerate(self.peers))
-        arguments = [
-            "etcd", "--name", f"e{number}", "--data-dir", str(self.directory / f"e{number}"),
-            "--listen-client-urls", client, "--advertise-client-urls", client,
-            "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--initial-cluster", everyone,
-        ]  # fmt: skip
-        return subprocess.Popen(arguments, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-
-    def signal(self, number: int, what: int) -> None:
-        os.kill(self.processes[number].pid, what)
-
-    def kill(self, number: int) -> None:
-        self.processes[number].kill()
-        self.processes[number].wait()
-
-    def restart(self, number: int) -> None:
-        self.processes[number] = self.launch(number)
-
-    def leader(self) -> int:
-        """The number of the member that leads, once there is one: any that stands still for a second loses it."""
-        deadline = time.monotonic() + 60
-        with Client(self.endpoints) as client:
-            while True:
-                for number, each in enumerate(client.cluster.status(timeout=5)):
-                    if each.status and each.status.is_leader:
-                        return number
-                assert time.monotonic() < deadline, "no leader"
-                time.sleep(0.1)
-
-    def stop(self) -> None:
-        for process in self.processes:
-            process.kill()
-            process.wait()
-        self._reserved.release()
-
-
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    etcd = Etcd(tmp_path_factory.mktemp("etcd"), 3)
-    try:
-        with Client(etcd.endpoints, timeout=30) as client:
-            client.put("ready", "yes")
-        yield etcd
-    finally:
-        etcd.stop()
+@pytest.fixture
+def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
+    return etcd.endpoints
 
 
 @pytest.fixture
-async def client(etcd: Etcd) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=30) as client:
-        yield client
-
-
-@pytest.fixture
-async def other(etcd: Etcd) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=30) as client:
-        yield client
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Wait for what no event tells."""
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - see above
-            await asyncio.sleep(0.02)
+def raftkv_namespace() -> str:
+    """None, because other programs share the keys."""
+    return ""
 
 
 async def put_surely(client: AsyncClient, key: str, value: str) -> None:
@@ -160,13 +87,13 @@ async def test_a_lease_nobody_keeps_runs_out_and_was_lost_before(client: AsyncCl
         assert lease.state is LeaseState.LOST
 
 
-async def test_leases_outlive_the_death_of_any_node(etcd: Etcd, client: AsyncClient) -> None:
-    async with client.lease(12) as lease:  # less than all this takes
-        for number in range(3):
-            etcd.kill(number)
-            await asyncio.sleep(2)
-            etcd.restart(number)
-            await asyncio.sleep(2.5)
+async def test_leases_outlive_the_death_of_any_node(etcd: LocalCluster, client: AsyncClient) -> None:
+    async with client.lease(12) as lease:
+        for name in etcd.names:  # each waits for a renewal, so that all of them outlast the lease's first TTL
+            etcd.kill(name)
+            killed = clock.now()
+            await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())
+            await asyncio.to_thread(etcd.restart, name)
             lease.check()
 
 
@@ -220,7 +147,7 @@ async def test_compacted_history_is_said_not_skipped(client: AsyncClient) -> Non
     assert caught.value.compact_revision == last
 
 
-async def test_a_watch_loses_nothing_while_every_node_dies_once(etcd: Etcd, client: AsyncClient) -> None:
+async def test_a_watch_loses_nothing_while_every_node_dies_once(etcd: LocalCluster, client: AsyncClient) -> None:
     seen: list[bytes] = []
     total = 120
     async with client.watch("kill/", prefix=True) as watch:
@@ -235,26 +162,27 @@ async def test_a_watch_loses_nothing_while_every_node_dies_once(etcd: Etcd, clie
             group.create_task(look())
             for number in range(total):
                 if number % 40 == 20:
-                    etcd.kill(number // 40)
+                    await asyncio.to_thread(etcd.wait_healthy)
+                    etcd.kill(etcd.names[number // 40])
                 if number % 40 == 35:
-                    etcd.restart(number // 40)
+                    etcd.restart(etcd.names[number // 40], wait=False)
                 await put_surely(client, f"kill/{number:04d}", "x")
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(0.01)
             await put_surely(client, "kill/end", "x")
     keys = list(dict.fromkeys(seen))
     assert keys == [b"kill/%04d" % number for number in range(total)] + [b"kill/end"]
 
 
-async def test_a_watch_leaves_a_frozen_node(etcd: Etcd, client: AsyncClient) -> None:
+async def test_a_watch_leaves_a_frozen_node(etcd: LocalCluster, client: AsyncClient) -> None:
     async with client.watch("frozen") as watch:
-        number = etcd.endpoints.index(watch.endpoint)
-        etcd.signal(number, signal.SIGSTOP)
+        name = etcd.names[etcd.endpoints.index(watch.endpoint)]
+        etcd.pause(name)
         try:
             await put_surely(client, "frozen", "1")
             async with asyncio.timeout(15):
                 assert (await anext(watch)).value == b"1"
         finally:
-            etcd.signal(number, signal.SIGCONT)
+            etcd.resume(name)
 
 
 # --- locks ------------------------------------------------------------------------------------------------------------
@@ -349,13 +277,15 @@ async def test_guards_on_etcd_are_done_by_transactions(client: AsyncClient, othe
     assert await client.get("g-data") is None
 
 
-async def test_etcdctl_takes_part_in_the_same_queue(etcd: Etcd, client: AsyncClient) -> None:
+async def test_etcdctl_takes_part_in_the_same_queue(etcd: LocalCluster, client: AsyncClient) -> None:
     async with client.lock("shared") as lock:
         process = await asyncio.create_subprocess_exec(
-            "etcdctl", "--endpoints", etcd.endpoints[0], "lock", "shared", "echo", "got it",
-            stdout=asyncio.subprocess.PIPE, env={**os.environ, "ETCDCTL_API": "3", "ETCDCTL_DIAL_TIMEOUT": "30s"},
+            "etcdctl", "lock", "shared", "echo", "got it",
+            stdout=asyncio.subprocess.PIPE, env=etcdctl_environment(etcd.endpoints),
         )  # fmt: skip
-        await asyncio.sleep(1)
+        async with client.watch("shared/", prefix=True, start_revision=lock.fence + 1) as queue:
+            await anext(queue)
+        await asyncio.sleep(0.2)  # time to get it by mistake
         assert process.returncode is None
         lock.check()
     async with asyncio.timeout(60):
@@ -385,7 +315,7 @@ async def test_leadership_passes_on_and_is_observed(client: AsyncClient, other: 
             second = theirs.campaign("two")
             candidate = group.create_task(second.acquire())
             await leadership.proclaim("one, still")
-            await until(lambda: b"one, still" in values)  # what comes and goes between two looks is not observed
+            await eventually(lambda: b"one, still" in values)  # what comes and goes between two looks is not observed
             assert not candidate.done()
         with pytest.raises(NotLeading):
             await leadership.proclaim("too late")

@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -25,70 +24,43 @@ from raftkv.client import (
     clock,
 )
 from raftkv.local import LocalCluster
+from tests.support.load import Pace
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.fixture
-async def client(raftkv_fresh_cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(raftkv_fresh_cluster.endpoints, timeout=20) as client:
-        await client.put("ready", "yes")
-        yield client
-
-
-@pytest.fixture
-async def other(raftkv_fresh_cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(raftkv_fresh_cluster.endpoints, timeout=20) as client:
-        yield client
-
-
-async def kill_each(cluster: LocalCluster) -> None:
-    for name in cluster.names:
-        await asyncio.to_thread(cluster.kill, name)
-        await asyncio.sleep(0.7)
-        await asyncio.to_thread(cluster.restart, name)
-        await asyncio.sleep(0.5)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what others do; pytest's own limit ends what never comes."""
-    while not condition():  # noqa: ASYNC110 - there is no event for it
-        await asyncio.sleep(0.02)
-
-
 async def test_writes_are_done_exactly_once_while_every_node_dies(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """A key's version counts its puts: one for each that was acknowledged, and none besides."""
-    stop = asyncio.Event()
+    pace = Pace()
     done = [0] * 20
 
     async def write(number: int) -> None:
-        while not stop.is_set():
+        while await pace.next_turn():
             await client.put(f"count/{number}", "x")
             done[number] += 1
 
     async with asyncio.TaskGroup() as group:
         for number in range(len(done)):
             group.create_task(write(number))
-        await kill_each(raftkv_fresh_cluster)
-        await until(lambda: min(done) > 10)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, *raftkv_cluster.names)
+        await eventually(lambda: min(done) > 10)
+        pace.stop()
     versions = {item.key.decode(): item.version async for item in client.scan("count/")}
     assert versions == {f"count/{number}": count for number, count in enumerate(done)}
     assert client.stats().outcomes_unknown == 0
 
 
-async def test_a_watch_loses_nothing_while_every_node_dies(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
-) -> None:
-    stop = asyncio.Event()
+async def test_a_watch_loses_nothing_while_every_node_dies(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
+    pace = Pace()
     written: list[tuple[int, bytes]] = []
     seen: list[tuple[int, bytes]] = []
 
     async def write() -> None:
         number = 0
-        while not stop.is_set():
+        while await pace.next_turn():
             number += 1
             result = await client.put(f"w/{number % 7}", str(number))
             written.append((result.revision, str(number).encode()))
@@ -103,13 +75,13 @@ async def test_a_watch_loses_nothing_while_every_node_dies(
     async with client.watch("w/", prefix=True) as watch, asyncio.timeout(60), asyncio.TaskGroup() as group:
         group.create_task(write())
         group.create_task(look())
-        await kill_each(raftkv_fresh_cluster)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, *raftkv_cluster.names)
+        pace.stop()
     assert seen == written
 
 
-async def test_a_watch_leaves_a_frozen_node(client: AsyncClient, raftkv_fresh_cluster: LocalCluster) -> None:
-    cluster = raftkv_fresh_cluster
+async def test_a_watch_leaves_a_frozen_node(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
+    cluster = raftkv_cluster
     async with client.watch("frozen") as watch:
         name = next(name for name in cluster.names if cluster.endpoint(name) == watch.endpoint)
         await asyncio.to_thread(cluster.pause, name)
@@ -134,34 +106,30 @@ async def test_compacted_history_is_said(client: AsyncClient) -> None:
     assert caught.value.compact_revision == last
 
 
-async def test_a_lease_lives_through_the_death_of_every_node(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
-) -> None:
+async def test_a_lease_lives_through_the_death_of_every_node(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     began = clock.now()
     async with client.lease(10) as lease:
         await client.put("leased", "1", lease=lease.id)
-        for name in raftkv_fresh_cluster.names:
-            await asyncio.to_thread(raftkv_fresh_cluster.kill, name)
+        for name in raftkv_cluster.names:
+            await asyncio.to_thread(raftkv_cluster.kill, name)
             killed = clock.now()
-            await until(lambda since=killed: lease.confirmed > since or lease.lost.is_set())  # type: ignore[misc]
-            await asyncio.to_thread(raftkv_fresh_cluster.restart, name)
-        await until(lambda: clock.now() > began + 10 or lease.lost.is_set())  # longer than its time
+            await eventually(lambda since=killed: lease.confirmed > since or lease.lost.is_set())  # type: ignore[misc]
+            await asyncio.to_thread(raftkv_cluster.restart, name)
+        await eventually(lambda: clock.now() > began + 10 or lease.lost.is_set())  # longer than its time
         lease.check()
         assert await client.get("leased") is not None
     assert await client.get("leased") is None
 
 
 async def test_a_lease_whose_grant_took_longer_than_it_lasts_is_held_all_the_same(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """The time runs from when it was asked for, but nothing was held by it yet: its first renewal decides."""
-    cluster = raftkv_fresh_cluster
-    for name in cluster.names:
-        cluster.pause(name)
+    await client.connect()
+    raftkv_cluster.pause("all")
     granting = [asyncio.create_task(client.lease(4.0).grant()) for _ in range(2)]
     await asyncio.sleep(5)
-    for name in cluster.names:
-        cluster.resume(name)
+    raftkv_cluster.resume("all")
     for lease in await asyncio.gather(*granting):
         lease.check()
         await client.put(f"held/{lease.id}", "x", lease=lease.id)
@@ -182,16 +150,16 @@ async def test_an_abandoned_lease_runs_out_and_the_event_says_so(client: AsyncCl
 
 
 async def test_locks_exclude_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """A counter that is read, then written under the guard: it counts every turn if turns never overlap."""
-    stop = asyncio.Event()
+    pace = Pace()
     turns = 0
     fences: list[int] = []
 
     async def work(mine: AsyncClient) -> None:
         nonlocal turns
-        while not stop.is_set():
+        while await pace.next_turn():
             async with mine.lock("turns", ttl=30) as lock:  # nobody is lost here: nobody waits for it to run out
                 fences.append(lock.fence)
                 old = await mine.get("turns-count")
@@ -201,9 +169,9 @@ async def test_locks_exclude_while_leaders_die(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(6):
             group.create_task(work(client if number % 2 else other))
-        await kill_each(raftkv_fresh_cluster)
-        await until(lambda: turns > 20)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, *raftkv_cluster.names)
+        await eventually(lambda: turns > 20)
+        pace.stop()
     assert fences == sorted(set(fences))
     item = await client.get("turns-count")
     assert item is not None
@@ -249,7 +217,7 @@ async def test_guards_are_refused_by_the_nodes_once_the_lock_is_gone(client: Asy
 HOLDER = """
 import sys, time
 import raftkv
-with raftkv.Client(sys.argv[1], timeout=10) as client:
+with raftkv.Client(sys.argv[1], namespace=sys.argv[2], timeout=10) as client:
     lock = client.lock("paused", ttl=2).acquire()
     guard = lock.guard()
     print("held", flush=True)
@@ -269,11 +237,11 @@ with raftkv.Client(sys.argv[1], timeout=10) as client:
 
 
 async def test_a_holder_paused_beyond_its_time_neither_believes_nor_writes(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """The same write without a guard goes through: it is the guard that keeps it out, not chance."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", HOLDER, ",".join(raftkv_fresh_cluster.endpoints),
+        sys.executable, "-c", HOLDER, ",".join(raftkv_cluster.endpoints), client.namespace,
         stdin=subprocess.PIPE, stdout=subprocess.PIPE,
     )  # fmt: skip
     assert process.stdin is not None
@@ -308,7 +276,7 @@ async def test_leadership_passes_on_when_its_holder_goes(client: AsyncClient, ot
         second = other.election("boss", ttl=30).campaign("two")
         candidate = group.create_task(second.acquire())
         await first.proclaim("one, still")  # type: ignore[attr-defined]
-        await asyncio.sleep(0.2)
+        await eventually(lambda: b"one, still" in values)
         assert not candidate.done()
         await first.release()
         await candidate
@@ -316,8 +284,8 @@ async def test_leadership_passes_on_when_its_holder_goes(client: AsyncClient, ot
     assert values[-1] == b"two"
 
 
-def test_the_blocking_twin_does_all_of_it(raftkv_fresh_cluster: LocalCluster) -> None:
-    with Client(raftkv_fresh_cluster.endpoints, timeout=Timeout(total=20)) as client:
+def test_the_blocking_twin_does_all_of_it(raftkv_cluster_factory) -> None:
+    with Client(raftkv_cluster_factory(1).endpoints, timeout=Timeout(total=20)) as client:
         with client.lease(30) as lease, client.watch("b/", prefix=True) as watch:
             client.put("b/1", "x", lease=lease.id)
             event = watch.get(10)

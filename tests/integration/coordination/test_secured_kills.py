@@ -9,16 +9,9 @@ import pytest
 
 from raftkv.client import AsyncClient, PermissionDenied
 from raftkv.local import AsyncLocalCluster
-from tests.compat.users import PASSWORD, QUICK_HASHES
-from tests.integration.coordination.test_locks_under_kills import (
-    NAME,
-    Contenders,
-    guarded_writes,
-    kill_the_leader,
-    violations,
-    wait_until_all_agree,
-)
-from tests.integration.sdk.test_exactly_once import Writers, history
+from tests.integration.coordination.contenders import NAME, Contenders, violations, wait_until_all_agree
+from tests.support.load import Pace, Writers, history
+from tests.support.users import PASSWORD, QUICK_HASHES
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -42,30 +35,29 @@ async def test_locks_exclude_and_writes_are_done_once() -> None:
         AsyncClient(cluster.endpoints, timeout=90, tls=cluster.tls, user="web", password=PASSWORD) as one,
         AsyncClient(cluster.endpoints, timeout=90, tls=cluster.tls, user="web", password=PASSWORD) as two,
     ):
-        contenders, writers = Contenders(cluster), Writers(one, each=1)
+        pace = Pace()
+        contenders, writers = Contenders(cluster, pace), Writers(one, pace, each=1)
         async with two.watch("x/", prefix=True) as watch:
             async with asyncio.TaskGroup() as group:
                 for number in range(4):
                     group.create_task(contenders.use_the_sdk(one if number % 2 else two, f"sdk {number}"))
                 for task in writers.tasks():
                     group.create_task(task)
-                await contenders.have_turns()
+                await pace.wait_turns(5)
                 await switch_on(root)
                 with pytest.raises(PermissionDenied):  # it is the user web now, not the root of its certificate
                     await two.put("elsewhere", "")
                 for _ in range(2):
                     await root.auth.change_password("web", PASSWORD)  # ends its tokens
-                    await kill_the_leader(cluster)
-                    await contenders.have_turns()
+                    await pace.kill_and_restart(cluster, "leader")
                 await cluster.kill("all")
                 await cluster.restart("all", timeout_s=60)
-                await contenders.have_turns()
-                contenders.stopped = True
-                writers.stop()
-            events = await history(root)
+                await pace.wait_turns(5)
+                pace.stop()
+            events = await history(root, "x")
             async with asyncio.timeout(60):
                 assert [await anext(watch) for _ in events] == events
-        assert violations(contenders.turns, await guarded_writes(root)) == []
+        assert violations(contenders.turns, await history(root, "guarded")) == []
         await wait_until_all_agree(root)
     puts = [event for event in events if event.kind == "put" and not event.key.startswith(b"x/mark/")]
     assert Counter(event.key.decode() for event in puts) == writers.counts

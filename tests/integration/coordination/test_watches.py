@@ -11,6 +11,7 @@ import pytest
 from raftkv import AsyncClient
 from raftkv._pb import lease_pb2, lock_pb2, watch_pb2
 from raftkv.local import AsyncLocalCluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -116,7 +117,8 @@ async def test_a_lock_outlives_the_node_it_is_waited_for_on() -> None:
         held = await lock(first, await grant(first))
         lease = await grant(second)
         waiter = asyncio.ensure_future(lock(second, lease))
-        await asyncio.sleep(0.5)
+        async with AsyncClient(cluster.endpoints, timeout=30) as client:
+            await eventually(lambda: client.get(b"l/%x" % lease), "the waiter's place in the queue")
         await cluster.kill(leader)  # its waiter goes on with the next leader
         await cluster.wait_leader(other_than=leader)
         await cluster.restart(leader)

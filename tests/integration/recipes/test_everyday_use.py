@@ -15,13 +15,9 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConfigError, DeadlineExceeded, LockLost, LockTimeout, Unavailable, recipes
 from raftkv.recipes import blocking
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def client(raftkv_async_client: AsyncClient) -> AsyncClient:
-    return raftkv_async_client.with_options(timeout=20)
 
 
 def add_one(old) -> str:
@@ -43,12 +39,11 @@ async def test_data_and_recipes_below_its_name_do_not_hold_a_lock(client: AsyncC
 
 
 async def until_contenders(client: AsyncClient, name: str, count: int) -> None:
-    async with asyncio.timeout(20):
-        while True:
-            items = await client.range(f"{name}/", prefix=True)
-            if sum(bool(item.lease) and b"/." not in item.key for item in items) == count:
-                return
-            await asyncio.sleep(0.01)
+    async def are_there() -> bool:
+        items = await client.range(f"{name}/", prefix=True)
+        return sum(bool(item.lease) and b"/." not in item.key for item in items) == count
+
+    await eventually(are_there)
 
 
 async def test_data_between_the_contenders_neither_stops_the_queue_nor_lets_two_in(client: AsyncClient) -> None:

@@ -6,17 +6,16 @@ import os
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
 from raftkv import recipes
 from raftkv.local import LocalCluster
 from raftkv.recipes import blocking
+from tests.support import ROOT
 
 pytestmark = pytest.mark.integration
 
-ROOT = Path(__file__).resolve().parents[3]
 EXAMPLES = ROOT / "examples"
 ON_A_CLUSTER = {
     "semaphore": "7 workers are done; at most 3 were inside at a time",

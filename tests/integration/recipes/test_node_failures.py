@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -23,56 +22,30 @@ from raftkv.recipes import (
     Semaphore,
     blocking,
 )
+from tests.integration.recipes.faults import expire
+from tests.support.load import Pace
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
 TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
 
 
-@pytest.fixture
-async def client(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(raftkv_cluster.endpoints, timeout=20, namespace=raftkv_namespace) as client:
-        await client.put("ready", "yes")
-        yield client
-
-
-@pytest.fixture
-async def other(raftkv_cluster: LocalCluster, raftkv_namespace: str) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(raftkv_cluster.endpoints, timeout=20, namespace=raftkv_namespace) as client:
-        yield client
-
-
-async def kill_leader(cluster: LocalCluster, times: int = 1) -> None:
-    for _ in range(times):
-        (name,) = await asyncio.to_thread(cluster.kill, "leader")
-        await asyncio.sleep(0.7)
-        await asyncio.to_thread(cluster.restart, name)
-        await asyncio.sleep(0.3)
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what others do; whoever calls limits the time."""
-    while not condition():  # noqa: ASYNC110 - there is no event for it
-        await asyncio.sleep(0.02)
-
-
-async def expire(client: AsyncClient, key: bytes) -> None:
-    """End the lease that this key is bound to, as if it had run out."""
-    item = await client.get(key)
-    assert item is not None
-    await client.revoke_lease(item.lease)
+async def kill_leader(cluster: LocalCluster) -> None:
+    (name,) = await asyncio.to_thread(cluster.kill, "leader")
+    await asyncio.to_thread(cluster.restart, name)
 
 
 async def test_a_semaphore_never_has_too_many_while_leaders_die(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     inside, most, turns = 0, 0, 0
-    stop = asyncio.Event()
+    pace = Pace()
 
     async def work(mine: AsyncClient) -> None:
         nonlocal inside, most, turns
         semaphore = Semaphore(mine, "s", 3, TTL_S)
-        while not stop.is_set():
+        while await pace.next_turn():
             async with semaphore.permit() as permit:
                 inside += 1
                 most = max(most, inside)
@@ -84,9 +57,9 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(work(client if number % 2 else other))
-        await kill_leader(raftkv_cluster, 2)
-        await until(lambda: most == 3 and turns > 8)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await eventually(lambda: most == 3 and turns > 8)
+        pace.stop()
     assert most == 3
     assert len(await client.range("work/", prefix=True)) == turns  # every fence once
     assert (await client.range("s/.semaphore/place/", prefix=True)).count == 0
@@ -96,12 +69,12 @@ async def test_writers_exclude_while_leaders_die(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """Two keys that a writer changes one after the other; no reader sees them differ."""
-    stop = asyncio.Event()
+    pace = Pace()
     written = seen = 0
 
     async def write(mine: AsyncClient) -> None:
         nonlocal written
-        while not stop.is_set():
+        while await pace.next_turn():
             async with ReadWriteLock(mine, "rw", TTL_S).write() as held:
                 for key in ("left", "right"):
                     await mine.put(key, str(held.fence), guards=[held.guard()])
@@ -109,7 +82,7 @@ async def test_writers_exclude_while_leaders_die(
 
     async def read(mine: AsyncClient) -> None:
         nonlocal seen
-        while not stop.is_set():
+        while await pace.next_turn():
             async with ReadWriteLock(mine, "rw", TTL_S).read():
                 left = await mine.get("left")
                 await asyncio.sleep(0.005)
@@ -121,9 +94,9 @@ async def test_writers_exclude_while_leaders_die(
         for number in range(6):
             mine = client if number % 2 else other
             group.create_task(read(mine) if number % 3 else write(mine))
-        await kill_leader(raftkv_cluster, 2)
-        await until(lambda: written > 3 and seen > 3)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await eventually(lambda: written > 3 and seen > 3)
+        pace.stop()
 
 
 async def test_a_lost_permit_cancels_the_body_and_its_guard_is_refused(client: AsyncClient, other: AsyncClient) -> None:
@@ -149,13 +122,13 @@ async def test_a_queue_hands_out_each_item_once_while_leaders_die(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """What was acknowledged was put; each item's result is written once, in the order of its producer."""
-    stop = asyncio.Event()
+    pace = Pace()
     put: list[list[str]] = [[] for _ in range(2)]
     done: list[str] = []
 
     async def produce(number: int, mine: AsyncClient) -> None:
         queue = Queue(mine, "q")
-        while not stop.is_set():
+        while await pace.next_turn():
             text = f"{number}/{len(put[number])}"
             await queue.put(text)
             put[number].append(text)
@@ -174,9 +147,9 @@ async def test_a_queue_hands_out_each_item_once_while_leaders_die(
     async with asyncio.timeout(100), asyncio.TaskGroup() as group:
         consumers = [group.create_task(consume(client if n % 2 else other)) for n in range(4)]
         producers = [group.create_task(produce(n, client if n else other)) for n in range(2)]
-        await kill_leader(raftkv_cluster, 2)
-        await until(lambda: len(done) > 10)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await eventually(lambda: len(done) > 10)
+        pace.stop()
         await asyncio.wait(producers)
         for _ in consumers:
             await Queue(client, "q").put("end")
@@ -227,22 +200,22 @@ async def test_a_queue_is_first_in_first_out_and_priorities_go_first(client: Asy
 async def test_a_counter_counts_every_change_while_leaders_die(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
-    stop = asyncio.Event()
+    pace = Pace()
     added = 0
 
     async def add(mine: AsyncClient) -> None:
         nonlocal added
         counter = Counter(mine, "c")
-        while not stop.is_set():
+        while await pace.next_turn():
             await counter.add(2)
             added += 2
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(6):
             group.create_task(add(client if number % 2 else other))
-        await kill_leader(raftkv_cluster, 2)
-        await until(lambda: added > 20)
-        stop.set()
+        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await eventually(lambda: added > 20)
+        pace.stop()
     assert await Counter(client, "c").value() == added
     with pytest.raises(ConditionFailed) as caught:
         await Counter(client, "c").add(-added - 1, at_least=0)
@@ -336,11 +309,11 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
 
     async def told_of(metadata: dict[str, str]) -> None:
         # Not of each state between: what came and went between two looks may be left out.
-        await until(lambda: bool(seen and seen[-1] and seen[-1][0].metadata == metadata))
+        await eventually(lambda: bool(seen and seen[-1] and seen[-1][0].metadata == metadata))
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         group.create_task(follow())
-        await until(lambda: seen == [()])
+        await eventually(lambda: seen == [()])
         async with registry.register("billing", "10.0.0.7:80", id="one", ttl=TTL_S) as registration:
             with pytest.raises(ConditionFailed) as caught:
                 async with Registry(other).register("billing", "10.0.0.8:80", id="one"):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from raftkv.client import AsyncClient, Client, ConditionFailed, Leadership, LockLost, OutcomeUnknown, Put, Unavailable
+from raftkv.client import AsyncClient, ConditionFailed, Leadership, LockLost, OutcomeUnknown, Put, Unavailable
+from raftkv.local import LocalCluster
 from raftkv.recipes import (
     Barrier,
     Counter,
@@ -22,58 +22,29 @@ from raftkv.recipes import (
     Semaphore,
     follow,
 )
-from tests.integration.coordination.test_on_etcd import Etcd, until
+from tests.integration.recipes.faults import expire
+from tests.support.load import Pace
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    etcd = Etcd(tmp_path_factory.mktemp("etcd"), 3)
-    try:
-        with Client(etcd.endpoints, timeout=30) as client:
-            client.put("ready", "yes")
-        yield etcd
-    finally:
-        etcd.stop()
-
-
 @pytest.fixture
-async def client(etcd: Etcd, request: pytest.FixtureRequest) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=20, namespace=f"{request.node.name}/") as client:
-        yield client
-
-
-@pytest.fixture
-async def other(etcd: Etcd, request: pytest.FixtureRequest) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(etcd.endpoints, timeout=20, namespace=f"{request.node.name}/") as client:
-        yield client
-
-
-async def kill_one(etcd: Etcd, number: int) -> None:
-    etcd.kill(number)
-    await asyncio.sleep(2)
-    etcd.restart(number)
-    await asyncio.sleep(2)
-
-
-async def expire(client: AsyncClient, key: bytes) -> None:
-    item = await client.get(key)
-    assert item is not None
-    await client.revoke_lease(item.lease)
+def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
+    return etcd.endpoints
 
 
 async def test_permits_and_writers_exclude_while_members_die(
-    etcd: Etcd, client: AsyncClient, other: AsyncClient
+    etcd: LocalCluster, client: AsyncClient, other: AsyncClient
 ) -> None:
     inside = writing = most = turns = 0
-    stop = asyncio.Event()
+    pace = Pace()
 
     async def work(mine: AsyncClient) -> None:
         nonlocal inside, most, turns
-        while not stop.is_set():
+        while await pace.next_turn():
             async with Semaphore(mine, "s", 2, TTL_S).permit():
                 inside += 1
                 most = max(most, inside)
@@ -83,7 +54,7 @@ async def test_permits_and_writers_exclude_while_members_die(
 
     async def write(mine: AsyncClient) -> None:
         nonlocal writing, turns
-        while not stop.is_set():
+        while await pace.next_turn():
             async with ReadWriteLock(mine, "rw", TTL_S).write():
                 writing += 1
                 assert writing == 1
@@ -95,14 +66,15 @@ async def test_permits_and_writers_exclude_while_members_die(
         for number in range(4):
             group.create_task(work(client if number % 2 else other))
             group.create_task(write(client if number % 2 else other))
-        for number in range(3):
-            await kill_one(etcd, number)
-        await until(lambda: most == 2 and turns > 10)
-        stop.set()
+        await pace.kill_and_restart(etcd, *etcd.names)
+        await eventually(lambda: most == 2 and turns > 10)
+        pace.stop()
     assert most == 2
 
 
-async def test_jobs_are_done_once_while_a_member_dies(etcd: Etcd, client: AsyncClient, other: AsyncClient) -> None:
+async def test_jobs_are_done_once_while_a_member_dies(
+    etcd: LocalCluster, client: AsyncClient, other: AsyncClient
+) -> None:
     queue = Queue(client, "q")
     jobs = [str(number) for number in range(60)]
     for job in jobs:
@@ -120,7 +92,10 @@ async def test_jobs_are_done_once_while_a_member_dies(etcd: Etcd, client: AsyncC
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(3):
             group.create_task(consume(client if number % 2 else other))
-        await kill_one(etcd, 0)
+        await eventually(lambda: client.get("done/0"))
+        etcd.kill("n1")
+        await asyncio.to_thread(etcd.wait_leader, timeout_s=60)
+        await asyncio.to_thread(etcd.restart, "n1")
     results = [item async for item in client.scan("done/")]
     assert sorted(item.key.decode().removeprefix("done/") for item in results) == sorted(jobs)
     assert {item.version for item in results} == {1}

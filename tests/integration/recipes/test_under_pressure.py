@@ -39,6 +39,7 @@ from raftkv.recipes import (
 )
 from raftkv.recipes.coordination import leader_task
 from tests.support.nodes import Nodes
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
@@ -46,12 +47,6 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def client(raftkv_async_client):
     return raftkv_async_client.with_options(timeout=30, retry=Retry(wait_for_quota=False))
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not await condition():  # noqa: ASYNC110 - there is no event
-            await asyncio.sleep(0.02)
 
 
 @contextlib.asynccontextmanager
@@ -128,7 +123,7 @@ async def test_consumers_drain_a_queue_that_producers_keep_full(client, limit):
 
     is_full = asyncio.Event()
     async with running(produce()), running(consume(), consume(), consume()) as consumers:
-        await until(is_drained)
+        await eventually(is_drained)
     assert sorted(done) == list(range(30))
     await client.quotas.delete("q/")
 
@@ -188,14 +183,11 @@ async def test_sagas_that_wait_between_attempts_leave_room_for_others(client):
         inside.clear()
         assert step.data == "good"
 
-    async def all_have_failed():
-        return len(attempts) == 3
-
     saga = Saga(client, "s", [Step(act, pause=3600)])
     for id in range(3):
         await saga.start(id)
     async with running(saga.work(concurrency=1)):
-        await until(all_have_failed)
+        await eventually(lambda: len(attempts) == 3)
         await saga.start("last", "good")
         assert (await saga.wait("last", timeout=60)).status == "completed"
     assert set(attempts.values()) == {1}
@@ -220,7 +212,7 @@ async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(cli
     began = time.monotonic()
     allowed = [await spend(ahead_s) for _ in range(10) for ahead_s in (3600, 0, 1800)]
     assert 10 * sum(allowed) <= 20 + 10 * (time.monotonic() - began)
-    await until(lambda: spend(0))
+    await eventually(lambda: spend(0))
     bucket = await client.get("api/.rate-limit/bucket")
     assert (await client.lease_info(bucket.lease)).granted_s <= 661
 

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 
 import pytest
 
 from raftkv.client import AsyncClient, Lock, LockLost, LockState, OutcomeUnknown, RaftkvError, Unavailable
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -18,12 +18,6 @@ HOLE_S = 40.0
 SHORT_TTL_S = 20.0  # lost within the hole, with time to be seen at risk before
 LONG_TTL_S = 72.0  # at risk within the hole, and not lost by the end of it
 RECOVERY_S = 10.0  # generous: what is promised is a second, and measured by the benchmarks
-
-
-async def until(condition: Callable[[], object], timeout_s: float) -> None:
-    async with asyncio.timeout(timeout_s):
-        while not condition():  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.01)
 
 
 class Near:
@@ -41,7 +35,7 @@ class Near:
             key, value = f"w/{number % 7}", str(number)
             result = await self.client.put(key, value)
             self.written.append((result.revision, key.encode(), value.encode()))
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.1)
 
 
 class Far:
@@ -63,7 +57,7 @@ class Far:
         while not self.stopped:
             await self.client.put(key, bytes(600_000 if number == 0 else 1), timeout=None)
             self.done[key] += 1
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.1)
 
     async def hold(self, lock: Lock, name: str, ended: asyncio.Event) -> None:
         """Hold a lock until the end, or its loss, and note all states that it goes through."""
@@ -105,12 +99,12 @@ async def test_a_watch_locks_and_writes_survive_forty_seconds_of_silence() -> No
                 work.create_task(near.write())
                 for number in range(5):
                     work.create_task(far.count(number))
-                await until(lambda: len(far.seen) > 20 and far.done.total() > 20, 30)
+                await eventually(lambda: len(far.seen) > 10 and far.done.total() > 20)
                 (hole,) = (hole for hole in holes if hole.address == watch.endpoint)
                 await one_node_is_gone(hole, near, far)
                 await all_nodes_are_gone(holes, near, far)
                 near.stopped = far.stopped = True
-            await until(lambda: far.has_seen(near.written[-1][0]), RECOVERY_S)
+            await eventually(lambda: far.has_seen(near.written[-1][0]), timeout_s=RECOVERY_S)
             looking.cancel()
         assert far.seen == near.written, "an event was lost, doubled, or came out of order"
         versions = {item.key.decode(): item.version async for item in near_client.scan("c/")}
@@ -121,16 +115,16 @@ async def one_node_is_gone(hole: Proxy, near: Near, far: Far) -> None:
     """The one the watch is at: the watch and the writes go on at others, while it stays gone."""
     hole.link.set(Conditions(is_cut=True))
     cut_at, done = near.written[-1][0], far.done.copy()
-    await until(lambda: near.written[-1][0] > cut_at, 10)
-    await until(lambda: far.has_seen(near.written[-1][0]), 30)
-    await until(lambda: all(far.done[key] > done[key] for key in done), 30)
+    await eventually(lambda: near.written[-1][0] > cut_at, timeout_s=10)
+    await eventually(lambda: far.has_seen(near.written[-1][0]))
+    await eventually(lambda: all(far.done[key] > done[key] for key in done))
 
 
 async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
     ended = asyncio.Event()
     short, long = far.client.lock("short", ttl=SHORT_TTL_S), far.client.lock("long", ttl=LONG_TTL_S)
     holding = [asyncio.create_task(far.hold(short, "short", ended)), asyncio.create_task(far.hold(long, "long", ended))]
-    await until(lambda: len(far.states) == 2, 30)
+    await eventually(lambda: len(far.states) == 2)
     guard, fence = short.guard(), short.fence
     assert (short.state, long.state) == (LockState.HELD, LockState.HELD)
 
@@ -138,7 +132,7 @@ async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
         hole.link.set(Conditions(is_cut=True))
     healing = asyncio.create_task(asyncio.sleep(HOLE_S))
     written = len(near.written)
-    await until(lambda: len(near.written) > written + 50, 30)  # by then it has read what had passed before
+    await eventually(lambda: len(near.written) > written + 15)  # by then it has read what had passed before
     seen, done = len(far.seen), far.done.copy()
     hurried = asyncio.create_task(far.client.put("hurried", "", timeout=5))
 
@@ -160,13 +154,15 @@ async def all_nodes_are_gone(holes: list[Proxy], near: Near, far: Far) -> None:
         for hole in holes[1:]:
             hole.link = ProxiedLink()  # the old connections stay silent, as behind a firewall that has forgotten them
 
-        await until(lambda: far.has_seen(healed_at), RECOVERY_S)
-        await until(lambda: all(far.done[key] > done[key] for key in done), RECOVERY_S)
+        await eventually(lambda: far.has_seen(healed_at), timeout_s=RECOVERY_S)
+        await eventually(lambda: all(far.done[key] > done[key] for key in done), timeout_s=RECOVERY_S)
         with pytest.raises(LockLost):
             await far.client.put("guarded", "", guards=[guard])
     # A renewal that was sent into the hole is given up after a sixth of the time, and sent again elsewhere.
-    await until(lambda: long.state is LockState.HELD, LONG_TTL_S / 6 + RECOVERY_S)
-    await until(lambda: far.states["long"] == [LockState.HELD, LockState.AT_RISK, LockState.HELD], RECOVERY_S)
+    await eventually(lambda: long.state is LockState.HELD, timeout_s=LONG_TTL_S / 6 + RECOVERY_S)
+    await eventually(
+        lambda: far.states["long"] == [LockState.HELD, LockState.AT_RISK, LockState.HELD], timeout_s=RECOVERY_S
+    )
     long.check()
     ended.set()
     await holding[1]

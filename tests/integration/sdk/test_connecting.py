@@ -5,7 +5,6 @@ import base64
 import ipaddress
 import shutil
 import subprocess
-import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -16,8 +15,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 import raftkv
 from raftkv.local.certificates import Authority
 from raftkv.local.status import Probe
-from tests.support.clusters import until
+from tests.support.commands import RAFTKV
 from tests.support.nodes import Nodes
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -60,9 +60,7 @@ def node(tmp_path_factory):
 
 
 async def run(*words):
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "raftkv", *words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
-    )
+    process = await asyncio.create_subprocess_exec(*RAFTKV, *words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
     output, _ = await process.communicate()
     return process.returncode, output.decode()
 
@@ -163,10 +161,10 @@ def test_clients_follow_the_members_as_far_as_they_were_told_to(tmp_path):
             eager.put("k", "1")
             fixed.get("k")
             nodes.start("n2", "--join", old)
-            until(lambda: eager.endpoints == (old, new), 60)
-            until(lambda: not any(member.is_learner for member in eager.cluster.members()), 60)
+            until(lambda: eager.endpoints == (old, new))
+            until(lambda: not any(member.is_learner for member in eager.cluster.members()))
             default.cluster.move_leader("n2")
-            until(lambda: new in default.async_client._context.pool.members._advertised, 60)
+            until(lambda: new in default.async_client._context.pool.members._advertised)
             assert default.endpoints == (old,)
             eager.cluster.remove("n1")
             nodes.kill("n1")
@@ -183,7 +181,7 @@ def test_a_client_does_not_follow_into_a_cluster_that_was_founded_again(tmp_path
         nodes.start("n2", "--join", nodes.client["n1"])
         with raftkv.Client(nodes.client["n2"], timeout=60) as client:
             client.put("k", "v")
-            until(lambda: nodes.client["n1"] in client.async_client._context.pool.members._advertised, 60)
+            until(lambda: nodes.client["n1"] in client.async_client._context.pool.members._advertised)
             nodes.kill("n1"), nodes.kill("n2")
             shutil.rmtree(tmp_path / "n1")
             nodes.start("n1")

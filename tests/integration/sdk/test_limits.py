@@ -21,9 +21,8 @@ from raftkv.client import (
     Retry,
     Unauthenticated,
 )
-from tests.compat.test_cli_auth import raftkv
-from tests.compat.users import PASSWORD, ROOT, add_user, cluster_with_auth
 from tests.support.clusters import Cluster
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth, raftkv
 
 pytestmark = pytest.mark.integration
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -21,153 +22,96 @@ from raftkv.client import (
     LeaseNotFound,
     NoLeader,
     Put,
-    RaftkvError,
     RequestTooLarge,
-    Timeout,
 )
 from raftkv.local import LocalCluster
+from tests.support.load import Pace
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.fixture
-async def client(raftkv_fresh_cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(raftkv_fresh_cluster.endpoints, timeout=20) as client:
-        await client.put("ready", "yes")
-        await asyncio.sleep(0.3)  # health streams and members' ids settle
-        yield client
+@contextlib.asynccontextmanager
+async def busy(client: AsyncClient) -> AsyncIterator[Pace]:
+    """Steady writers and readers. Any error of theirs fails the test, and so does the loss of a write."""
+    pace, acknowledged = Pace(rest_s=0.02), {}
 
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Wait for what others do."""
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0.005)
-
-
-class Load:
-    """Steady writers and readers; remembers what was acknowledged and what callers saw go wrong."""
-
-    def __init__(self, client: AsyncClient, writers: int = 10, readers: int = 5) -> None:
-        self.client = client
-        self.acknowledged: dict[str, str] = {}
-        self.errors: list[RaftkvError] = []
-        self._last: dict[str, float] = {}  # of each caller: when its last call that was answered began
-        self._stop = asyncio.Event()
-        self._sizes = (writers, readers)
-
-    async def _write(self, writer: int) -> None:
-        number = 0
-        while not self._stop.is_set():
-            number += 1
-            key, started = f"load/{writer}/{number}", time.monotonic()
-            try:
-                await self.client.put(key, str(number))
-                self.acknowledged[key] = str(number)
-                self._last[f"writer {writer}"] = started
-            except RaftkvError as error:
-                self.errors.append(error)
+    async def write(writer: int) -> None:
+        while await pace.next_turn():
+            key = f"load/{writer}/{len(acknowledged)}"
+            await client.put(key, key)
+            acknowledged[key] = key
             await asyncio.sleep(0.01)
 
-    async def _read(self, reader: int) -> None:
-        while not self._stop.is_set():
-            started = time.monotonic()
-            try:
-                assert (await self.client.get("ready")) is not None
-                self._last[f"reader {reader}"] = started
-            except RaftkvError as error:
-                self.errors.append(error)
+    async def read() -> None:
+        while await pace.next_turn():
+            assert await client.get("ready") is not None
             await asyncio.sleep(0.01)
 
-    @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[Load]:
-        writers, readers = self._sizes
-        async with asyncio.TaskGroup() as group:
-            for writer in range(writers):
-                group.create_task(self._write(writer))
-            for reader in range(readers):
-                group.create_task(self._read(reader))
-            await self.goes_on()
-            yield self
-            await self.goes_on()
-            await until(lambda: len(self.acknowledged) > 100)
-            self._stop.set()
-
-    async def goes_on(self) -> float:
-        """Wait until each caller had an answer to what it asked after now; how long that took."""
-        began = time.monotonic()
-        await until(lambda: len(self._last) == sum(self._sizes) and min(self._last.values()) > began)
-        return time.monotonic() - began
-
-    async def assert_nothing_lost(self) -> None:
-        found = {item.key.decode(): item.text async for item in self.client.scan("load/")}
-        lost = {key for key, value in self.acknowledged.items() if found.get(key) != value}
-        assert not lost
+    await client.put("ready", "yes")
+    async with asyncio.TaskGroup() as group:
+        for caller in (*map(write, range(10)), *(read() for _ in range(5))):
+            group.create_task(caller)
+        await pace.wait_turns(10)
+        yield pace
+        await pace.wait_turns()
+        pace.stop()
+    assert {item.key.decode(): item.text async for item in client.scan("load/")} == acknowledged
 
 
-async def test_killing_the_leader_is_not_noticed(client: AsyncClient, raftkv_fresh_cluster: LocalCluster) -> None:
-    load = Load(client)
+async def test_killing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     waited_s = []
-    async with load.running():
+    async with busy(client) as pace:
         for _ in range(3):
-            dead = await asyncio.to_thread(raftkv_fresh_cluster.kill, "leader")
-            waited_s.append(await load.goes_on())
-            await asyncio.to_thread(raftkv_fresh_cluster.restart, *dead)
-            await load.goes_on()
-    assert load.errors == []
+            dead = await asyncio.to_thread(raftkv_cluster.kill, "leader")
+            killed_at = time.monotonic()
+            await pace.wait_turns(1)
+            waited_s.append(time.monotonic() - killed_at)
+            with pace.slowly():
+                await asyncio.to_thread(raftkv_cluster.restart, *dead)
+            await pace.wait_turns()
     assert sorted(waited_s)[1] < 2.0, waited_s  # a machine that stood still shows in one, what is slow in us in each
-    await load.assert_nothing_lost()
 
 
-async def test_stopping_each_node_in_order_is_not_noticed(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
-) -> None:
+async def test_stopping_each_node_in_order_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     """A rolling restart. A node that is told to stop finishes what it holds; its health sends new calls elsewhere."""
-    load = Load(client)
-    async with load.running():
-        for name in raftkv_fresh_cluster.names:
-            await asyncio.to_thread(raftkv_fresh_cluster.stop, name)
-            await load.goes_on()
-            await asyncio.to_thread(raftkv_fresh_cluster.restart, name)
-            await load.goes_on()
-    assert load.errors == []
-    await load.assert_nothing_lost()
+    async with busy(client) as pace:
+        for name in raftkv_cluster.names:
+            await asyncio.to_thread(raftkv_cluster.stop, name)
+            await pace.wait_turns()
+            with pace.slowly():
+                await asyncio.to_thread(raftkv_cluster.restart, name)
+            await pace.wait_turns()
 
 
-async def test_freezing_the_leader_is_not_noticed(client: AsyncClient, raftkv_fresh_cluster: LocalCluster) -> None:
-    load = Load(client)
-    async with load.running():
-        frozen = await asyncio.to_thread(raftkv_fresh_cluster.pause, "leader")
-        await load.goes_on()  # while it is frozen: nobody waits for it to wake
-        await asyncio.sleep(2.0)
-        await load.goes_on()
-        await asyncio.to_thread(raftkv_fresh_cluster.resume, *frozen)
-        await load.goes_on()
-    assert load.errors == []
-    await load.assert_nothing_lost()
+async def test_freezing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
+    async with busy(client) as pace:
+        frozen = await asyncio.to_thread(raftkv_cluster.pause, "leader")
+        await pace.wait_turns()  # while it is frozen: nobody waits for it to wake
+        with pace.slowly():
+            await asyncio.sleep(2.0)
+        await pace.wait_turns()
+        await asyncio.to_thread(raftkv_cluster.resume, *frozen)
 
 
 async def test_killing_the_followers_one_by_one_is_not_noticed(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
     """The follower that carries the writes takes their answers with it; they are asked for again elsewhere."""
-    load = Load(client)
-    async with load.running():
-        for row in await asyncio.to_thread(raftkv_fresh_cluster.status, timeout_s=20):
-            if row.role == "follower":
-                await asyncio.to_thread(raftkv_fresh_cluster.kill, row.name)
-                await load.goes_on()
-                await asyncio.to_thread(raftkv_fresh_cluster.restart, row.name)
-                await load.goes_on()
-    assert load.errors == []
-    await load.assert_nothing_lost()
+    async with busy(client) as pace:
+        leader = await asyncio.to_thread(raftkv_cluster.wait_leader)
+        await pace.kill_and_restart(raftkv_cluster, *(name for name in raftkv_cluster.names if name != leader))
 
 
 async def test_without_a_quorum_reads_say_so_and_stale_reads_work(
-    client: AsyncClient, raftkv_fresh_cluster: LocalCluster
+    client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
-    await asyncio.to_thread(raftkv_fresh_cluster.kill, "followers")
-    await until(lambda: "no leader" in {row.role for row in raftkv_fresh_cluster.status()})  # it has missed them
+    await client.put("ready", "yes")
+    for endpoint in client.endpoints:  # whichever survives has the key, then
+        async with AsyncClient(endpoint, timeout=30) as one:
+            await one.get("any")
+    await asyncio.to_thread(raftkv_cluster.kill, "followers")
+    await eventually(lambda: "no leader" in {row.role for row in raftkv_cluster.status()})  # it has missed them
     started = time.monotonic()
     with pytest.raises(NoLeader) as caught:
         await client.get("ready", timeout=3)
@@ -179,9 +123,9 @@ async def test_without_a_quorum_reads_say_so_and_stale_reads_work(
     assert [status.status is None for status in statuses].count(True) == 2
     # Held, not failed: with the nodes back it is answered.
     waiting = asyncio.create_task(client.get("ready", timeout=60))
-    exited = [row.name for row in raftkv_fresh_cluster.status() if row.process == "exited"]
+    exited = [row.name for row in raftkv_cluster.status() if row.process == "exited"]
     for name in exited:
-        await asyncio.to_thread(raftkv_fresh_cluster.restart, name, wait=False)
+        await asyncio.to_thread(raftkv_cluster.restart, name, wait=False)
     assert (await waiting) is not None
 
 
@@ -241,17 +185,17 @@ def _add_one(item) -> str:
     return str(int(item.text) + 1 if item else 1)
 
 
-def test_the_blocking_client_from_threads_through_a_failover(raftkv_fresh_cluster: LocalCluster) -> None:
-    from concurrent.futures import ThreadPoolExecutor
-
-    cluster = raftkv_fresh_cluster
-    with Client(cluster.endpoints, timeout=Timeout(total=20)) as client, ThreadPoolExecutor(8) as pool:
+def test_the_blocking_client_from_threads_through_a_failover(
+    blocking_client: Client, raftkv_cluster: LocalCluster
+) -> None:
+    client = blocking_client
+    with ThreadPoolExecutor(8) as pool:
         work: Callable[[int], object] = lambda number: [  # noqa: E731
             client.put(f"{number}/{n}", str(n)) for n in range(50)
         ]
         futures = [pool.submit(work, number) for number in range(8)]
-        time.sleep(0.2)
-        cluster.kill("leader")
+        until(lambda: client.get("0/0"))
+        raftkv_cluster.kill("leader")
         for future in futures:
             future.result(60)
         assert client.range("", prefix=True, count_only=True).count == 400

@@ -3,16 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
-import subprocess
-from collections.abc import Iterator
 
 import pytest
 
 from raftkv.client import (
     AsyncClient,
-    Client,
     Compacted,
     ConditionFailed,
     Delete,
@@ -27,25 +22,15 @@ from raftkv.client import (
     Timeout,
     Unavailable,
 )
-from tests.integration.coordination.test_on_etcd import Etcd
+from tests.support.clusters import Etcdctl
 from tests.support.ports import own_port
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 
-@pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    etcd = Etcd(tmp_path_factory.mktemp("etcd"), 3)
-    try:
-        with Client(etcd.endpoints, timeout=30) as client:
-            client.put("ready", "yes")
-        yield etcd
-    finally:
-        etcd.stop()
-
-
 @pytest.fixture
-async def client(etcd: Etcd):
+async def client(etcd):
     async with AsyncClient(etcd.endpoints, timeout=30) as client:
         await client.delete("", prefix=True)
         yield client
@@ -142,7 +127,7 @@ async def test_cluster_and_maintenance(client, etcd, tmp_path):
     members = await client.cluster.members()
     assert {member.client_urls[0] for member in members} == {f"http://{endpoint}" for endpoint in etcd.endpoints}
     statuses = await client.cluster.status()
-    leader = statuses[await asyncio.to_thread(etcd.leader)].status.member_id
+    leader = statuses[etcd.names.index(etcd.wait_leader(timeout_s=60))].status.member_id
     assert [status.status.is_leader for status in statuses].count(True) <= 1
     target = next(member for member in members if member.id != leader)
     await client.cluster.move_leader(target.name)
@@ -159,14 +144,7 @@ async def test_cluster_and_maintenance(client, etcd, tmp_path):
     assert await client.maintenance.disarm() == ()
     assert await client.maintenance.defragment(timeout=60) == tuple(etcd.endpoints)
     saved = await client.maintenance.save_snapshot(tmp_path / "snap", timeout=60)
-    checked = await asyncio.to_thread(
-        subprocess.run,
-        ["etcdctl", "snapshot", "status", saved.path],
-        env={**os.environ, "ETCDCTL_API": "3"},
-        capture_output=True,
-        check=False,
-    )
-    assert checked.returncode == 0, checked.stderr
+    await asyncio.to_thread(Etcdctl(()), "snapshot", "status", str(saved.path))
 
 
 async def test_reads_go_on_when_the_leader_is_killed_and_no_write_is_lost(client, etcd):
@@ -192,15 +170,12 @@ async def test_reads_go_on_when_the_leader_is_killed_and_no_write_is_lost(client
     await client.put("w/0", "0")
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(write()), group.create_task(read())]
-        await asyncio.sleep(0.5)
-        victim = await asyncio.to_thread(etcd.leader)
+        await eventually(lambda: len(done) > 20)
+        victim = await asyncio.to_thread(etcd.wait_leader, timeout_s=60)
         etcd.kill(victim)
         before = len(done)
-        async with asyncio.timeout(60):
-            while len(done) < before + 20:  # noqa: ASYNC110 - progress has no event
-                await asyncio.sleep(0.05)
-        etcd.processes[victim] = etcd.launch(victim)
-        await asyncio.sleep(1)
+        await eventually(lambda: len(done) >= before + 20)
+        await asyncio.to_thread(etcd.restart, victim)
         stop.set()
         await asyncio.wait(tasks)
     found = {item.key.decode(): item.text async for item in client.scan("w/")}
@@ -216,7 +191,7 @@ async def test_no_write_is_handed_to_etcd_while_its_leader_is_gone(etcd):
     async with AsyncClient(etcd.endpoints, timeout=20, event_hooks=hooks) as client:
         await client.put("h", "0")
         await seen.wait()
-        victim = await asyncio.to_thread(etcd.leader)
+        victim = await asyncio.to_thread(etcd.wait_leader, timeout_s=60)
         etcd.kill(victim)
         async with asyncio.TaskGroup() as group:
             reading = group.create_task(client.get("h"))  # learns that the connection is broken, and goes elsewhere
@@ -225,19 +200,19 @@ async def test_no_write_is_handed_to_etcd_while_its_leader_is_gone(etcd):
             failed.set()
             for number in range(20):
                 group.create_task(client.put(f"h/{number}", "x"))
-        etcd.processes[victim] = etcd.launch(victim)
+        etcd.restart(victim, wait=False)
         assert len(await client.range("h/", prefix=True)) == 20
 
 
 async def test_a_frozen_member_is_left_behind(etcd):
     async with AsyncClient(etcd.endpoints, timeout=30) as client:
         await client.put("f", "1")
-        victim = await asyncio.to_thread(etcd.leader)
-        etcd.processes[victim].send_signal(signal.SIGSTOP)
+        victim = await asyncio.to_thread(etcd.wait_leader, timeout_s=60)
+        etcd.pause(victim)
         try:
             assert (await client.get("f", timeout=Timeout(total=60, attempt=0.3))).text == "1"
         finally:
-            etcd.processes[victim].send_signal(signal.SIGCONT)
+            etcd.resume(victim)
 
 
 async def test_nobody_there_is_unavailable_in_time():

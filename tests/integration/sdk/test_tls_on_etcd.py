@@ -4,94 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import shutil
-import subprocess
+import re
 import sys
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from raftkv.client import TLS, AsyncClient, Client, ConfigError, Unavailable
-from raftkv.local.ports import reserve_free
+from raftkv.local.certificates import Authority, CertificateFiles
+from raftkv.local.layout import TLS_FOLDER
+from tests.support.clusters import Etcdctl, running_cluster
+from tests.support.commands import environment, run_raftkv
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
-
-START_S = 60.0
-
-
-class Authority:
-    """A certificate authority of this test's own."""
-
-    def __init__(self, folder: Path) -> None:
-        folder.mkdir()
-        self.folder = folder
-        self.ca = folder / "ca.pem"
-        subject = f"/CN=raftkv test {folder.name}"
-        self._openssl("req", "-x509", *self._fresh("ca"), "-days", "2", "-subj", subject, "-out", "ca.pem")
-
-    def issue(self, name: str, alternatives: str) -> tuple[Path, Path]:
-        """A certificate for servers and clients, and its key."""
-        (self.folder / f"{name}.ext").write_text(
-            f"subjectAltName={alternatives}\nextendedKeyUsage=serverAuth,clientAuth\n"
-        )
-        self._openssl("req", *self._fresh(name), "-subj", f"/CN={name}", "-out", f"{name}.csr")
-        self._openssl(
-            *("x509", "-req", "-in", f"{name}.csr", "-CA", "ca.pem", "-CAkey", "ca.key", "-CAcreateserial"),
-            *("-days", "2", "-extfile", f"{name}.ext", "-out", f"{name}.pem"),
-        )
-        return self.folder / f"{name}.pem", self.folder / f"{name}.key"
-
-    def _fresh(self, name: str) -> list[str]:
-        return ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", f"{name}.key"]
-
-    def _openssl(self, *arguments: str) -> None:
-        subprocess.run(["openssl", *arguments], cwd=self.folder, check=True, capture_output=True)
 
 
 @dataclass(frozen=True)
 class Secured:
-    """An etcd that speaks TLS only."""
+    """An etcd that speaks TLS only, and the files of a client."""
 
     endpoint: str
-    authority: Authority
+    tls: TLS
+    ca: Path
     cert: Path
     key: Path
 
     @property
-    def tls(self) -> TLS:
-        """What fits."""
-        return TLS(ca=self.authority.ca, cert=self.cert, key=self.key)
+    def flags(self) -> tuple[str, ...]:
+        return f"--cacert={self.ca}", f"--cert={self.cert}", f"--key={self.key}"
 
 
 @pytest.fixture(scope="module")
 def secured(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Secured]:
-    if shutil.which("openssl") is None:
-        raise FileNotFoundError("no openssl on PATH")
-    folder = tmp_path_factory.mktemp("tls")
-    authority = Authority(folder / "ours")
-    server, server_key = authority.issue("server", "IP:127.0.0.1,DNS:etcd.test")
-    reserved = reserve_free(2)
-    client, peer = f"https://127.0.0.1:{reserved.ports[0]}", f"http://127.0.0.1:{reserved.ports[1]}"
-    arguments = [
-        *("etcd", "--name", "n1", "--data-dir", str(folder / "data"), "--initial-cluster", f"n1={peer}"),
-        *("--listen-client-urls", client, "--advertise-client-urls", client),
-        *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer, "--logger", "zap"),
-        *("--cert-file", str(server), "--key-file", str(server_key)),
-        *("--client-cert-auth", "--trusted-ca-file", str(authority.ca)),
-    ]
-    with (folder / "log").open("wb") as log, subprocess.Popen(arguments, stdout=log, stderr=log) as process:
-        try:
-            found = Secured(f"127.0.0.1:{reserved.ports[0]}", authority, *authority.issue("client", "DNS:client.test"))
-            with Client(f"https://{found.endpoint}", tls=found.tls, timeout=START_S) as ready:
-                ready.put("ready", "yes")
-            yield found
-        finally:
-            process.kill()
-            reserved.release()
+    with running_cluster("etcd", tmp_path_factory.mktemp("tls"), 1, tls=True) as etcd:
+        files = CertificateFiles.named(etcd.local.directory / TLS_FOLDER, "root")
+        with Client(f"https://{etcd.endpoints[0]}", tls=etcd.local.tls, timeout=60) as client:
+            client.put("ready", "yes")
+        yield Secured(etcd.endpoints[0], etcd.local.tls, files.ca, files.cert, files.key)
 
 
 async def test_everything_goes_over_tls(secured: Secured) -> None:
@@ -109,32 +62,18 @@ async def test_everything_goes_over_tls(secured: Secured) -> None:
             leader = await client.election("e").leader()
             assert leader is not None
             assert leader.value == b"me"
-    done = await asyncio.to_thread(
-        subprocess.run,
-        [
-            *("etcdctl", f"--endpoints=https://{secured.endpoint}", f"--cacert={secured.authority.ca}"),
-            *(f"--cert={secured.cert}", f"--key={secured.key}", "get", "k", "--print-value-only"),
-        ],
-        env={**os.environ, "ETCDCTL_API": "3", "ETCDCTL_DIAL_TIMEOUT": "30s", "ETCDCTL_COMMAND_TIMEOUT": "30s"},
-        capture_output=True,
-        check=True,
-    )
-    assert done.stdout == b"v\n"
+    etcdctl = Etcdctl((f"https://{secured.endpoint}",), secured.flags)
+    assert await asyncio.to_thread(etcdctl, "get", "k", "--print-value-only") == "v\n"
 
 
 @pytest.mark.timeout(300)  # some thirty processes
 def test_commands_over_tls(secured: Secured, tmp_path: Path) -> None:
-    names = {"CACERT": str(secured.authority.ca), "CERT": str(secured.cert), "KEY": str(secured.key)}
-    flags = [f"--{name.lower()}={path}" for name, path in names.items()]
+    names = {"CACERT": str(secured.ca), "CERT": str(secured.cert), "KEY": str(secured.key)}
+    flags = secured.flags
     endpoint = f"--endpoints=https://{secured.endpoint}"
 
     def raftkv(*arguments: str, **variables: str) -> tuple[int, str, str]:
-        mine = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
-        done = subprocess.run(
-            [sys.executable, "-m", "raftkv", "--timeout", "30s", *arguments],
-            env={**mine, **variables}, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False,
-            timeout=100,
-        )  # fmt: skip
+        done = run_raftkv("--timeout", "30s", *arguments, env=environment(**variables))
         return done.returncode, done.stdout, done.stderr
 
     assert raftkv("put", "cli", "1", endpoint, *flags) == (0, "OK\n", "")
@@ -157,17 +96,17 @@ def test_commands_over_tls(secured: Secured, tmp_path: Path) -> None:
     code, out, error = raftkv("watch", "cli", "--rev", "1", endpoint, *flags, "--", "sh", "-c", script)
     assert (code, out) == (1, "PUT\ncli\n1\n1\n"), error
     # What does not fit is said.
-    for words in ("get cli", "status", "snapshot save nothing"):
-        code, out, error = raftkv(*words.split(), endpoint, "--timeout", "4s")
-        assert (code, out) == (1, ""), words
-        assert "its certificate was rejected" in error, words
+    with ThreadPoolExecutor() as pool:
+        commands = ("get cli", "status", "snapshot save nothing")
+        for code, out, error in pool.map(lambda words: raftkv(*words.split(), endpoint, "--timeout", "4s"), commands):
+            assert (code, out, "its certificate was rejected" in error) == (1, "", True), error
     assert not Path("nothing.part").exists()
 
 
 async def test_the_bytes_of_the_files_do_as_well(secured: Secured) -> None:
     tls = TLS(
-        ca=secured.authority.ca.read_bytes(), cert=secured.cert.read_bytes(), key=secured.key.read_bytes(),
-        server_name="etcd.test",
+        ca=secured.ca.read_bytes(), cert=secured.cert.read_bytes(), key=secured.key.read_bytes(),
+        server_name="localhost",
     )  # fmt: skip
     assert "PRIVATE" not in repr(tls)
     async with AsyncClient(secured.endpoint, tls=tls, timeout=30) as client:
@@ -184,27 +123,21 @@ async def refusal(secured: Secured, tls: TLS | None) -> str:
     return str(caught.value)
 
 
-async def test_a_server_of_another_authority_is_not_trusted(secured: Secured, tmp_path: Path) -> None:
-    other = Authority(tmp_path / "other")
-    text = await refusal(secured, TLS(ca=other.ca, cert=secured.cert, key=secured.key))
-    assert f"no endpoint could be reached: {secured.endpoint}" in text
-    assert "its certificate was rejected" in text
-    assert "its certificate was rejected" in await refusal(secured, TLS(cert=secured.cert, key=secured.key))
-
-
-async def test_a_server_of_another_name_is_not_trusted(secured: Secured) -> None:
-    text = await refusal(secured, TLS(ca=secured.authority.ca, server_name="other.test"))
-    assert "other.test" in text or "Hostname Verification" in text, text
-
-
-async def test_a_client_of_another_authority_is_refused(secured: Secured, tmp_path: Path) -> None:
-    cert, key = Authority(tmp_path / "other").issue("client", "DNS:client.test")
-    assert "no endpoint could be reached" in await refusal(secured, TLS(ca=secured.authority.ca, cert=cert, key=key))
-    assert "no endpoint could be reached" in await refusal(secured, TLS(ca=secured.authority.ca))
-
-
-async def test_plain_text_to_a_server_with_tls(secured: Secured) -> None:
-    assert "no endpoint could be reached" in await refusal(secured, None)
+async def test_what_does_not_fit_is_refused(secured: Secured, tmp_path: Path) -> None:
+    other = Authority(tmp_path).issue("client")
+    rejected, unreachable = "its certificate was rejected", "no endpoint could be reached"
+    cases = {
+        "a server of another authority": (TLS(ca=other.ca, cert=secured.cert, key=secured.key), rejected),
+        "a server of no public authority": (TLS(cert=secured.cert, key=secured.key), rejected),
+        "a server of another name": (TLS(ca=secured.ca, server_name="other.test"), "other.test|Hostname Verification"),
+        "a client of another authority": (TLS(ca=secured.ca, cert=other.cert, key=other.key), unreachable),
+        "a client without a certificate": (TLS(ca=secured.ca), unreachable),
+        "plain text": (None, unreachable),
+    }
+    texts = await asyncio.gather(*(refusal(secured, tls) for tls, _ in cases.values()))  # each waits out its timeout
+    for (case, (_, expected)), text in zip(cases.items(), texts, strict=True):
+        assert re.search(expected, text), case
+    assert f"{unreachable}: {secured.endpoint}" in texts[0]
 
 
 def test_a_scheme_must_fit(secured: Secured) -> None:

@@ -1,8 +1,6 @@
 """What users of Redis try first: keys that expire, JSON, many keys at once, and locks as decorators."""
 
 import asyncio
-import subprocess
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
@@ -13,7 +11,8 @@ import pytest
 
 from raftkv import ConditionFailed, ConfigError, Json, Key, Put, Unavailable, recipes
 from raftkv.recipes import blocking
-from tests.support.clusters import until
+from tests.support.commands import run_raftkv
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -40,11 +39,10 @@ def test_a_key_lives_for_its_ttl_and_overwriting_it_piles_up_no_leases(client):
 
 
 def test_the_command_line_has_a_ttl_too(client):
-    command = [sys.executable, "-m", "raftkv", f"--endpoints={client.endpoints[0]}", "--timeout=30"]
-    subprocess.run([*command, "put", f"{client.namespace.decode()}k", "v", "--ttl=5m"], check=True, capture_output=True)
+    flags = [f"--endpoints={client.endpoints[0]}", "--timeout=30"]
+    run_raftkv(*flags, "put", f"{client.namespace.decode()}k", "v", "--ttl=5m", code=0)
     assert client.lease_info(client.get("k").lease).granted_s == 300
-    refused = subprocess.run([*command, "txn"], input=b"\nput k v --ttl 5\n\n\n", check=False, capture_output=True)
-    assert b"not --ttl" in refused.stderr
+    assert "not --ttl" in run_raftkv(*flags, "txn", input="\nput k v --ttl 5\n\n\n").stderr
 
 
 def test_a_lease_stands_for_its_id(client):

@@ -4,51 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
 
-from raftkv import AsyncClient, Client
-from raftkv.local import LocalCluster
-from tests.integration.coordination.test_on_etcd import Etcd
-
-StartWorker = Callable[[str], Awaitable[asyncio.subprocess.Process]]
-only_raftkv = pytest.mark.parametrize("endpoints", ["raftkv"], indirect=True)
+from raftkv import AsyncClient
+from tests.integration.recipes.guarding.helpers import StartWorker
+from tests.support.clusters import Cluster, running_cluster
 
 
 @pytest.fixture(scope="module")
-def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcd]:
-    etcd = Etcd(tmp_path_factory.mktemp("etcd"), 1)
-    try:
-        etcd.leader()
-        yield etcd
-    finally:
-        etcd.stop()
+def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with running_cluster("etcd", tmp_path_factory.mktemp("etcd"), 1) as cluster:
+        yield cluster
 
 
 @pytest.fixture(params=["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
 def endpoints(request: pytest.FixtureRequest) -> list[str]:
     return list(request.getfixturevalue("etcd" if request.param == "etcd" else "raftkv_cluster").endpoints)
-
-
-@pytest.fixture
-async def client(endpoints: list[str]) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(endpoints, timeout=30, namespace=f"{uuid.uuid4().hex}/") as client:
-        yield client
-
-
-@pytest.fixture
-async def other(client: AsyncClient) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(client.endpoints, timeout=30, namespace=client.namespace) as other:
-        yield other
-
-
-@pytest.fixture
-def blocking_client(endpoints: list[str]) -> Iterator[Client]:
-    with Client(endpoints, timeout=30, namespace=f"{uuid.uuid4().hex}/") as client:
-        yield client
 
 
 @pytest.fixture
@@ -69,17 +43,3 @@ async def start_worker(client: AsyncClient, tmp_path: Path) -> AsyncIterator[Sta
         if process.returncode is None:
             process.kill()
         await process.communicate(b"\n")
-
-
-async def eventually(ask: Callable[[], Awaitable[object]], expected: object) -> None:
-    async with asyncio.timeout(30):
-        while await ask() != expected:  # noqa: ASYNC110 - no event tells it
-            await asyncio.sleep(0.01)
-
-
-async def kill(cluster: LocalCluster, role: str) -> str:
-    """Kill the "leader" or a "follower". Returns its name."""
-    leader = await asyncio.to_thread(cluster.wait_leader, timeout_s=30)
-    name = leader if role == "leader" else next(each for each in cluster.names if each != leader)
-    await asyncio.to_thread(cluster.kill, name)
-    return name

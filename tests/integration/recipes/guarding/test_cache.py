@@ -19,9 +19,10 @@ from raftkv.recipes.caches import base_cache
 from raftkv.recipes.caches.cache import Cache
 from raftkv.recipes.caches.key_cache import KeyCache
 from raftkv.recipes.resilience.deadlines import TimeIsUp
-from tests.integration.coordination.test_on_etcd import until
-from tests.integration.recipes.guarding.conftest import StartWorker, eventually, kill, only_raftkv
-from tests.integration.recipes.workflows.faults import is_closed_after_a_fork
+from tests.integration.recipes.faults import is_closed_after_a_fork
+from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv
+from tests.support.load import Pace
+from tests.support.waiting import eventually
 from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
@@ -69,7 +70,7 @@ async def test_one_load_serves_all_callers_even_if_the_first_leaves(client: Asyn
     source.answers.clear()
     async with source.cache(client) as cache:
         first, *others = [asyncio.create_task(cache.get("k")) for _ in range(100)]
-        await until(lambda: source.loads)
+        await eventually(lambda: source.loads)
         first.cancel()
         source.answers.set()
         assert await asyncio.gather(*others) == [1] * 99
@@ -84,16 +85,16 @@ async def test_a_slow_load_does_not_bring_back_an_old_value(client: AsyncClient,
         await cache.get("sign")
         source.answers.clear()
         slow = asyncio.create_task(cache.get("k"))
-        await until(lambda: source.loads == 2)
+        await eventually(lambda: source.loads == 2)
         async with writer.changing("k"):
             source.rows["k"] = "new"
         await writer.invalidate("sign")
-        await until(lambda: not cache.stats().items)
+        await eventually(lambda: not cache.stats().items)
         source.answers.set()
         assert (await slow, await cache.get("k")) == ("old", "new")
         source.rows["k"] = "newer"
         await writer.invalidate_all()
-        await eventually(lambda: cache.get("k"), "newer")
+        await becomes(lambda: cache.get("k"), "newer")
 
 
 async def test_misses_are_remembered_and_expire_at_different_times(client: AsyncClient, now: list[float]) -> None:
@@ -147,7 +148,7 @@ async def test_writes_behind_are_merged_bounded_and_not_lost(client: AsyncClient
             assert await cache.get("a") == number
         source.answers.clear()
         flush = asyncio.create_task(cache.flush())
-        await until(lambda: source.stores)
+        await eventually(lambda: source.stores)
         await cache.put("a", "during the write")
         source.answers.set()
         await flush
@@ -185,20 +186,20 @@ async def test_keys_follow_any_writer_without_another_load(client: AsyncClient, 
     async with KeyCache(client, "c/", write_behind=0.01) as cache:
         assert await cache.get(b"c/\xff") is None
         await other.put(b"c/\xff", "")
-        await eventually(lambda: cache.get(b"c/\xff"), b"")
+        await becomes(lambda: cache.get(b"c/\xff"), b"")
         await other.delete("c/", prefix=True)
-        await eventually(lambda: cache.get(b"c/\xff"), None)
+        await becomes(lambda: cache.get(b"c/\xff"), None)
         assert cache.stats().loads == 1
         await cache.put("c/large", b"x" * 1_700_000)
         await cache.put("c/k", "v")
-        await until(lambda: not cache.stats().pending_writes)
+        await eventually(lambda: not cache.stats().pending_writes)
         assert [item.key for item in await other.range("c/", prefix=True)] == [b"c/k"]
         with pytest.raises(RequestTooLarge):
             await cache.flush()
         with pytest.raises(ConfigError, match="prefix"):
             await cache.get("elsewhere")
         await client.close()
-        await until(lambda: not cache.stats().items)
+        await eventually(lambda: not cache.stats().items)
         with pytest.raises(Closed):
             await cache.get("c/k")
 
@@ -245,7 +246,7 @@ async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: As
         for way in ways:
             way.link.set(Conditions(reset=1.0))  # the events that wait in the old connections are lost
             way.link = ProxiedLink()
-        await eventually(lambda: cache.get("k"), "new")
+        await becomes(lambda: cache.get("k"), "new")
 
 
 @only_raftkv
@@ -253,13 +254,13 @@ async def test_changes_that_were_compacted_while_the_cache_was_cut_off(other: As
 async def test_caches_agree_with_their_source_after_writers_and_nodes_were_killed(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
 ) -> None:
-    chance, stop, source = random.Random(1), asyncio.Event(), Source()
+    chance, pace, source = random.Random(1), Pace(), Source()
 
     async def read_file(key: str) -> str:
         return (tmp_path / key).read_text()
 
     async def churn(cache: Any, own: str) -> None:
-        while not stop.is_set():
+        while await pace.next_turn():
             value = chance.randbytes(4)
             await cache.put(own, value)
             assert await cache.get(own) == value
@@ -279,11 +280,10 @@ async def test_caches_agree_with_their_source_after_writers_and_nodes_were_kille
         async with asyncio.TaskGroup() as group:
             for number, cache in enumerate((a, b, c, d)):
                 group.create_task(churn(cache, f"c/{number}"))
-            for target in ("follower", "leader"):
-                name = await kill(raftkv_cluster, target)
-                await asyncio.to_thread(raftkv_cluster.restart, name)
-            stop.set()
-        await eventually(lambda: files.get("k"), "new")
+            follower = min(set(raftkv_cluster.names) - {raftkv_cluster.wait_leader()})
+            await pace.kill_and_restart(raftkv_cluster, follower, "leader")
+            pace.stop()
+        await becomes(lambda: files.get("k"), "new")
         (stored,) = await client.range("c/common")
         for cache, value in zip((a, b, c, d), [source.rows["c/common"]] * 2 + [stored.value] * 2, strict=True):
-            await eventually(partial(cache.get, "c/common"), value)
+            await becomes(partial(cache.get, "c/common"), value)

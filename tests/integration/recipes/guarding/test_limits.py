@@ -20,10 +20,10 @@ from raftkv.recipes.resilience import rate_limit
 from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 from raftkv.recipes.resilience.rate_limit import RateLimit
 from raftkv.recipes.resilience.shared_breaker import share_breaker
-from tests.integration.coordination.test_on_etcd import until
-from tests.integration.recipes.guarding.conftest import StartWorker, eventually, kill, only_raftkv
+from tests.integration.recipes.faults import is_closed_after_a_fork, kill
+from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv
 from tests.integration.recipes.guarding.worker import BURST, RATE
-from tests.integration.recipes.workflows.faults import is_closed_after_a_fork
+from tests.support.waiting import eventually
 from tests.unit.client.twins import check_twins
 
 pytestmark = pytest.mark.integration
@@ -70,7 +70,7 @@ async def test_most_decisions_need_no_call_and_the_rest_of_a_batch_goes_back(cli
     limit = RateLimit(client, "api", 100_000, timeout=30)
     assert all([await limit.allow() for _ in range(20_000)])
     assert client.stats().calls < 2_000
-    await eventually(batches, {})
+    await becomes(batches, {})
 
 
 @only_raftkv
@@ -119,7 +119,7 @@ async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
         limit = RateLimit(client, "api", 20, per=86_400, timeout=0.3, fail_open=fail_open)
         assert {await limit.allow() for _ in range(2000)} == {fail_open}
         way.link.set(Conditions())
-        await eventually(limit.allow, not fail_open)
+        await becomes(limit.allow, not fail_open)
 
 
 @only_raftkv
@@ -136,7 +136,7 @@ async def test_the_rate_holds_while_workers_and_nodes_are_killed(
         name = await kill(raftkv_cluster, target)
         workers.pop().kill()
         enough = len(spent()) + 2 * BURST
-        await until(lambda: len(spent()) > enough)  # noqa: B023 - it is called at once
+        await eventually(lambda: len(spent()) > enough)  # noqa: B023 - it is called at once
         await asyncio.to_thread(raftkv_cluster.restart, name)
     calls = spent()
     for start, _ in calls:
@@ -158,8 +158,8 @@ async def test_the_backlog_of_one_service_does_not_hold_up_another(client: Async
     async with asyncio.TaskGroup() as group:
         for _ in range(6):
             group.create_task(report())
-        await eventually(lambda: count("db/.bulkhead/reports/place/"), 6)
-        await eventually(lambda: count("db/.semaphore/place/"), 2)
+        await becomes(lambda: count("db/.bulkhead/reports/place/"), 6)
+        await becomes(lambda: count("db/.semaphore/place/"), 2)
         with pytest.raises(Overloaded, match="max_waiting is 4"):
             await reports.permit().acquire()
         async with web.permit(timeout=30) as permit:
@@ -170,19 +170,19 @@ async def test_the_backlog_of_one_service_does_not_hold_up_another(client: Async
         done.set()
     with pytest.raises(ConfigError, match=r"^share"):
         await Bulkhead(other, "db", 3, service="web", share=2).permit().acquire()
-    await eventually(lambda: count("db/"), 3)  # only the numbers are left
+    await becomes(lambda: count("db/"), 3)  # only the numbers are left
 
 
 async def test_a_breaker_opens_everywhere_without_an_echo(client: AsyncClient, other: AsyncClient) -> None:
     async with share_breaker(other, CircuitBreaker("pay")) as theirs:
         async with share_breaker(client, CircuitBreaker("pay")) as ours:
             await asyncio.to_thread(ours.trip)
-            await until(lambda: theirs.state is BreakerState.OPEN)
+            await eventually(lambda: theirs.state is BreakerState.OPEN)
         async with share_breaker(client, CircuitBreaker("pay")) as latecomer:
-            await until(lambda: latecomer.state is BreakerState.OPEN)
+            await eventually(lambda: latecomer.state is BreakerState.OPEN)
         assert [item.version for item in await client.range("pay/", prefix=True)] == [1]
         await client.delete("pay/", prefix=True)
-        await until(lambda: theirs.state is BreakerState.HALF_OPEN)
+        await eventually(lambda: theirs.state is BreakerState.HALF_OPEN)
 
 
 @only_raftkv
@@ -196,10 +196,10 @@ async def test_killed_workers_leave_no_permit_taken_and_no_breaker_open(
         name = await kill(raftkv_cluster, "follower")
         workers = await asyncio.gather(start_worker("hold_permit"), start_worker("open_breaker"))
         waiter = asyncio.create_task(Bulkhead(client, "db", 2, service="web", share=1).permit(timeout=60).acquire())
-        await until(lambda: states)
+        await eventually(lambda: states)
         await asyncio.to_thread(raftkv_cluster.restart, name)
         for worker in workers:
             worker.kill()
         await kill(raftkv_cluster, "leader")
         await (await waiter).release()
-        await until(lambda: states == [BreakerState.OPEN, BreakerState.HALF_OPEN])
+        await eventually(lambda: states == [BreakerState.OPEN, BreakerState.HALF_OPEN])

@@ -17,6 +17,7 @@ from raftkv.recipes.resilience.deadlines import time_left
 from raftkv.recipes.resilience.retrying import retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
 from tests.support.released import Release
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -121,10 +122,7 @@ def test_a_service_degrades_while_the_majority_is_dead(raftkv_cluster: LocalClus
     for name in dead:
         raftkv_cluster.restart(name, wait=False)
     write()
-    end = time.monotonic() + 60
-    while mode.active:
-        age()
-        assert time.monotonic() < end
+    until(lambda: age() >= 0 and not mode.active)
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, LockLost, RequestTooLarge
 from raftkv.recipes import EventLog, LogEvent, LogState, VersionConflict, blocking
 from raftkv.recipes.workflows import event_log
-from tests.integration.recipes.workflows.faults import lose_answers
+from tests.integration.recipes.faults import lose_answers
 
 pytestmark = pytest.mark.integration
 
@@ -104,8 +104,8 @@ async def test_large_things_and_limits(client: AsyncClient) -> None:
         await log.save_snapshot("s", LogState(1, 0))
 
 
-def test_threads(threaded: Client) -> None:
-    log = blocking.EventLog(threaded, "l")
+def test_threads(blocking_client: Client) -> None:
+    log = blocking.EventLog(blocking_client, "l")
     log.append(1, 2)
     log.save_snapshot("sum", log.rebuild(add, 0))
     with contextlib.closing(log.subscribe(after=1)) as events:

@@ -14,22 +14,22 @@ from raftkv.recipes import Saga, Step, StepAttempt, TimeIsUp, blocking, deadline
 pytestmark = pytest.mark.integration
 
 
-def test_a_job_can_be_marked_done_after_the_deadline(threaded: Client) -> None:
-    queue, block = blocking.Queue(threaded, "q"), deadline(3600, interrupt=True)
+def test_a_job_can_be_marked_done_after_the_deadline(blocking_client: Client) -> None:
+    queue, block = blocking.Queue(blocking_client, "q"), deadline(3600, interrupt=True)
     queue.put("job")
     with block, queue.take() as job:
         block.end = 0
         job.done(Put("result", "ok"))
-    assert (queue.size(), threaded.get("result").text) == (0, "ok")
+    assert (queue.size(), blocking_client.get("result").text) == (0, "ok")
 
 
-def test_invalidations_are_sent_after_the_deadline(threaded: Client) -> None:
+def test_invalidations_are_sent_after_the_deadline(blocking_client: Client) -> None:
     block = deadline(3600, interrupt=True)
-    with blocking.Cache(threaded, "c", str) as cache, block:
+    with blocking.Cache(blocking_client, "c", str) as cache, block:
         block.end = 0
         cache.invalidate("k")
         cache.invalidate_all()
-    assert [item.key for item in threaded.scan("c/")] == [b"c/.cache/changed", b"c/.cache/cleared"]
+    assert [item.key for item in blocking_client.scan("c/")] == [b"c/.cache/changed", b"c/.cache/cleared"]
 
 
 async def test_close_stores_the_answer_of_a_cancelled_call(client: AsyncClient, other: AsyncClient) -> None:

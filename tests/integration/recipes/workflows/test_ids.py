@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConfigError, Overloaded
 from raftkv.recipes import Ids, blocking
 from raftkv.recipes import ids as module
-from tests.integration.recipes.workflows.faults import expire_owners, is_closed_after_a_fork, lose_answers
+from tests.integration.recipes.faults import expire_owners, is_closed_after_a_fork, lose_answers
 
 pytestmark = pytest.mark.integration
 NOW_S = 1_800_000_000
@@ -71,8 +71,8 @@ async def test_no_two_have_one_number(client: AsyncClient, monkeypatch: pytest.M
         await Ids(client, epoch=datetime(2020, 1, 1, tzinfo=UTC)).next()
 
 
-def test_threads_share_a_number_and_a_forked_child_does_not(threaded: Client) -> None:
-    with blocking.Ids(threaded) as ids:
+def test_threads_share_a_number_and_a_forked_child_does_not(blocking_client: Client) -> None:
+    with blocking.Ids(blocking_client) as ids:
         with ThreadPoolExecutor(4) as threads:
             lists = list(threads.map(lambda _: [ids.next() for _ in range(30_000)], range(4)))
         assert len(set().union(*lists)) == 120_000

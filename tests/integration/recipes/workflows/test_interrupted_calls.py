@@ -42,27 +42,27 @@ def test_calls_to_a_silent_server_end_at_the_deadline() -> None:
             client.get("k", timeout=0.01)
 
 
-def test_waits_end_at_the_deadline(threaded: Client) -> None:
-    with threaded.lock("l", ttl=3600), threaded.watch("k") as watch:
-        for wait in (threaded.lock("l").acquire, lambda: list(watch), blocking.Queue(threaded, "q").get):
+def test_waits_end_at_the_deadline(blocking_client: Client) -> None:
+    with blocking_client.lock("l", ttl=3600), blocking_client.watch("k") as watch:
+        for wait in (blocking_client.lock("l").acquire, lambda: list(watch), blocking.Queue(blocking_client, "q").get):
             with pytest.raises(TimeIsUp), deadline(0.1, interrupt=True):
                 wait()
-        threaded.put("k", "v")
+        blocking_client.put("k", "v")
         assert watch.get().value == b"v"
 
 
-def test_keepalives_and_cleanup_ignore_the_deadline(threaded: Client) -> None:
-    queue, block = blocking.Queue(threaded, "q"), deadline(3600, interrupt=True)
+def test_keepalives_and_cleanup_ignore_the_deadline(blocking_client: Client) -> None:
+    queue, block = blocking.Queue(blocking_client, "q"), deadline(3600, interrupt=True)
     with block:
         queue.put("job")
-        with threaded.lock("l"), queue.take(), threaded.lease(3) as lease:
+        with blocking_client.lock("l"), queue.take(), blocking_client.lease(3) as lease:
             block.end, first_expiry = 0, lease.deadline
             with pytest.raises(TimeIsUp):
-                threaded.put("k", "late")
+                blocking_client.put("k", "late")
             while lease.deadline == first_expiry:
                 lease.check()
                 time.sleep(0.02)
-    assert threaded.range("", prefix=True).items == ()
+    assert blocking_client.range("", prefix=True).items == ()
 
 
 async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> None:
@@ -85,7 +85,7 @@ async def test_a_wait_that_outlives_its_block_continues(client: AsyncClient) -> 
 
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_a_step_that_fails_at_the_deadline_keeps_its_attempt(
-    client: AsyncClient, threaded: Client, in_thread: bool
+    client: AsyncClient, blocking_client: Client, in_thread: bool
 ) -> None:
     block = deadline(3600, interrupt=True)
 
@@ -95,7 +95,7 @@ async def test_a_step_that_fails_at_the_deadline_keeps_its_attempt(
 
     steps = [Step(expire, attempts=1, external=True)]
     with pytest.raises(TimeIsUp), block:
-        blocking.Saga(threaded, "s", steps).run(1) if in_thread else await Saga(client, "s", steps).run(1)
+        blocking.Saga(blocking_client, "s", steps).run(1) if in_thread else await Saga(client, "s", steps).run(1)
     assert (await Saga(client, "s", steps).run(1)).status == "completed"
 
 
@@ -128,8 +128,8 @@ async def test_a_cancelled_get_puts_its_item_back(client: AsyncClient, other: As
     assert [(await queue.get()).id for _ in ids] == ids
 
 
-def test_an_interrupted_thread_puts_its_item_back(threaded: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    queue, result = blocking.Queue(threaded, "q"), loop_thread._Call.result
+def test_an_interrupted_thread_puts_its_item_back(blocking_client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, result = blocking.Queue(blocking_client, "q"), loop_thread._Call.result
     queue.put("job")
 
     def interrupt_after_result(call: Any) -> None:
@@ -166,12 +166,12 @@ async def test_close_right_after_cancelling_a_get_keeps_the_item(client: AsyncCl
     assert await queue.size() == 1
 
 
-def test_calls_of_a_thread_are_interrupted_only_on_request(threaded: Client) -> None:
+def test_calls_of_a_thread_are_interrupted_only_on_request(blocking_client: Client) -> None:
     def put_late(key: str) -> None:
         time.sleep(0.6)
-        threaded.put(key, "")
+        blocking_client.put(key, "")
 
     retry(timeout=0.5)(put_late)("late")
     with pytest.raises(TimeIsUp):
         retry(timeout=0.5, interrupt=True)(put_late)("interrupted")
-    assert (threaded.get("late") is not None, threaded.get("interrupted")) == (True, None)
+    assert (blocking_client.get("late") is not None, blocking_client.get("interrupted")) == (True, None)

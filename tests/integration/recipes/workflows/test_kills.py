@@ -13,8 +13,8 @@ import pytest
 from raftkv import AsyncClient
 from raftkv.local import LocalCluster
 from raftkv.recipes import EventLog, LogEvent, Saga
-from tests.integration.recipes.test_node_failures import until
-from tests.integration.recipes.workflows.faults import running
+from tests.integration.recipes.faults import running
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -34,7 +34,7 @@ async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClien
 
     async def progress() -> int:
         goal = max(lines, default=[0])[0] + 5
-        await until(lambda: max(lines, default=[0])[0] >= goal)
+        await eventually(lambda: max(lines, default=[0])[0] >= goal, timeout_s=200)
         return goal
 
     command = sys.executable, Path(__file__).with_name("worker.py"), ",".join(cluster.endpoints), client.namespace
@@ -42,7 +42,7 @@ async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClien
     readers = asyncio.gather(*map(read, workers))
     try:
         async with asyncio.timeout(240), running(subscribe()):
-            await until(lambda: sum(line[0] == 3 for line in lines) == len(workers))
+            await eventually(lambda: sum(line[0] == 3 for line in lines) == len(workers), timeout_s=200)
             workers[0].kill()
             workers[1].send_signal(signal.SIGSTOP)
             (node,) = await asyncio.to_thread(cluster.kill, "leader")
@@ -54,7 +54,7 @@ async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClien
             await asyncio.to_thread(cluster.kill, min(set(cluster.names) - {leader}))
             count = await progress()
             events = [event async for event in log.read()]
-            await until(lambda: len(followed) >= len(events))
+            await eventually(lambda: len(followed) >= len(events), timeout_s=200)
     finally:
         for worker in workers:
             if worker.returncode is None:

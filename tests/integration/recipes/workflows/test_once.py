@@ -15,7 +15,7 @@ from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, InvalidReq
 from raftkv.client.calls.context import ClientContext
 from raftkv.recipes import blocking, current_attempt, once
 from raftkv.recipes.support.shared_leases import _worker_leases
-from tests.integration.recipes.workflows.faults import expire_owners, lose_answers, running
+from tests.integration.recipes.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration
 
@@ -173,18 +173,20 @@ async def test_an_early_answer_is_lost_with_its_lease(
     assert await once(other, key="id")(echo)("a", "third") == "second"
 
 
-async def test_closing_a_blocking_client_stores_early_answers(threaded: Client, other: AsyncClient) -> None:
-    assert blocking.once(threaded, key="id", name="n", wait_until_stored=False)(lambda id: "first")("a") == "first"
-    threaded.close()
+async def test_closing_a_blocking_client_stores_early_answers(blocking_client: Client, other: AsyncClient) -> None:
+    assert (
+        blocking.once(blocking_client, key="id", name="n", wait_until_stored=False)(lambda id: "first")("a") == "first"
+    )
+    blocking_client.close()
     assert await once(other, key="id", name="n")(echo)("a", "second") == "first"
 
 
-async def test_a_call_does_not_wait_for_itself(client: AsyncClient, threaded: Client) -> None:
+async def test_a_call_does_not_wait_for_itself(client: AsyncClient, blocking_client: Client) -> None:
     @once(client, key="id")
     async def nest(id: str, *inner_ids: str) -> str:
         return await asyncio.create_task(nest(*inner_ids)) if inner_ids else id
 
-    @blocking.once(threaded, key="id")
+    @blocking.once(blocking_client, key="id")
     def recurse(id: str) -> None:
         recurse(id)
 
@@ -275,14 +277,14 @@ async def test_answers_expire_and_ids_are_checked(client: AsyncClient) -> None:
     assert [await call("a", 6), await call("a", 6)] == [2, 2]
 
 
-def test_threads(threaded: Client) -> None:
+def test_threads(blocking_client: Client) -> None:
     runs = []
 
-    @blocking.once(threaded, key="id", codec=pickle)
+    @blocking.once(blocking_client, key="id", codec=pickle)
     def work(id: int, caller: int) -> set[int]:
         assert threading.get_ident() == caller
         runs.append(id)
-        current_attempt().hold(threaded.lock("l").acquire())
+        current_attempt().hold(blocking_client.lock("l").acquire())
         return {id}
 
     with pytest.raises(AssertionError):
@@ -292,8 +294,8 @@ def test_threads(threaded: Client) -> None:
     assert sorted(runs) == [0, 1]
 
 
-def test_work_that_nothing_awaits_does_not_use_up_its_id(threaded: Client) -> None:
-    decorate = blocking.once(threaded, key="id", name="n")
+def test_work_that_nothing_awaits_does_not_use_up_its_id(blocking_client: Client) -> None:
+    decorate = blocking.once(blocking_client, key="id", name="n")
     with pytest.raises(TypeError, match="returned a coroutine"):
         decorate(lambda id: asyncio.sleep(0))("a")
     assert decorate(lambda id: 1)("a") == 1

@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, DeadlineExceeded, Key, Put
 from raftkv.recipes import NeedsPerson, Saga, Step, StepAttempt, StepRefused, TimeIsUp, blocking, deadline, time_left
 from raftkv.recipes.workflows.saga.execution import TAKEOVERS_MAX
-from tests.integration.recipes.workflows.faults import expire_owners, lose_answers, running
+from tests.integration.recipes.faults import expire_owners, lose_answers, running
 
 pytestmark = pytest.mark.integration
 
@@ -176,7 +176,7 @@ async def test_cancellations_inside_a_step_do_not_end_the_worker(client: AsyncCl
             assert (await saga.wait(id, timeout=30)).status == "compensated"
 
 
-def test_threads_finish_their_step_when_they_are_stopped(threaded: Client) -> None:
+def test_threads_finish_their_step_when_they_are_stopped(blocking_client: Client) -> None:
     entered, go = threading.Event(), threading.Event()
     errors = [StopIteration(), KeyboardInterrupt()]
 
@@ -190,7 +190,7 @@ def test_threads_finish_their_step_when_they_are_stopped(threaded: Client) -> No
             raise errors.pop()
         return threading.get_ident()
 
-    saga = blocking.Saga(threaded, "s", [Step(first), Step(second, pause=0.001)])
+    saga = blocking.Saga(blocking_client, "s", [Step(first), Step(second, pause=0.001)])
     with ThreadPoolExecutor() as threads:
         working = threads.submit(saga.work)
         saga.start(1)
@@ -204,7 +204,7 @@ def test_threads_finish_their_step_when_they_are_stopped(threaded: Client) -> No
     assert saga.run(1).results == {"first": "raftkv-saga_0", "second": threading.get_ident()}
 
 
-def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(threaded: Client) -> None:
+def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(blocking_client: Client) -> None:
     limit = deadline(3600)
 
     def use_up_the_time(_: StepAttempt) -> None:
@@ -213,13 +213,13 @@ def test_the_deadline_of_a_thread_does_not_get_the_saga_stuck(threaded: Client) 
     def call(_: StepAttempt) -> None:
         time_left()
 
-    saga = blocking.Saga(threaded, "s", [Step(use_up_the_time, call, attempts=1), Step(call, attempts=1)])
+    saga = blocking.Saga(blocking_client, "s", [Step(use_up_the_time, call, attempts=1), Step(call, attempts=1)])
     with pytest.raises(TimeIsUp), limit:
         saga.run(1)
     assert saga.run(1).status == "completed"
 
 
-def test_a_compensation_that_nothing_awaits_does_not_count_as_done(threaded: Client) -> None:
+def test_a_compensation_that_nothing_awaits_does_not_count_as_done(blocking_client: Client) -> None:
     step = Step(lambda _: 1 / 0, lambda _: asyncio.sleep(0), name="a", external=True, attempts=1)
-    state = blocking.Saga(threaded, "s", [step]).run(1)
+    state = blocking.Saga(blocking_client, "s", [step]).run(1)
     assert (state.status, "returned a coroutine" in state.history[-1].detail) == ("stuck", True)

@@ -1,4 +1,4 @@
-"""Faults that the tests of this folder cause at a chosen moment."""
+"""Faults that the tests of recipes cause at a chosen moment."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 from raftkv import AsyncClient, Closed, OutcomeUnknown, TxnResult
 from raftkv.client.txn import Branches
+from raftkv.local import LocalCluster
 
 
 def lose_answers(client: AsyncClient) -> None:
@@ -25,6 +26,21 @@ def lose_answers(client: AsyncClient) -> None:
         return result
 
     client.commit = lossy
+
+
+async def expire(client: AsyncClient, key: bytes) -> None:
+    """End the lease that this key is bound to, as if it had run out."""
+    item = await client.get(key)
+    assert item is not None
+    await client.revoke_lease(item.lease)
+
+
+async def kill(cluster: LocalCluster, role: str) -> str:
+    """Kill the "leader" or a "follower". Returns its name."""
+    leader = await asyncio.to_thread(cluster.wait_leader, timeout_s=30)
+    name = leader if role == "leader" else next(each for each in cluster.names if each != leader)
+    await asyncio.to_thread(cluster.kill, name)
+    return name
 
 
 async def expire_owners(client: AsyncClient) -> None:

@@ -6,10 +6,11 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
+from click.testing import CliRunner
+
+from raftkv.cli import run
 from raftkv.client import Client
-from raftkv.local import LocalCluster
-from raftkv.local.supervisor import NODE_COMMAND
-from tests.support.clusters import ETCD_COMMAND, Cluster
+from tests.support.clusters import Cluster, running_cluster
 
 PASSWORD = "s3cret:/@ä#'x"  # of all users; with characters that mean something in a URL or a shell
 ROOT = {"user": "root", "password": PASSWORD}
@@ -19,13 +20,12 @@ QUICK_HASHES = ("--bcrypt-cost", "4")
 @contextlib.contextmanager
 def cluster_with_auth(kind: str, folder: Path, size: int, *arguments: str) -> Iterator[Cluster]:
     """Real etcd or our own nodes, with the user root."""
-    command = ETCD_COMMAND if kind == "etcd" else NODE_COMMAND
-    with LocalCluster(size, directory=folder, command=command, arguments=(*QUICK_HASHES, *arguments)) as local:
-        with Client(local.endpoints, timeout=30) as client:
+    with running_cluster(kind, folder, size, arguments=(*QUICK_HASHES, *arguments)) as cluster:
+        with Client(cluster.endpoints, timeout=30) as client:
             client.auth.add_user("root", PASSWORD)
             client.auth.grant_role("root", "root")
             client.auth.enable()
-        yield Cluster(kind, local)
+        yield cluster
 
 
 def add_user(cluster: Cluster, name: str, prefix: str) -> None:
@@ -35,3 +35,13 @@ def add_user(cluster: Cluster, name: str, prefix: str) -> None:
         root.auth.grant_permission(name, "readwrite", prefix, prefix=True)
         root.auth.add_user(name, PASSWORD)
         root.auth.grant_role(name, name)
+
+
+def raftkv(line: str, *, code: int = 0, stdin: str | bytes = "", **variables: str | None) -> str:
+    """Run a command in this process, as root unless `variables` say otherwise. Returns stdout and stderr."""
+    with CliRunner().isolation(stdin, {"ETCDCTL_USER": f"root:{PASSWORD}", **variables}) as streams:
+        ended = run(line.split())
+        text = "".join(stream.getvalue().decode() for stream in streams[:2] if stream)
+    assert ended == code, text
+    assert PASSWORD not in text
+    return text

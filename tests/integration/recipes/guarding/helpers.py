@@ -1,0 +1,20 @@
+"""What the tests of this folder share besides fixtures."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from tests.support.waiting import eventually
+
+StartWorker = Callable[[str], Awaitable[asyncio.subprocess.Process]]
+only_raftkv = pytest.mark.parametrize("endpoints", ["raftkv"], indirect=True)
+
+
+async def becomes(ask: Callable[[], Awaitable[object]], expected: object) -> None:
+    async def is_expected() -> bool:
+        return await ask() == expected
+
+    await eventually(is_expected, f"the answer {expected!r}")
