@@ -30,8 +30,26 @@ action is a (time in ms, action, target) tuple, such as (500, "kill", "n1").
 """
 
 
-def live_routes(live: LiveCluster) -> list[Route]:
+def live_routes(live: LiveCluster, *, allows_writes: bool) -> list[Route]:
     """Return the routes for a real cluster. `live` is the dashboard's connection to that cluster."""
+
+    def write_route(path: str, write: Callable[[Any], Awaitable[dict[str, Any]]]) -> Route:
+        """Return a route that changes the cluster's data. `write` gets the request's JSON body."""
+
+        async def handle(request: Request) -> Response:
+            if not allows_writes:
+                raise HTTPException(403, "This page is read-only. Start `raftkv dashboard` with --allow-writes.")
+            return JSONResponse(await write(await request.json()))
+
+        return _route("POST", path, handle)
+
+    async def revoke(body: Any) -> dict[str, Any]:
+        try:
+            lease_id = int(body["lease"], 16)
+        except (TypeError, ValueError):
+            raise ValueError("lease: must be a lease ID in hex") from None
+        await live.client.revoke_lease(lease_id)
+        return {}
 
     async def follow_cluster(_: Request) -> Response:
         return _Stream(live.updates())
@@ -75,6 +93,7 @@ def live_routes(live: LiveCluster) -> list[Route]:
         _route("GET", "stories/{term:int}", story),
         _route("POST", "faults", run_fault_action),
         _route("POST", "load", set_load),
+        write_route("revoke", revoke),
     ]
 
 

@@ -74,7 +74,8 @@ async def serve(
     async def serve_hello(request: Request) -> Response:
         # Only a browser on this machine may change the cluster.
         is_local = request.client is not None and is_loopback(request.client.host)
-        return JSONResponse({**page_settings, "token": access.token, "mayChange": is_local})
+        may_write = is_local and page_settings.get("mayWrite", False)
+        return JSONResponse({**page_settings, "token": access.token, "mayChange": is_local, "mayWrite": may_write})
 
     files = Mount("/", StaticFiles(directory=STATIC_DIRECTORY, html=True))
     app = Starlette(

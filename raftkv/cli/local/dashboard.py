@@ -57,8 +57,13 @@ def page_options(function: Callable[..., R]) -> Callable[..., R]:
     type=click.Path(path_type=Path, file_okay=False),
     help="Show the local cluster in this directory, as in `raftkv cluster up --dir`.",
 )
+@click.option(
+    "--allow-writes",
+    is_flag=True,
+    help="Let the page change keys and revoke leases.  [default: only on a cluster of `raftkv cluster up`]",
+)
 @client_command
-def command(settings: Settings, listen: str, no_open: bool, directory: Path | None) -> None:
+def command(settings: Settings, listen: str, no_open: bool, directory: Path | None, allow_writes: bool) -> None:
     """Show the cluster live in a browser, until Ctrl-C.
 
     The page shows the nodes and their messages, failover timelines, keys, locks and leases. For a cluster started by
@@ -85,10 +90,27 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         async with connect(endpoints) as client:
             await client.cluster.members(linearizable=False)  # fail early on a wrong address or certificate
         # The directory lets the page's buttons find a local cluster.
-        live = LiveCluster(connect, endpoints, directory or default_directory())
-        await serve_until_cancelled(_serve_live(live, listen), no_open)
+        cluster_directory = directory or default_directory()
+        live = LiveCluster(connect, endpoints, cluster_directory)
+        allows_writes = allow_writes or await asyncio.to_thread(_is_local, cluster_directory, live.client.endpoints)
+        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allows_writes), no_open)
 
     run_until_signal(show())
+
+
+def _is_local(directory: Path, endpoints: Sequence[str]) -> bool:
+    """Return whether all endpoints are nodes of the cluster that runs in `directory`.
+
+    A loopback address is not enough, because it may be a tunnel to a production cluster.
+    """
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import LocalClusterError
+
+    try:
+        nodes = ask_cluster(directory, "overview", timeout_s=30.0)["nodes"]
+    except (LocalClusterError, OSError):
+        return False
+    return {each.replace("localhost:", "127.0.0.1:") for each in endpoints} <= {node["client"] for node in nodes}
 
 
 async def serve_until_cancelled(page_server: AbstractAsyncContextManager[Page], no_open: bool) -> None:
@@ -121,7 +143,7 @@ async def open_dashboard(
     lowest_nonzero_rate = RATES[1]
     live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, lowest_nonzero_rate)
     live.faults.is_allowed = allows_faults
-    async with _serve_live(live, DEFAULT_LISTEN_ADDRESS) as page:
+    async with _serve_live(live, DEFAULT_LISTEN_ADDRESS, allows_writes=True) as page:
         _open_browser(page)
         yield _page_line(page.url)
 
@@ -131,7 +153,7 @@ def _page_line(url: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def _serve_live(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
+async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool) -> AsyncIterator[Page]:
     from raftkv.dashboard.routes import live_routes
     from raftkv.dashboard.server import serve
 
@@ -139,8 +161,8 @@ async def _serve_live(live: LiveCluster, listen: str) -> AsyncIterator[Page]:
     # Avoid a task group: a failure of `live.run()` must not cancel the caller, which may be running the nodes.
     live_task = asyncio.create_task(live.run())
     try:
-        page_settings = {"endpoints": live.client.endpoints}
-        async with serve(live_routes(live), page_settings, listener) as page:
+        page_settings = {"endpoints": live.client.endpoints, "mayWrite": allows_writes}
+        async with serve(live_routes(live, allows_writes=allows_writes), page_settings, listener) as page:
             yield page
     finally:
         live_task.cancel()

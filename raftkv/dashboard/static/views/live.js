@@ -19,14 +19,15 @@ const VIEWS = [
 
 export function Live({ hello }) {
   const cluster = useStream("cluster");
-  const [requestedView, argument] = useHash().split("/");
+  const [, requestedView, argument] = useHash().match(/^([^/]*)(?:\/(.*))?/);
+  const rights = { mayChange: hello.mayChange && !cluster.error, mayWrite: hello.mayWrite };
   const [name, , View] = VIEWS.find(([each]) => each === requestedView) ?? VIEWS[0];
   return html`
     <${Shell} tabs=${VIEWS} current=${name} badge=${cluster.error ? "offline" : "live"}>
       <${Problem} text=${cluster.error || cluster.problem} />
       ${
         cluster.nodes?.length
-          ? html`<${View} cluster=${cluster} mayChange=${hello.mayChange && !cluster.error} argument=${argument} />`
+          ? html`<${View} cluster=${cluster} ...${rights} argument=${argument} />`
           : html`<${Empty} title="Looking for the cluster">${hello.endpoints.join(", ")}<//>`
       }
     <//>
