@@ -222,6 +222,7 @@ class StatusResponse(_message.Message):
     DBSIZEQUOTA_FIELD_NUMBER: _builtins.int
     DOWNGRADEINFO_FIELD_NUMBER: _builtins.int
     EXPOSURE_FIELD_NUMBER: _builtins.int
+    RAFTKV_VERSION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Plain X.Y.Z: clients parse it."""
     dbSize: _builtins.int
@@ -236,6 +237,8 @@ class StatusResponse(_message.Message):
     dbSizeQuota: _builtins.int
     exposure: _builtins.str
     """A warning if the node listens beyond loopback without TLS or authentication; not of etcd."""
+    raftkv_version: _builtins.str
+    """The version of raftkv, whereas `version` is that of the etcd API; not of etcd."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -259,10 +262,11 @@ class StatusResponse(_message.Message):
         dbSizeQuota: _builtins.int = ...,
         downgradeInfo: Global___DowngradeInfo | None = ...,
         exposure: _builtins.str = ...,
+        raftkv_version: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -13,6 +13,7 @@ import asyncio
 import hashlib
 from collections.abc import AsyncGenerator
 
+from raftkv import __version__
 from raftkv._pb.maintenance_pb2 import (
     LOST_WRITES,
     NONE,
@@ -140,6 +141,7 @@ class MaintenanceService:
             raftAppliedIndex=status.applied,
             isLearner=status.is_learner,
             storageVersion=ETCD_VERSION,
+            raftkv_version=__version__,
             exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),  # warns of unprotected public ports
         )
         if not status.leader:

@@ -133,6 +133,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "RangeRequest.min_revision": 101,
         "ResponseHeader.steps": 101,
         "AlarmRequest.lost_writes": 101,
+        "StatusResponse.raftkv_version": 101,
     }
 
 
