@@ -67,6 +67,7 @@ class ActivityReport(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     NOT_SERVING_FIELD_NUMBER: _builtins.int
     CONNECTED_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
     at: _builtins.float
     incarnation: _builtins.int
     """Differs for each start of the node. Counts and the numbers of events begin again with it."""
@@ -110,6 +111,10 @@ class ActivityReport(_message.Message):
     def connected(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The peers whose streams to this node are open."""
 
+    @_builtins.property
+    def facts(self) -> Global___NodeFacts:
+        """In the first report, and then every few seconds."""
+
     def __init__(
         self,
         *,
@@ -131,14 +136,65 @@ class ActivityReport(_message.Message):
         failed: _builtins.int = ...,
         not_serving: _abc.Iterable[_builtins.str] | None = ...,
         connected: _abc.Iterable[_builtins.int] | None = ...,
+        facts: Global___NodeFacts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "at", b"at", "commit", b"commit", "connected", b"connected", "events", b"events", "failed", b"failed", "header", b"header", "incarnation", b"incarnation", "last_index", b"last_index", "leader", b"leader", "leader_since", b"leader_since", "log_terms", b"log_terms", "not_serving", b"not_serving", "reads", b"reads", "received", b"received", "role", b"role", "writes", b"writes", "written_at", b"written_at"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "at", b"at", "commit", b"commit", "connected", b"connected", "events", b"events", "facts", b"facts", "failed", b"failed", "header", b"header", "incarnation", b"incarnation", "last_index", b"last_index", "leader", b"leader", "leader_since", b"leader_since", "log_terms", b"log_terms", "not_serving", b"not_serving", "reads", b"reads", "received", b"received", "role", b"role", "writes", b"writes", "written_at", b"written_at"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ActivityReport: _TypeAlias = ActivityReport  # noqa: Y015
+
+@_typing.final
+class NodeFacts(_message.Message):
+    """What changes slowly, and is not in a node's status."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class CertificateExpiriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    RESIDENT_BYTES_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRIES_FIELD_NUMBER: _builtins.int
+    ELECTION_MS_FIELD_NUMBER: _builtins.int
+    resident_bytes: _builtins.int
+    election_ms: _builtins.int
+    @_builtins.property
+    def certificate_expiries(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """When each certificate expires, in seconds since 1970, by the name of the setting that names its file."""
+
+    def __init__(
+        self,
+        *,
+        resident_bytes: _builtins.int = ...,
+        certificate_expiries: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        election_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NodeFacts: _TypeAlias = NodeFacts  # noqa: Y015
 
 @_typing.final
 class ReceivedMessages(_message.Message):

@@ -47,6 +47,12 @@ class CallStatistics:
         if bounds or report.failed:
             self._request_stats.append(_RequestStats(at, report.failed, max(bounds, default=(0.0, 0.0))))
 
+    def had_load(self, since: float, until: float) -> bool:
+        """Return whether a call of the test load was under way between these times, and another one after them."""
+        return any(call.ended_at >= since and call.started_at <= until for call in self._calls) and (
+            self._calls[-1].ended_at > until
+        )
+
     def describe_calls(self, since: float, until: float) -> list[str]:
         """Return sentences about the calls between these times. The list is empty if no call was recorded."""
         sentences = []

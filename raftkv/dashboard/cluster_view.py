@@ -6,7 +6,7 @@ For each recent failover, a frame includes a replayable timeline called a *story
 from __future__ import annotations
 
 import bisect
-from collections import Counter, deque
+from collections import Counter
 from dataclasses import asdict
 from typing import Any
 
@@ -14,16 +14,17 @@ from raftkv.client import Member
 from raftkv.dashboard import failover
 from raftkv.dashboard.call_statistics import CallStatistics
 from raftkv.dashboard.event_descriptions import NodeEvent, describe_event, timeline_step
+from raftkv.dashboard.member_details import alarms_in, details_of
 from raftkv.dashboard.node_feed import NodeFeed, dashboard_time
 from raftkv.dashboard.rates import RateMeter
-from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, RecordedStep
+from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, RecordedStep, set_lags
 
 EVENTS_MAX = 2000
 EVENTS_SHOWN = 40
 STORIES_MAX = 20
-HISTORY_S = 60  # how long the write and read rates are kept
+HISTORY_S = 600  # how long rates and latencies are kept
 LINK_ACTIVE_S = 0.7
-"""A link is shown as active if a message has arrived over it within this time."""
+"""A link is shown as active if a message has arrived over it within this time, or within the election timeout."""
 RECENT_ELECTION_S = 3.0
 """An election counts as recent for this long. Only the story of a recent election uses the current faults and process
 states. At the time of an older election, the faults and process states may have been different."""
@@ -54,7 +55,9 @@ class ClusterView:
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
         self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
         self._writes, self._reads = RateMeter(), RateMeter()
-        self._history: deque[tuple[int, int, int]] = deque(maxlen=HISTORY_S)  # (second, write rate, read rate)
+        # For each second: its start, and then the rate, median and p99 of writes and of reads. None means unknown.
+        self._history: list[tuple[float | None, ...]] = []
+        self._second = int(dashboard_time())  # the first second that is not in `_history`
 
     def name_of(self, member: int) -> str:
         """Return the name of a member, or its id in hex if it has no name. Return "" for the id 0."""
@@ -115,9 +118,11 @@ class ClusterView:
         """Return the current frame. Its `messages` section counts the Raft messages since the previous call."""
         at = dashboard_time()
         members = sorted(self.members, key=lambda member: (len(self.name_of(member)), self.name_of(member)))
-        nodes = [self._node(member) for member in members]
+        leader_id, leader = self._leader()
+        nodes = [self._node(member, leader_id) for member in members]
+        set_lags(nodes)
         has_new_events = self._shown_events is None
-        is_new_second = not self._history or self._history[-1][0] < int(at)
+        is_new_second = self._second < int(at)
         if has_new_events:
             self._shown_events = self._latest_steps()
             self._start_stories_for_new_elections(nodes)
@@ -125,26 +130,35 @@ class ClusterView:
             self._rebuild_stories(nodes)
         writes, reads = self._writes.summary(at), self._reads.summary(at)
         if is_new_second:
-            self._history.append((int(at), writes["rate"], reads["rate"]))
+            self._extend_history(int(at))
         messages, self._messages = self._messages, Counter()
         leaders = sorted(self._elections.items())[-STORIES_MAX:]
         return {
             "at": at,
             "nodes": nodes,
-            "leader": self._leader(),
+            "leader": leader,
             "leaders": [{"term": term, "name": event.leader, "since": event.at} for term, event in leaders],
-            "links": [self._link(sender, receiver) for sender in members for receiver in members if sender != receiver],
+            "links": [
+                self._link(sender, receiver, leader_id)
+                for sender in members
+                for receiver in members
+                if sender != receiver
+            ],
             "messages": {"at": at, "counts": [(*route, count) for route, count in messages.items()]},
             "rates": {"writes": writes, "reads": reads},
             # Whether any node measures its rates. A node that cannot stream reports does not: only its status is
             # polled. Its reports have incarnation 0.
             "measured": any(feed.report.incarnation for feed in self.feeds.values()),
-            "history": list(self._history),
+            "history": self._history,
             "events": self._shown_events,
             "stories": [story for _, story in sorted(self.stories.items(), reverse=True)],
             "faults": self.faults,
             # Ids are text, because JavaScript's numbers have only 53 bits.
             "members": [{**asdict(self.members[member]), "id": f"{member:x}"} for member in members],
+            "details": {
+                self.name_of(member): details_of(self.feeds[member]) for member in members if member in self.feeds
+            },
+            "alarms": [(self.name_of(member), kind) for member, kind in alarms_in(self._responding_feeds())],
         }
 
     @property
@@ -152,52 +166,101 @@ class ClusterView:
         """The highest commit index that a node has reported."""
         return max((feed.report.commit for member, feed in self.feeds.items() if member in self.members), default=0)
 
+    def _responding_feeds(self) -> list[NodeFeed]:
+        return [
+            feed
+            for member, feed in self.feeds.items()
+            if member in self.members and self._process_state(member) == "up"
+        ]
+
+    def _extend_history(self, now: int) -> None:
+        is_measured = any(feed.report.incarnation for feed in self._responding_feeds())
+        points = []
+        for second in range(max(self._second, now - HISTORY_S), now):
+            writes, reads = self._writes.pop_second(second), self._reads.pop_second(second)
+            values = (writes["rate"], writes["p50"], writes["p99"], reads["rate"], reads["p50"], reads["p99"])
+            points.append((second, *(value if is_measured else None for value in values)))
+        self._history, self._second = [*self._history, *points][-HISTORY_S:], now
+
     def _process_state(self, member: int) -> str:
         """Return "up", "down", "paused", or "silent" for a node that should be up but does not respond."""
         state, feed = self.process_states.get(self.name_of(member), "up"), self.feeds.get(member)
         return state if state != "up" or (feed is not None and feed.is_responding) else "silent"
 
-    def _node(self, member: int) -> NodeState:
+    def _node(self, member: int, leader: int) -> NodeState:
         state = NodeState(name=self.name_of(member), process=self._process_state(member))
+        if (is_in_contact := self._is_in_contact(member, leader)) is not None:
+            state["contact"] = is_in_contact
         if feed := self.feeds.get(member):
             report = feed.report
             state |= NodeState(
                 role="learner" if self.members[member].is_learner else report.role,
                 term=report.header.raft_term,
-                last=report.last_index,
                 commit=report.commit,
                 applied=report.applied,
-                lag=max(0, self.commit_index - report.applied),
-                log=list(report.log_terms),  # the terms of the last few entries
                 notes=list(report.not_serving) if state["process"] == "up" else [],  # why the node does not serve
             )
+            if report.incarnation:
+                state |= NodeState(last=report.last_index, log=list(report.log_terms))
+            else:  # a status does not describe the log
+                state["lag"] = max(0, self.commit_index - report.commit)
         return state
 
-    def _leader(self) -> dict[str, Any] | None:
-        """Return the newest leader that a running node reports, even if the dashboard cannot reach that leader."""
-        feeds_with_leader = [
-            feed for member, feed in self.feeds.items() if self._process_state(member) == "up" and feed.report.leader
-        ]
-        if not feeds_with_leader:
-            return None
-        feed = max(feeds_with_leader, key=lambda each: (each.report.header.raft_term, each.report.role == "leader"))
-        report = feed.report
-        since = feed.to_dashboard_time(report.leader_since) if report.leader_since else None
-        return {"name": self.name_of(report.leader), "term": report.header.raft_term, "since": since}
+    def _leader(self) -> tuple[int, dict[str, Any] | None]:
+        """Return the id and description of the newest leader that a running node reports, or (0, None).
 
-    def _link(self, sender: int, receiver: int) -> tuple[str, str, str]:
+        That leader may be unreachable for the dashboard, but it is not known to have stopped or stepped down.
+        """
+        feeds = [feed for feed in self._responding_feeds() if feed.report.leader]
+        if not feeds:
+            return 0, None
+        report = max(feeds, key=lambda each: (each.report.header.raft_term, each.report.role == "leader")).report
+        leader, term, since = report.leader, report.header.raft_term, None
+        if self._process_state(leader) in _STOPPED_STATES:
+            return 0, None
+        if (own := self.feeds.get(leader)) and own.report.header.raft_term >= term:
+            if (own.report.header.raft_term, own.report.leader) == (term, leader):
+                since = own.to_dashboard_time(own.report.leader_since) if own.report.leader_since else None
+            elif own.report.role == "follower":  # a candidate's report of its victory may still be on its way
+                return 0, None
+        return leader, {"name": self.name_of(leader), "term": term, "since": since}
+
+    def _hears(self, receiver: int, sender: int) -> bool | None:
+        """Return whether a message has arrived lately, or None if that is unknown."""
+        feed = self.feeds.get(receiver)
+        if feed is None or self._process_state(receiver) != "up" or not feed.report.incarnation:
+            return None
+        since = feed.reported_at - max(LINK_ACTIVE_S, feed.facts.election_ms / 1000)
+        if sender not in feed.report.connected:  # the peers with an open stream to the receiver
+            return False
+        if self._last_message_at.get((sender, receiver), 0) > since:
+            return True
+        return False if feed.following_since < since else None
+
+    def _is_in_contact(self, member: int, leader: int) -> bool | None:
+        """Return whether a node and the leader hear each other, or None if that is unknown."""
+        process = self._process_state(member)
+        if not leader or process in _STOPPED_STATES:
+            return False
+        if member == leader:
+            return True
+        if process != "up":
+            return self._hears(leader, member)  # the leader gets replies only if its messages arrive
+        return self.feeds[member].report.leader == leader and self._hears(leader, member) is not False
+
+    def _link(self, sender: int, receiver: int, leader: int) -> tuple[str, str, str]:
         """Return (sender name, receiver name, link state).
 
         An active link has the state "heard". Links between followers are normally "idle".
         """
-        feed = self.feeds.get(receiver)
-        if feed is None or self._process_state(receiver) != "up" or not feed.report.incarnation:
+        hears = self._hears(receiver, sender)
+        if hears is None:
             state = "unknown"
-        elif sender not in feed.report.connected:  # the peers with an open stream to the receiver
-            state = "broken"
+        elif hears:
+            state = "heard"
         else:
-            silent_s = dashboard_time() - self._last_message_at.get((sender, receiver), 0)
-            state = "heard" if silent_s < LINK_ACTIVE_S else "idle"
+            is_broken = leader in (sender, receiver) or sender not in self.feeds[receiver].report.connected
+            state = "broken" if is_broken else "idle"
         return self.name_of(sender), self.name_of(receiver), state
 
     def _latest_steps(self) -> list[RecordedStep]:
@@ -207,7 +270,7 @@ class ClusterView:
         return [
             timeline_step(event)
             for event in reversed(self._events[-10 * EVENTS_SHOWN :])
-            if event.kind not in ("last_write", "first_write", "pre_vote_won") and describe_event(event)
+            if event.kind not in ("last_heard", "last_write", "first_write", "pre_vote_won") and describe_event(event)
         ][:EVENTS_SHOWN]
 
     def _start_stories_for_new_elections(self, nodes: list[NodeState]) -> None:
@@ -227,7 +290,7 @@ class ClusterView:
                 process_states.update(
                     {node["name"]: node["process"] for node in nodes if node["process"] in _STOPPED_STATES}
                 )
-            if story := failover.build_story(term, self._events, process_states, faults):
+            if story := failover.build_story(term, self._events, process_states, faults, self.call_statistics.had_load):
                 elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
                 # Describe in words what clients experienced during the failover and shortly after it.
                 story["callers"] = self.call_statistics.describe_calls(story["began"], elected_at + LINK_ACTIVE_S)

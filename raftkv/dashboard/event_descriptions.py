@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.dashboard.recording import RecordedStep
+from raftkv.dashboard.recording import RecordedFault, RecordedStep
 
 MAJOR_KINDS = frozenset({"fault", "became_leader", "quorum_lost", "last_write", "first_write"})
 """The kinds of events that the page highlights."""
@@ -14,6 +14,7 @@ _SENTENCES = {
     "fault": "{detail}",  # a fault was injected into a local cluster, as in "n1 is killed"
     "repair": "{detail}",  # such a fault was undone, as in "n1 is restarted"
     "unreachable": "{node} no longer answers this page",
+    "last_heard": "{node} hears from {peer} for the last time",
     "leader_gone": "{node} notices that {peer} is gone: its port refuses connections",
     "leader_silent": "{node} notices that {peer} is silent: no heartbeat came in time",
     "pre_campaign": "{node} asks whether the others would vote for it",
@@ -31,8 +32,8 @@ _SENTENCES = {
     "snapshot_accepted": "{node} has received a snapshot",
     "store_lost": "{peer} has lost entries, so its votes no longer count",  # from nodes of older versions
     "commit_conflict": "{node} and {peer} disagree about a committed entry",
-    "last_write": "Last write under the old leader: revision {revision}",
-    "first_write": "First write under the new leader: revision {revision}",
+    "last_write": "Last write under the old leader: {revision}",
+    "first_write": "First write under the new leader: {revision}",
 }
 
 
@@ -47,15 +48,17 @@ class NodeEvent:
     leader: str = ""  # the leader according to `node`
     peer: str = ""  # the other node involved, if any
     detail: str = ""  # free text; for "fault" and "repair", the whole sentence
-    revision: int = 0  # for "last_write" and "first_write", the revision of that write
+    revision: int = 0  # for "last_write" and "first_write", the revision of that write, which `detail` may qualify
+    fault: RecordedFault | None = None  # for "fault", unless a process was killed or paused
 
 
 def describe_event(event: NodeEvent) -> str:
     """Return the sentence for an event, or "" if the page does not show such events."""
     if event.kind == "leader_changed" and event.leader not in ("", event.node):
         return f"{event.node} follows {event.leader}"
+    revision = " ".join(filter(None, (event.detail, f"revision {event.revision}")))  # such as "at most revision 7"
     return _SENTENCES.get(event.kind, "").format(
-        node=event.node, peer=event.peer, term=event.term, detail=event.detail, revision=event.revision
+        node=event.node, peer=event.peer, term=event.term, detail=event.detail, revision=revision
     )
 
 

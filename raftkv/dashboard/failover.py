@@ -14,15 +14,17 @@ previous leader in "leader_changed".
     unreachable      a node no longer answers the dashboard
     quorum_lost      the leader has lost contact with a majority, and steps down
     fault            a fault was injected
+    last_heard       the last message that a node received from the old leader
     last_write       the last write that a node applied under the old leader
-    first_write      the first write that a node applied under the new leader
+    first_write      the first write that the new leader appended, when a node applied it
 
-The *cause* of a failover is a "fault" or "unreachable" event that precedes the loss of the old leader.
+The *cause* of a failover is a "fault", "unreachable" or "last_heard" event that precedes the loss of the old leader.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, describe_event, timeline_step
@@ -32,8 +34,10 @@ CAUSE_WINDOW_S = 3.0
 """A fault belongs to the story if it occurred at most this long before a node noticed the leader's failure."""
 AFTERMATH_S = 2.0
 """The story ends at most this long after the election."""
-IDLE_S = 1.0
-"""If the last write is this much older than the failure, the cluster was idle, so no gap in writes is reported."""
+LAST_WRITE_AGE_S = 1.0
+"""An older write has nothing to do with the failover."""
+IDLE_S = 0.1
+"""If a working leader gets no write for this long, nobody may have tried to write. Such time is no outage."""
 
 # A node's role after each kind of event.
 _ROLE_AFTER = {
@@ -53,7 +57,7 @@ class Story(Recording):
     term: int
     began: float  # time 0, in seconds since 1970
     elected: float  # milliseconds from time 0 until there was a new leader
-    gap: float | None  # milliseconds from the old leader's last write to the new leader's first, if both are known
+    gap: float | None  # milliseconds for which writes were interrupted; None unless clients were writing all along
     summary: list[RecordedStep]  # the decisive steps
     callers: list[str]  # sentences about the errors and latency that clients experienced
 
@@ -68,7 +72,11 @@ def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
 
 
 def build_story(
-    term: int, events: Sequence[NodeEvent], process_states: Mapping[str, str], faults: list[RecordedFault]
+    term: int,
+    events: Sequence[NodeEvent],
+    process_states: Mapping[str, str],
+    faults: list[RecordedFault],
+    had_load: Callable[[float, float], bool] = lambda since, until: False,
 ) -> Story | None:
     """Return the story of the election in `term`, or None if no earlier leader is known.
 
@@ -76,6 +84,7 @@ def build_story(
         events: the events of all nodes, sorted by time.
         process_states: the state of each node's process during the election, such as "up" or "down", by node name.
         faults: the faults that were active during the election.
+        had_load: whether the dashboard's test load made calls between two times.
     """
     elections_by_term = find_elections(events)
     earlier_terms = [other_term for other_term in elections_by_term if other_term < term]
@@ -88,15 +97,9 @@ def build_story(
         event.kind == "leader_changed" and event.peer and noticed_at <= event.at <= new_election.at for event in events
     )
     earliest_cause_at = max(old_election.at, noticed_at - CAUSE_WINDOW_S) if was_leader_lost else old_election.at
-    causes = [
-        event
-        for event in events
-        if earliest_cause_at < event.at <= noticed_at
-        and event.kind in ("fault", "unreachable")
-        and event.node in ("", old_election.leader)  # "" marks a fault event that names no node
-    ]
-    # Choose at most one cause: the latest injected fault, or else the latest "unreachable" event.
-    cause_events = [event for event in causes if event.kind == "fault"][-1:] or causes[-1:]
+    cause_events = _cause(
+        [event for event in events if earliest_cause_at < event.at], noticed_at, old_election, new_election
+    )
     began = cause_events[0].at if cause_events else noticed_at
     later_election_times = [event.at for later_term, event in elections_by_term.items() if later_term > term]
     end = min([new_election.at + AFTERMATH_S, *later_election_times])
@@ -107,10 +110,13 @@ def build_story(
     ]
     # Each node reports its own last write. Take the earliest report of the highest revision.
     last_write = max(last_writes, key=lambda event: (event.revision, -event.at), default=None)
-    first_write = next(
-        (event for event in events if event.kind == "first_write" and event.term == term and event.at < end), None
+    first_write = _first_write(
+        [event for event in events if event.kind == "first_write" and event.term == term and event.at < end], last_write
     )
-    writes = [event for event in (last_write, first_write) if event is not None and event.at > began - IDLE_S]
+    if last_write and first_write and first_write.revision > last_write.revision + 1:
+        last_write = replace(last_write, detail="at least")  # the old leader may have acknowledged more
+    writes = [event for event in (last_write, first_write) if event and event.at > began - LAST_WRITE_AGE_S]
+    gap = _gap(writes[0].at, began, new_election.at, writes[1].at, had_load) if len(writes) == 2 else None
     election_events = _select_events(
         [event for event in events if noticed_at <= event.at < end and event.term <= term], old_election, new_election
     )
@@ -126,7 +132,7 @@ def build_story(
         term=term,
         began=began,
         elected=round((new_election.at - began) * 1000, 3),
-        gap=round((writes[1].at - writes[0].at) * 1000, 3) if len(writes) == 2 else None,
+        gap=gap,
         callers=[],  # filled in later, by `cluster_view`
         start=start,
         end=story_events[-1].at,
@@ -138,20 +144,70 @@ def build_story(
     )
 
 
+def _electors(events: Sequence[NodeEvent], election: NodeEvent) -> set[str]:
+    """Return the winner of an election, and the nodes that voted for it."""
+    votes = (event for event in events if event.kind == "vote_granted" and event.term == election.term)
+    return {election.leader, *(vote.node for vote in votes if vote.peer == election.leader)}
+
+
+def _cause(
+    events: Sequence[NodeEvent], noticed_at: float, old_election: NodeEvent, new_election: NodeEvent
+) -> list[NodeEvent]:
+    """Return the event that best explains the loss of the old leader, or an empty list."""
+    old_leader, electors = old_election.leader, _electors(events, new_election)
+    reactions = {event.kind for event in events if event.term == old_election.term and event.at >= noticed_at}
+    was_silent = not reactions & {"leader_gone", "transfer_started"}
+
+    def could_depose(fault: RecordedFault) -> bool:
+        if fault["links"]:
+            return was_silent and any(old_leader in link and electors & {*link} for link in fault["links"])
+        return old_leader in fault["nodes"] and "leader_gone" not in reactions
+
+    earlier = [event for event in events if event.at <= noticed_at]
+    own = [event for event in earlier if event.node == old_leader]
+    heard = [event for event in earlier if event.kind == "last_heard" and event.term == old_election.term]
+    return (
+        [event for event in own if event.kind == "fault"]
+        or [event for event in earlier if event.fault and could_depose(event.fault)]
+        or [event for event in own if event.kind == "unreachable"]
+        or [event for event in heard if was_silent and event.node in electors]
+    )[-1:]
+
+
+def _first_write(reports: Sequence[NodeEvent], last_write: NodeEvent | None) -> NodeEvent | None:
+    """Combine the nodes' reports of the first write: the time of the earliest, and the revision of the most exact."""
+    # Older nodes also report a write that the new leader has only inherited.
+    reports = [event for event in reports if last_write is None or event.revision > last_write.revision]
+    if not reports:
+        return None
+    exact = min(reports, key=lambda event: (bool(event.detail), event.revision))
+    return replace(reports[0], revision=exact.revision, detail=exact.detail)
+
+
+def _gap(
+    last_write_at: float,
+    began: float,
+    elected_at: float,
+    first_write_at: float,
+    had_load: Callable[[float, float], bool],
+) -> float | None:
+    """Return for how many milliseconds writes were interrupted, or None if the time may include idleness."""
+    if first_write_at - elected_at > IDLE_S and not had_load(began - LAST_WRITE_AGE_S, elected_at):
+        return None
+    since = last_write_at if began - last_write_at <= IDLE_S else began
+    return round((first_write_at - since) * 1000, 3)
+
+
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:
     """Return the earliest time at which a node lost the old leader for good.
 
     Only the old leader, the new leader and the nodes that voted for the new leader count. Any other node may have been
     partitioned long before the failover.
     """
-    voters = {event.node for event in events if event.kind == "vote_granted" and event.term == new_election.term}
+    witnesses = {old_election.leader, *_electors(events, new_election)}
     lost_at_by_node: dict[str, float] = {}
     for event in events:
-        if not old_election.at < event.at <= new_election.at or event.node not in {
-            old_election.leader,
-            new_election.leader,
-            *voters,
-        }:
+        if not old_election.at < event.at <= new_election.at or event.node not in witnesses:
             continue
         if event.kind == "transfer_aborted" or (
             event.kind == "leader_changed" and event.leader and event.term < new_election.term
@@ -173,7 +229,7 @@ def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_ele
         has_lost_leader = event.kind == "leader_changed" and not event.leader and event.term == old_election.term
         if has_lost_leader and event.node not in {old_election.leader, *nodes_with_known_cause}:
             event = replace(event, kind="leader_silent")
-        if event.kind in ("last_write", "first_write", "unreachable"):
+        if event.kind in ("last_heard", "last_write", "first_write", "unreachable"):
             continue
         if event.at > new_election.at and event.kind not in {
             "leader_changed",
@@ -188,21 +244,29 @@ def _select_events(events: Sequence[NodeEvent], old_election: NodeEvent, new_ele
 
 
 def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list[RecordedStep]:
+    """Return the decisive steps. Their number does not depend on the size of the cluster."""
     first_reaction = next(
         (event for event in story_events if event.kind in ("leader_gone", "leader_silent", "transfer_started")), None
     )
-    # (kind, candidate, term) of the winner's campaign and of the votes for it.
-    winning_events = {
-        ("campaign", new_election.leader, new_election.term),
-        ("vote_granted", new_election.leader, new_election.term),
-    }
-    return [
-        timeline_step(event)
-        for event in story_events
-        if event is first_reaction
-        or event.kind in {*MAJOR_KINDS, "unreachable"}  # the major kinds are those that the page highlights
-        or (event.kind, event.peer or event.node, event.term) in winning_events
-    ]
+    leader, term = new_election.leader, new_election.term
+    in_term = [event for event in story_events if event.term == term]
+    won_at = next((event.at for event in in_term if event.kind == "became_leader"), math.inf)
+    votes = [event for event in in_term if event.kind == "vote_granted" and event.peer == leader]
+    votes = [vote for vote in votes if vote.at <= won_at] or votes[:1]
+    steps = []
+    for event in story_events:
+        step = timeline_step(event)
+        if votes and event is votes[-1]:
+            if votes[1:]:
+                step["text"] += f", after {', '.join(vote.node for vote in votes[:-1])}"
+            steps.append(step)
+        elif (
+            event is first_reaction
+            or (event.kind, event.node, event.term) == ("campaign", leader, term)
+            or event.kind in {*MAJOR_KINDS, "unreachable", "last_heard"}  # the page highlights the major kinds
+        ):
+            steps.append(step)
+    return steps
 
 
 def _states(

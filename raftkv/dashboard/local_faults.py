@@ -75,7 +75,7 @@ class LocalFaults:
                 # `fault["since"]` is on the wall clock, whereas the dashboard's clock is monotonic.
                 started_at = dashboard_time() - (time.time() - fault["since"])
                 # An empty `node` means that the event is not about a particular node.
-                view.add_event(NodeEvent(started_at, node="", kind="fault", detail=fault["text"]))
+                view.add_event(NodeEvent(started_at, node="", kind="fault", detail=fault["text"], fault=fault))
         for fault in self._announced_faults:
             if fault not in overview["faults"]:
                 view.add_event(NodeEvent(dashboard_time(), node="", kind="repair", detail=f"Healed: {fault['text']}"))

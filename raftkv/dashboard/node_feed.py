@@ -12,8 +12,8 @@ import time
 from collections import deque
 from collections.abc import Callable
 
-from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
-from raftkv._pb.maintenance_pb2 import StatusRequest
+from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, NodeFacts
+from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.methods import STATUS, Method
@@ -24,6 +24,8 @@ FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, A
 RECONNECT_DELAY_S = 0.1
 STATUS_EVERY_S = 0.15
 """The interval for polling etcd's Status call when the Activity service is missing or forbidden."""
+DETAILS_EVERY_S = 2.0
+"""The interval for polling the Status call otherwise, for the version, the size and the alarms."""
 SLOW_INTERVAL_S = 0.5
 """The interval between reports while the dashboard shows nothing that needs frequent updates."""
 SILENT_S = 0.7
@@ -48,6 +50,9 @@ class NodeFeed:
     def __init__(self, address: str) -> None:
         self.address = address
         self.report = ActivityReport()
+        self.facts = NodeFacts()  # the latest that a report has included
+        self.status = StatusResponse()
+        self.following_since = 0.0  # the `dashboard_time` since which no report was missed
         self.reported_at = 0.0  # the `dashboard_time` at which `report` arrived
         self.wants_slow_reports: Callable[[], bool] = lambda: False  # whether two reports per second are enough
         self._is_slow_stream = False
@@ -75,12 +80,18 @@ class NodeFeed:
         """Store a report that has just arrived."""
         if report.incarnation != self.report.incarnation:  # this id changes whenever the node restarts
             self._delays.clear()  # if the machine rebooted, the node's clock was reset
+            self.facts = NodeFacts()
+        if self.error or not self.reported_at:
+            self.following_since = dashboard_time()
+        if report.HasField("facts"):
+            self.facts = report.facts
         self._delays.append(time.perf_counter() - report.at)
         self.report, self.reported_at, self.error = report, dashboard_time(), ""
 
     async def follow(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
         """Call `on_change` after each report, and once per outage. `client` has only this node's address."""
-        async with client:
+        async with client, asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._poll_status(client))
             while True:
                 try:
                     await self._read(client, on_change)
@@ -89,6 +100,15 @@ class NodeFeed:
                     if was_connected:
                         on_change(self)
                     await asyncio.sleep(RECONNECT_DELAY_S)
+
+    async def _poll_status(self, client: AsyncClient) -> None:
+        while True:
+            if self.is_responding:
+                with contextlib.suppress(RaftkvError):  # `follow` reports outages
+                    self.status = await _read_status(client)
+                await asyncio.sleep(DETAILS_EVERY_S)
+            else:
+                await asyncio.sleep(STATUS_EVERY_S)
 
     async def _read(self, client: AsyncClient, on_change: Callable[[NodeFeed], None]) -> None:
         """Read one stream. Return when `wants_slow_reports` changes, because a new interval needs a new stream."""
@@ -113,18 +133,21 @@ class NodeFeed:
                 await asyncio.sleep(SLOW_INTERVAL_S if self._is_slow_stream else STATUS_EVERY_S)
 
 
+async def _read_status(client: AsyncClient) -> StatusResponse:
+    # STALE_READ routes the call like a serializable read, which needs no leader.
+    return await client.with_options(retry=None).call(STATUS, StatusRequest(), RoutingPurpose.STALE_READ)
+
+
 async def _report_from_status(client: AsyncClient) -> ActivityReport:
     """Return a partial report built from etcd's Status call. Its `incarnation` is 0, which marks it as partial."""
-    # STALE_READ routes the call like a serializable read, which needs no leader.
-    status = await client.with_options(retry=None).call(STATUS, StatusRequest(), RoutingPurpose.STALE_READ)
+    status = await _read_status(client)
     status.header.raft_term = status.raftTerm
     return ActivityReport(
         header=status.header,
         at=time.perf_counter(),
         role="leader" if status.leader == status.header.member_id else "follower",
         leader=status.leader,
-        last_index=status.raftIndex,
         commit=status.raftIndex,
         applied=status.raftAppliedIndex,
-        not_serving=status.errors,  # the reasons why the node is not serving requests
+        not_serving=[error for error in status.errors if "alarm:" not in error],
     )

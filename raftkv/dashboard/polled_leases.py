@@ -172,4 +172,4 @@ async def _read_lock(client: AsyncClient, name: bytes) -> dict[str, Any]:
     result = await client.range(name + b"/", prefix=True, sort="create", limit=QUEUE_SHOWN)
     queue = [contender_row(item) for item in result.items if _lock_name(item.key, item.lease) == name]
     unread_key_count = result.count - len(result.items)
-    return {"name": as_text(name), "queue": queue, "more": unread_key_count}
+    return {"id": name.hex(), "name": as_text(name), "queue": queue, "more": unread_key_count}

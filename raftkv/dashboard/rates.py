@@ -5,7 +5,7 @@ A report covers only the requests since the node's previous report. All `at` arg
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from typing import TypedDict
 
@@ -27,10 +27,20 @@ class RateMeter:
 
     def __init__(self) -> None:
         self._buckets: deque[tuple[float, LatencyBucket]] = deque()  # (arrival time, bucket)
+        self._seconds: defaultdict[int, Counter[tuple[float, float]]] = defaultdict(Counter)  # by second of arrival
 
     def add(self, at: float, buckets: Iterable[LatencyBucket]) -> None:
         """Record the histogram buckets of a report that arrived at the time `at`."""
-        self._buckets.extend((at, bucket) for bucket in buckets)
+        for bucket in buckets:
+            self._buckets.append((at, bucket))
+            self._seconds[int(at)][bucket.low, bucket.high] += bucket.count
+
+    def pop_second(self, second: int) -> Summary:
+        """Summarize a second that has passed, and forget it along with earlier ones."""
+        counts = self._seconds[second]
+        for old_second in [each for each in self._seconds if each <= second]:
+            del self._seconds[old_second]
+        return _summarize(counts)
 
     def summary(self, at: float) -> Summary:
         """Summarize the one-second window that ends at the time `at`, and discard older buckets."""
@@ -39,9 +49,11 @@ class RateMeter:
         counts: Counter[tuple[float, float]] = Counter()
         for _, bucket in self._buckets:
             counts[bucket.low, bucket.high] += bucket.count
-        return Summary(
-            rate=round(counts.total() / WINDOW_S), p50=_quantile_ms(counts, 0.5), p99=_quantile_ms(counts, 0.99)
-        )
+        return _summarize(counts)
+
+
+def _summarize(counts: Counter[tuple[float, float]]) -> Summary:
+    return Summary(rate=round(counts.total() / WINDOW_S), p50=_quantile_ms(counts, 0.5), p99=_quantile_ms(counts, 0.99))
 
 
 def _quantile_ms(counts: Counter[tuple[float, float]], quantile: float) -> float | None:

@@ -8,6 +8,7 @@ The simulator can also demonstrate single-decree Paxos. Those recordings use the
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NotRequired, TypedDict
 
 MESSAGE_KINDS = {
@@ -34,11 +35,39 @@ class NodeState(TypedDict, total=False):
     last: int  # the index of the last log entry
     commit: int
     applied: int
-    lag: int  # the number of committed entries that the node has not applied
+    lag: int  # see `set_lags`
+    contact: bool  # whether the node and the leader hear each other; only for a live cluster
     log: list[int]  # the terms of the last entries, up to `last`
     notes: list[str]  # remarks to show with the node, such as why it is not serving requests
     caption: str  # a label beside the node, such as "accepted nothing"; only for Paxos
     timer: tuple[float, float]  # when the election timer started, and when it expires
+
+
+def set_lags(nodes: Sequence[NodeState]) -> None:
+    """Set each node's `lag`: how many entries of the leader's log it lacks, or cannot be shown to have.
+
+    Without a leader, the most up-to-date log takes the place of the leader's.
+    """
+    nodes = [node for node in nodes if "last" in node]
+    leaders = [node for node in nodes if node["role"] == "leader" and node["process"] == "up"]
+    reference = max(leaders, key=lambda node: node["term"], default=None) or max(
+        nodes, key=lambda node: (node["log"][-1:], node["last"]), default=None
+    )
+    if reference is None:
+        return
+    terms = _terms_by_index(reference)
+    for node in nodes:
+        # Two logs agree up to any entry that both have with the same term, and on all that is committed.
+        shared = [index for index, term in _terms_by_index(node).items() if terms.get(index) == term]
+        if node["log"] and node["log"][-1] in terms.values() and node["last"] not in terms:
+            # The node's last entry is outside the known part of the log, but stems from the same leader.
+            last_of_term = max(index for index, term in terms.items() if term == node["log"][-1])
+            shared.append(min(node["last"], last_of_term))
+        node["lag"] = max(0, reference["last"] - max([min(node["commit"], node["last"]), *shared]))
+
+
+def _terms_by_index(node: NodeState) -> dict[int, int]:
+    return dict(enumerate(node["log"], node["last"] - len(node["log"]) + 1))
 
 
 class RecordedFault(TypedDict):

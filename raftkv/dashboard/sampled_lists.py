@@ -27,6 +27,7 @@ from raftkv.client.methods import Method
 from raftkv.dashboard import load, polled_leases, watched_keys
 from raftkv.dashboard.keys import CHANGES_SHOWN, as_text, contender_row, key_row
 from raftkv.dashboard.live import LiveCluster
+from raftkv.dashboard.lock_holders import LockDescriber
 from raftkv.dashboard.node_feed import RECONNECT_DELAY_S, dashboard_time
 
 FOLLOW = Method("/raftkv.v1.Samples/Follow", SampleRequest.SerializeToString, Sample.FromString)
@@ -71,13 +72,17 @@ async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerat
     updater = _PageUpdater(live, request)
     task = asyncio.create_task(updater.run())
     task.add_done_callback(lambda _: updater.changed.set())
+    describer = LockDescriber()
     live.open_list_count += 1  # counts the browser tabs that show keys, locks or leases
     try:
         while not task.done():
             await updater.changed.wait()
             updater.changed.clear()
-            if updater.page:
-                yield dict(updater.page)
+            if page := dict(updater.page):
+                if request.subject == SampleRequest.LOCKS:
+                    client = live.best_node_client() or live.client
+                    page["locks"] = await describer.describe(client, page["locks"], has_next_page=bool(page["next"]))
+                yield page
         task.result()
     finally:
         live.open_list_count -= 1
@@ -127,8 +132,10 @@ class SampleDecoder:
             # all these keys have arrived, because a partial queue could lack the holder.
             if all(version_id in self._versions for version_id in lock.version_ids):
                 queue = [self._versions[version_id] for version_id in lock.version_ids]
-                name, unlisted_count = as_text(queue[0].key.rpartition(b"/")[0]), lock.contender_count - len(queue)
-                locks.append({"name": name, "queue": list(map(contender_row, queue)), "more": unlisted_count})
+                name, more = queue[0].key.rpartition(b"/")[0], lock.contender_count - len(queue)
+                locks.append(
+                    {"id": name.hex(), "name": as_text(name), "queue": list(map(contender_row, queue)), "more": more}
+                )
         next_offset = self._request.offset + self._request.limit
         return {
             "count": sample.count,

@@ -235,12 +235,12 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
     health = HealthService()
     # Two services feed the dashboard. `ActivityService` reports Raft events and metrics (`measures`). `SampleService`
     # reports the keys, locks and leases that are on screen.
-    is_connected = runtime.incoming.is_open
+    is_open = runtime.incoming.is_open
     client_services = services.register(
         client_server,
         runtime,
         # Each lambda builds an additional service, given the node's access control.
-        lambda access: ActivityService(runtime, access, runtime.activity, runtime.measures, is_connected).service(),
+        lambda access: ActivityService(runtime, access, runtime.activity, runtime.measures, is_open, tls).service(),
         lambda access: SampleService(runtime, access, runtime.lessor.expiry_times).service(),
     )
     health.register(client_server)

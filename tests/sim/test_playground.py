@@ -40,7 +40,7 @@ def test_figure_8(seed: int) -> None:
     assert nodes_at(run, "(c)")[0]["commit"] == 1
     assert logs_at(run, "(d)") == "124 135 135 135 135"
     run = play("figure-8e", seed)
-    assert logs_at(run, "(e)") == logs_at(run, "n5 cannot win") == "124 124 124 1 13"
+    assert logs_at(run, "(d)") == logs_at(run, "n5 cannot win") == "124 124 124 1 13"
     assert nodes_at(run, "n5 cannot win")[4]["role"] != "leader"
 
 

@@ -7,7 +7,7 @@ import click
 from raftkv.cli.common.errors import explain_missing_package
 from raftkv.cli.local.dashboard import listen_on, page_options, serve_until_cancelled
 from raftkv.cli.signals import run_until_signal
-from raftkv.sim.playground.lessons import LESSONS
+from raftkv.sim.playground.lessons import LESSON_ALIASES, LESSONS
 from raftkv.sim.playground.play import play
 
 
@@ -15,7 +15,7 @@ from raftkv.sim.playground.play import play
 @click.command(
     "sim", epilog="\b\nLessons:\n" + "\n".join(f"  {name:14}{lesson.title}" for name, lesson in LESSONS.items())
 )
-@click.argument("lesson", type=click.Choice(list(LESSONS)), default="raft", metavar="[LESSON]")
+@click.argument("lesson", type=click.Choice([*LESSONS, *LESSON_ALIASES]), default="raft", metavar="[LESSON]")
 @click.option("--seed", type=click.IntRange(min=0), default=1, show_default=True, help="Random seed.")
 @page_options  # adds --listen (the web server's address) and --no-open (do not open a browser)
 def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
@@ -29,7 +29,7 @@ def command(lesson: str, seed: int, listen: str, no_open: bool) -> None:
 
     page_config = {  # sent to the browser
         "lessons": {name: definition.title for name, definition in LESSONS.items()},
-        "lesson": lesson,
+        "lesson": LESSON_ALIASES.get(lesson, lesson),
         "seed": str(seed),
     }
     run_until_signal(serve_until_cancelled(serve(simulator_routes(play), page_config, listen_on(listen)), no_open))

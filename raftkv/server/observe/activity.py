@@ -12,7 +12,9 @@ The Raft core emits most events (see `raft.ready.EVENT_KINDS`). This module adds
     pre_vote_won      `peer` would vote for this node
     vote_refused      `peer` has refused this node a vote or a pre-vote
     last_write        the last write that this node applied before it lost its leader
-    first_write       the first write that this node applied under the next leader
+    last_heard        the last message from the leader `peer`, before this node lost that leader
+    first_write       the first write that the next leader appended to the log; with the detail "at most" if this node
+                      applied it together with older entries, and knows only the revision after all of them
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ class Subscription:
 class Activity:
     """The recent activity of one node. The node's `Runtime`, which drives Raft, calls the hooks."""
 
-    def __init__(self, raft: Raft, incarnation: int, revision: int) -> None:
+    def __init__(self, raft: Raft, incarnation: int, revision: int, applied_index: int) -> None:
         self.raft = raft
         self.incarnation = incarnation  # identifies this start of the node
         self.leader_since = time.perf_counter()  # when the known leader last changed
@@ -54,7 +56,10 @@ class Activity:
         self._revision = revision  # the current revision of this node's state
         self._leader: NodeId = 0  # the current leader; 0 if none is known
         self._leader_term = 0  # the term of the last leader that this node knew
-        self._first_write_term = 0  # the term of the latest `first_write` event
+        self._leader_heard_at = 0.0  # when the current leader's last message arrived
+        self._applied_index = applied_index
+        self._applied_term = raft.log.term(applied_index) or 0
+        self._awaits_first_write = False  # whether this node has applied the start of `_applied_term`, but no write
         self._last_vote = (0, 0.0)  # (term, arrival time) of the last vote received while no leader was known
         self._events: deque[ActivityEvent] = deque(maxlen=EVENTS_MAX)
         self._subscriptions: list[Subscription] = []
@@ -75,6 +80,8 @@ class Activity:
             for message in messages:
                 subscription.message_counts[sender, type(message)] += 1
         if self.raft.leader:
+            if sender == self.raft.leader:
+                self._leader_heard_at = time.perf_counter()
             return
         for message in messages:
             if isinstance(message, PreVoteReply | VoteReply) and not message.granted:
@@ -85,15 +92,27 @@ class Activity:
             elif isinstance(message, VoteReply):
                 self._last_vote = (message.term, time.perf_counter())
 
-    def on_applied(self, revision: int, term: int) -> None:
-        """Record applied entries, given the state's new revision and the term of the last entry."""
-        if revision == self._revision:
-            return
-        # Record only one `first_write` per term, and only for the term of the latest leader.
-        if self._first_write_term < term == self._leader_term:
-            self._first_write_term = term
-            self._add_event("first_write", term, revision=self._revision + 1)
-        self._revision, self.last_write_at = revision, time.perf_counter()
+    def on_applied(self, revision: int, term: int, index: int) -> None:
+        """Record applied entries, given the state's new revision, and the term and index of the last entry."""
+        has_written = revision != self._revision
+        if term != self._applied_term:
+            # A new leader also commits the entries that it has inherited. Those are not its own writes.
+            oldest_term = self.raft.log.term(self._applied_index + 1)  # None if a snapshot has skipped that entry
+            self._applied_term, self._awaits_first_write = term, oldest_term is not None
+            if has_written and oldest_term != term:
+                if self.raft.log.term(index - 1) == term:  # there is more than the empty entry that begins a term
+                    self._note_first_write(revision, "at most")
+                has_written, self._revision, self.last_write_at = False, revision, time.perf_counter()
+        self._applied_index = index
+        if has_written:
+            if self._awaits_first_write:
+                self._note_first_write(self._revision + 1)
+            self._revision, self.last_write_at = revision, time.perf_counter()
+
+    def _note_first_write(self, revision: int, detail: str = "") -> None:
+        if self._awaits_first_write and self._applied_term == self._leader_term:
+            self._add_event("first_write", self._applied_term, revision=revision, detail=detail)
+        self._awaits_first_write = False
 
     def on_leader_gone(self, peer: NodeId) -> None:
         """Record that the process of the leader is known to have exited."""
@@ -105,6 +124,9 @@ class Activity:
         if event.kind == "leader_changed":
             if self._leader and self.last_write_at:
                 self._add_event("last_write", self._leader_term, at=self.last_write_at, revision=self._revision)
+            if self._leader and self._leader_heard_at:
+                self._add_event("last_heard", self._leader_term, at=self._leader_heard_at, peer=self._leader)
+            self._leader_heard_at = 0.0
             peer, self._leader, self.leader_since = self._leader, event.leader, time.perf_counter()
             if event.leader:
                 self._leader_term = event.term

@@ -133,7 +133,7 @@ class Runtime:
         self.stopping = False  # whether the node has begun to stop
         self.measures = Measures()  # the node's metrics
         self.machine.operations = self.measures.operations
-        self.activity = Activity(replica.raft, incarnation, self.machine.revision)  # events for the dashboard
+        self.activity = Activity(replica.raft, incarnation, self.machine.revision, self.machine.applied_index)
         self._raft = replica.raft
         self._loop = asyncio.get_running_loop()
         self._task_group: asyncio.TaskGroup | None = None
@@ -661,7 +661,7 @@ class Runtime:
 
     def applied(self) -> None:
         """Notify watchers and followers after entries have been applied and their requests answered."""
-        self.activity.on_applied(self.machine.revision, self.machine.applied_term)
+        self.activity.on_applied(self.machine.revision, self.machine.applied_term, self.machine.applied_index)
         self.on_applied()
         if self._has_postponed_background_work:
             self._work_in_background()

@@ -10,12 +10,13 @@ import asyncio
 import time
 from collections.abc import AsyncGenerator, Callable
 
-from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket
+from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket, NodeFacts
 from raftkv.raft.types import NodeId
 from raftkv.server.auth.access import Access
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.observe.activity import Activity, Subscription
 from raftkv.server.observe.measures import Histogram, Measures
+from raftkv.server.process.tls import NodeTls
 from raftkv.server.services.methods import Context, Service, ServiceMethod
 
 INTERVAL_S = 0.1  # the interval between reports
@@ -23,6 +24,7 @@ SLOW_INTERVAL_S = 0.5  # the interval if the client asks for fewer reports
 DELAY_AFTER_EVENT_S = 0.02
 """An event triggers a report after this delay. The delay lets related events join the same report, and keeps the work
 of reporting from slowing an election."""
+FACTS_INTERVAL_S = 2.0
 LOG_TERMS_REPORTED = 16
 """A report lists the Raft terms of this many entries at the end of the log."""
 
@@ -64,12 +66,14 @@ class ActivityService:
         activity: Activity,
         measures: Measures,
         has_stream: Callable[[NodeId], bool],
+        tls: NodeTls,
     ) -> None:
         self._node = node
         self._access = access
         self._activity = activity
         self._measures = measures
         self._has_stream = has_stream
+        self._tls = tls
 
     def service(self) -> Service:
         """Return the service, ready to be registered."""
@@ -84,7 +88,7 @@ class ActivityService:
         interval_s = SLOW_INTERVAL_S if FollowRequest.FromString(raw).slow else INTERVAL_S
         loop, measures, caller = asyncio.get_running_loop(), self._measures, self._access.caller(context)
         writes, reads = _HistogramDelta(measures.writes), _HistogramDelta(measures.reads)
-        reported_failures = measures.writes_failed
+        reported_failures, facts_due_at = measures.writes_failed, 0.0
         with self._activity.subscribe() as subscription:
             while True:
                 caller.check_root()  # the permission may have been revoked since the call began
@@ -93,12 +97,26 @@ class ActivityService:
                 report.reads.extend(reads.take())
                 report.failed = measures.writes_failed - reported_failures
                 reported_failures = measures.writes_failed
+                if report.at >= facts_due_at:
+                    report.facts.CopyFrom(self._facts())
+                    facts_due_at = report.at + FACTS_INTERVAL_S
                 yield report.SerializeToString()
                 timer = loop.call_later(seconds_to_next_multiple(interval_s), subscription.report_due.set)
                 await subscription.report_due.wait()  # set by the timer, or earlier by an event
                 timer.cancel()
                 if subscription.events:
                     await asyncio.sleep(DELAY_AFTER_EVENT_S)
+
+    def _facts(self) -> NodeFacts:
+        import psutil  # imported lazily to save startup time and memory on nodes that nobody watches
+
+        return NodeFacts(
+            resident_bytes=psutil.Process().memory_info().rss,
+            certificate_expiries={
+                setting: int(end.timestamp()) for port in self._tls.ports for setting, end in port.expiries.items()
+            },
+            election_ms=self._node.config.election_ms,
+        )
 
     def _report(self, subscription: Subscription) -> ActivityReport:
         """Return a report of the node's current state and recent activity. Clear `subscription`."""

@@ -103,7 +103,7 @@ def _figure_7(stage: RaftStage) -> Script:
     yield from _explain(
         stage,
         "Crashes have left seven different logs. Compared with n1, nodes n2 and n3 are missing entries, n4 and n5 "
-        "have extra entries, and n6 and n7 have both problems. They are (a) to (f) in the paper.",
+        "have extra entries, and n6 and n7 have both problems. This is Figure 7 of the Raft paper.",
     )
     yield ROUND_TRIP_MS
     stage.act("campaign", "n1")
@@ -166,7 +166,7 @@ def _figure_8(stage: RaftStage, *, committed: bool) -> Script:
     if committed:
         yield lambda: stage.raft("n1").commit == 3
         yield from _explain(
-            stage, "(e) This time, entry 3 of term 4 reaches a majority too. That commits both entries."
+            stage, "(d) This time, entry 3 of term 4 reaches a majority too. That commits both entries."
         )
     yield ROUND_TRIP_MS
     stage.act("kill", "n1")
@@ -246,16 +246,21 @@ _FIGURE_8_STAGE = partial(_PAPER_STAGE, logs=[(1,)] * 5, term=1, commit=1)
 LESSONS = {
     "raft": Lesson("Free play", _FIVE_NODE_STAGE, _free_play, length_ms=2000),
     "split-vote": Lesson("A split vote", partial(_PAPER_STAGE, logs=[()] * 5), _split_vote, length_ms=1000),
-    "figure-7": Lesson(
-        "Figure 7: logs that differ", partial(_PAPER_STAGE, logs=FIGURE_7_LOGS, term=7), _figure_7, length_ms=450
+    "log-repair": Lesson(
+        "Log repair: seven logs that differ",
+        partial(_PAPER_STAGE, logs=FIGURE_7_LOGS, term=7),
+        _figure_7,
+        length_ms=450,
     ),
-    "figure-8": Lesson(
-        "Figure 8: a majority is not enough", _FIGURE_8_STAGE, partial(_figure_8, committed=False), length_ms=740
+    "lost-entry": Lesson(
+        "A lost entry: a majority is not enough", _FIGURE_8_STAGE, partial(_figure_8, committed=False), length_ms=740
     ),
-    "figure-8e": Lesson(
-        "Figure 8 (e): what is enough", _FIGURE_8_STAGE, partial(_figure_8, committed=True), length_ms=1000
+    "safe-entry": Lesson(
+        "A safe entry: what commits it", _FIGURE_8_STAGE, partial(_figure_8, committed=True), length_ms=1000
     ),
     "raft-chance": Lesson("Raft under random faults", _FIVE_NODE_STAGE, _random_faults, length_ms=3500),
     "paxos": Lesson("Paxos: tea or coffee", PaxosStage, _paxos, length_ms=220),
     "paxos-chance": Lesson("Paxos under random faults", PaxosStage, _random_faults, length_ms=3500),
 }
+LESSON_ALIASES = {"figure-7": "log-repair", "figure-8": "lost-entry", "figure-8e": "safe-entry"}
+"""Lessons can also be named after the figure of the Raft paper that they play."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.sim.history import InvariantViolation
-from raftkv.sim.playground.lessons import LESSONS, Script
+from raftkv.sim.playground.lessons import LESSON_ALIASES, LESSONS, Script
 from raftkv.sim.playground.paxos_stage import PaxosStage
 from raftkv.sim.playground.stage import ACTIONS, UNITS_PER_MS, Stage
 
@@ -71,6 +71,7 @@ def play(name: str, seed: int, actions: Sequence[tuple[float, str, str]] = (), l
     Raises:
         ValueError: an argument is invalid. The message names the argument.
     """
+    name = LESSON_ALIASES.get(name, name)
     if name not in LESSONS:
         raise ValueError(f"lesson: {name!r} is not one of {', '.join(LESSONS)}")
     if len(actions) > ACTIONS_MAX:

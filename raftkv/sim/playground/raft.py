@@ -93,7 +93,6 @@ class RaftStage(Stage):
             term=raft.term,
             last=node.disk.visible.last_index(),
             commit=raft.commit,
-            lag=max(0, self.cluster.invariants.highest_commit_index - node.machine.applied_index),
             log=self.log_terms(name),
         )
         if self.process_states[name] == "up" and not self.scripted and not self.leads(name):

@@ -14,7 +14,7 @@ import abc
 from collections.abc import Callable, Sequence
 from random import Random
 
-from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
+from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording, set_lags
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
 UNITS_PER_MS = UNITS_PER_TICK // 10
@@ -88,10 +88,13 @@ class Stage(abc.ABC):
 
     def record_states(self) -> None:
         """Record each node's state, if that state has changed since it was last recorded."""
-        for name, process in self.process_states.items():
-            state = self.state_of(name) | NodeState(name=name, process=process)
-            if state != self._recorded_states.get(name):
-                self._recorded_states[name] = state
+        states = [
+            self.state_of(name) | NodeState(name=name, process=process) for name, process in self.process_states.items()
+        ]
+        set_lags(states)
+        for state in states:
+            if state != self._recorded_states.get(state["name"]):
+                self._recorded_states[state["name"]] = state
                 self.recording["states"].append((self.now_ms, state))
 
     def end_script(self) -> None:

@@ -1,0 +1,32 @@
+"""What the Members view shows about a node, apart from its part in consensus."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any
+
+from raftkv.dashboard.node_feed import NodeFeed
+
+_ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")  # as in the errors of a node's status
+
+
+def details_of(feed: NodeFeed) -> dict[str, Any]:
+    """Return the details of a node. Those that it does not tell are None."""
+    status, facts = feed.status, feed.facts
+    api_version = f"etcd API {status.version}" if status.version else None
+    return {
+        "version": f"raftkv {status.raftkv_version}" if status.raftkv_version else api_version,
+        "size": status.dbSize or None,
+        "sizeInUse": status.dbSizeInUse if status.dbSize else None,
+        "quota": status.dbSizeQuota or None,
+        "memory": facts.resident_bytes or None,
+        "certificates": dict(sorted(facts.certificate_expiries.items())) if facts.resident_bytes else None,
+    }
+
+
+def alarms_in(feeds: Iterable[NodeFeed]) -> list[tuple[int, str]]:
+    """Return (member id, kind) for each alarm. Alarms are replicated, so the node that has applied most knows best."""
+    newest = max(feeds, key=lambda feed: feed.status.raftAppliedIndex, default=None)
+    matches = (_ALARM.match(error) for error in (newest.status.errors if newest else ()))
+    return [(int(match[1] or 0), match[2]) for match in matches if match]
