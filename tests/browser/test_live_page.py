@@ -223,11 +223,11 @@ def test_every_view_fits_a_phone(page: Page, url: str, client: Client) -> None:
 def test_firefox_shows_a_failover_and_the_other_views(url: str, client: Client, tmp_path: Path) -> None:
     with firefox(tmp_path) as window:
         window.call("Navigate", url=url)
-        window.wait_for_text("3 of 3 nodes answer")
+        window.wait_for_text("3 of 3 nodes in contact")
         window.click("Pause the leader")
         window.find("//*[@aria-label = 'Last failover'][contains(., 'is paused')]")
         window.click("Heal everything")
-        window.wait_for_text("3 of 3 nodes answer")
+        window.wait_for_text("3 of 3 nodes in contact")
         client.put("browser", "<b>Firefox</b>")
         views = {"Failovers": "votes for", "Keys": "<b>Firefox</b>", "Locks": "No lock", "Members": client.endpoints[0]}
         for view, text in views.items():

@@ -21,14 +21,14 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 def test_figure_8_forwards_and_backwards(page: Page, url: str) -> None:
     page.goto(url)
-    log_of_n2 = page.get_by_role("row", name="n2").locator(".entries")
+    log_of_n2 = page.get_by_role("row", name="n2").locator(".entry .term")
     click(page, "10×")  # noqa: RUF001 - the page's own sign
     click(page, "Go on")
     expect(page.locator(".narration")).to_contain_text("(a) n1 leads term 2")
     page.get_by_role("button", name="(d) n5 has won").click()
-    expect(log_of_n2).to_have_text("135")
+    expect(log_of_n2).to_have_text(["1", "3", "5"])
     page.get_by_role("button", name="(c) n1 leads").click()
-    expect(log_of_n2).to_have_text("12")
+    expect(log_of_n2).to_have_text(["1", "2"])
 
 
 def test_a_fault_by_hand_changes_the_future_and_can_be_undone(page: Page, url: str) -> None:

@@ -20,5 +20,11 @@ export function duration(seconds) {
   return seconds < 172_800 ? `${number(seconds / 3600)} h` : `${number(seconds / 86_400)} days`;
 }
 
+export function bytes(count) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, count)) / 10));
+  const value = count / 1024 ** power;
+  return `${(power && value < 10 ? tenths : whole).format(value)} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
 /** Returns a running node's role, or else the state of its process. */
 export const standing = (node) => (node.process === "up" ? node.role : node.process);

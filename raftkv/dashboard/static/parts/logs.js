@@ -5,16 +5,25 @@ import { Card } from "./shell.js";
 
 const ENTRIES_SHOWN = 12;
 
+/** A box has room for three digits. The table's header has the whole index. */
+const shortIndex = (index) => (index < 1000 ? index : html`<i>…</i>${String(index).slice(-3)}`);
+
 function Entries({ node, first }) {
-  const { log = [], last = 0, commit = 0 } = node;
-  if (log.length && last < first) return html`<span class="muted small">ends at entry ${number(last)}</span>`;
+  const { log = [], last, commit = 0 } = node;
+  if (last == null) return html`<span class="muted small">not reported</span>`;
+  if (last && last < first) return html`<span class="muted small">ends at entry ${number(last)}</span>`;
   const cell = (_, offset) => {
     const index = first + offset;
+    if (index > last) return html`<span class="entry"></span>`;
     const term = log[log.length - 1 - (last - index)];
-    if (term == null) return html`<span class="entry"></span>`;
-    const state = index <= commit ? "committed" : "uncommitted";
-    return html`<span class="entry ${state} ${termClass(term)}" title="entry ${index}, term ${term}, ${state}"
-      >${term}</span
+    const state = term == null ? "compacted" : index <= commit ? "committed" : "uncommitted";
+    const words = {
+      compacted: "in a snapshot",
+      committed: `term ${term}, committed`,
+      uncommitted: `term ${term}, not known to be committed`,
+    };
+    return html`<span class="entry ${state} ${termClass(term)}" title="entry ${index}, ${words[state]}"
+      ><b class="index">${shortIndex(index)}</b>${term != null && html`<span class="term">${term}</span>`}</span
     >`;
   };
   return html`<div class="entries">${Array.from({ length: ENTRIES_SHOWN }, cell)}</div>`;
@@ -26,17 +35,17 @@ export function Logs({ nodes }) {
     <tr key=${node.name}>
       <th scope="row">${node.name} <span class="standing ${standing(node)}">${standing(node)}</span></th>
       <td><${Entries} node=${node} first=${first} /></td>
-      <td class="number">${number(node.lag)}</td>
+      <td class="number">${number(node.process === "silent" ? null : node.lag)}</td>
     </tr>
   `;
   return html`
-    <${Card} title="Logs" aside="Each box is an entry with its term. Filled: committed.">
+    <${Card} title="Logs" aside="Each box is an entry: its index, and t for its term. Filled: committed.">
       <table class="logs">
         <thead>
           <tr>
             <th>Node</th>
             <th>Entries from ${number(first)}</th>
-            <th class="number" title="Committed entries that the node has not applied">Lag</th>
+            <th class="number" title="Entries of the leader's log that the node lacks">Lag</th>
           </tr>
         </thead>
         <tbody>

@@ -68,7 +68,7 @@ function Link({ from, to, state, label, lane }) {
 
 const LINK_WORDS = {
   heard: "hears",
-  idle: "is linked with",
+  idle: "has no recent message from",
   broken: "does not hear",
   disturbed: "has a bad link from",
 };

@@ -5,7 +5,14 @@ import { html } from "../lib/ui.js";
 import { Flights, Legend } from "./flights.js";
 import { Steps, Transport } from "./player.js";
 import { Ring } from "./ring.js";
-import { Card, Heading } from "./shell.js";
+import { Card, Empty, Heading } from "./shell.js";
+
+/** `measured` is whether the nodes report their events at all. */
+export function NoStories({ measured, title, command, children }) {
+  return measured
+    ? html`<${Empty} title=${title || "No failover on record"} command=${command}>${children}<//>`
+    : html`<${Empty} title="Failovers are not recorded">These nodes do not report their elections to this page.<//>`;
+}
 
 export function Outcome({ story }) {
   const figure = (value, what) =>

@@ -1,55 +1,34 @@
 // The first view: the cluster at a glance, and the buttons that break it.
 import { post } from "../lib/api.js";
-import { clock, duration, exactClock, milliseconds, moment, number, termClass } from "../lib/format.js";
+import { clock, exactClock, milliseconds, moment, number, termClass } from "../lib/format.js";
+import { alarmText, headline } from "../lib/headline.js";
 import { html, prefersReducedMotion, useState } from "../lib/ui.js";
+import { Charts } from "../parts/charts.js";
 import { FaultList, NodeFaults, QuickFaults } from "../parts/faults.js";
 import { Legend } from "../parts/flights.js";
 import { LiveFlights } from "../parts/live_flights.js";
 import { Logs } from "../parts/logs.js";
 import { StepList } from "../parts/player.js";
 import { Ring } from "../parts/ring.js";
-import { Card, Choice, Empty, Heading, Problem } from "../parts/shell.js";
-import { Outcome } from "../parts/story.js";
+import { Card, Choice, Heading, Problem } from "../parts/shell.js";
+import { NoStories, Outcome } from "../parts/story.js";
 
-const HISTORY_S = 60;
 const LEADERS_SHOWN = 5;
 
-function headline({ nodes, members, leader, at }) {
-  const answering = `${nodes.filter((node) => node.process === "up").length} of ${nodes.length} nodes answer`;
-  const majority = Math.floor(members.filter((member) => !member.is_learner).length / 2) + 1;
-  if (!leader) return { title: "No leader", detail: `${answering}. Writes wait until ${majority} of them elect one.` };
-  const since = leader.since ? `Since ${clock(leader.since)}, for ${duration(at - leader.since)}. ` : "";
-  return {
-    title: `${leader.name} leads term ${leader.term}`,
-    detail: `${since}${answering}; a write needs ${majority}.`,
-  };
-}
-
-function Rate({ title, summary, values }) {
-  const top = 1.15 * Math.max(1, ...values);
-  const left = HISTORY_S - values.length;
-  const points = values.map((value, index) => `${left + index},${1 - value / top}`).join(" ");
+function Rate({ title, summary }) {
   return html`
     <div class="rate ${title}">
-      <p><b class="figure">${number(summary.rate)}</b> <span class="muted">${title}/s</span></p>
-      <svg
-        viewBox="0 0 ${HISTORY_S - 1} 1"
-        preserveAspectRatio="none"
-        role="img"
-        aria-label="${title} in the last minute"
-      >
-        <polygon points="${left},1 ${points} ${HISTORY_S - 1},1" />
-        <polyline points=${points} />
-      </svg>
+      <p><b class="figure">${number(summary?.rate)}</b> <span class="muted">${title}/s</span></p>
       <p class="muted small">
-        <span>median ${milliseconds(summary.p50)}</span> <span>p99 ${milliseconds(summary.p99)}</span>
+        <span>median ${milliseconds(summary?.p50)}</span> <span>p99 ${milliseconds(summary?.p99)}</span>
       </p>
     </div>
   `;
 }
 
 function Requests({ cluster, onLoad }) {
-  const { rates, history, load, measured } = cluster;
+  const { load, measured, nodes } = cluster;
+  const rates = nodes.some((node) => node.process === "up") ? cluster.rates : {};
   const options = load.rates.map((rate) => [rate, rate ? `${number(rate)}/s` : "off"]);
   const choice =
     onLoad && html`<${Choice} label="Test load" options=${options} value=${load.rate} onChange=${onLoad} />`;
@@ -58,8 +37,8 @@ function Requests({ cluster, onLoad }) {
       ${
         measured
           ? html`<div class="rates">
-              <${Rate} title="writes" summary=${rates.writes} values=${history.map(([, writes]) => writes)} />
-              <${Rate} title="reads" summary=${rates.reads} values=${history.map(([, , reads]) => reads)} />
+              <${Rate} title="writes" summary=${rates.writes} />
+              <${Rate} title="reads" summary=${rates.reads} />
             </div>`
           : html`<p class="muted">
               These nodes tell only their status. Requests, messages and stories need a current raftkv, and the role
@@ -70,17 +49,17 @@ function Requests({ cluster, onLoad }) {
   `;
 }
 
-function LastFailover({ story, mayInjectFaults }) {
+function LastFailover({ story, measured, mayInjectFaults }) {
   return html`
     <${Card}
       title="Last failover"
-      kind="fill"
+      kind="summary"
       aside=${story && html`<a href="#failovers/${story.term}">Step through it</a>`}
     >
       ${
         story
           ? html`<${Outcome} story=${story} /><${StepList} steps=${story.summary} format=${moment} />`
-          : html`<${Empty} title=${mayInjectFaults ? "Go on, kill the leader" : "No failover so far"}>
+          : html`<${NoStories} measured=${measured} title=${mayInjectFaults && "Go on, kill the leader"}>
               When the leader fails, the others elect a new one. The story will stand here, to the millisecond.
             <//>`
       }
@@ -103,7 +82,7 @@ function Leaders({ leaders, at }) {
 }
 
 export function Cluster({ cluster, mayChange }) {
-  const { nodes, links, faults, actions } = cluster;
+  const { nodes, links, faults, actions, measured } = cluster;
   const [selected, setSelected] = useState(null);
   const [moving, setMoving] = useState(!prefersReducedMotion());
   const [problem, setProblem] = useState("");
@@ -121,6 +100,7 @@ export function Cluster({ cluster, mayChange }) {
       ${mayInjectFaults && html`<${QuickFaults} ...${{ nodes, faults, act }} leader=${cluster.leader?.name ?? null} />`}
     <//>
     <${Problem} text=${problem} />
+    <${Problem} text=${cluster.alarms.map(alarmText).join(" ")} />
     <div class="columns">
       <${Card} title="Who hears whom" kind="stage" aside=${motion}>
         <${Ring} ...${{ nodes, links, faults, selected }} onSelect=${mayInjectFaults && setSelected}>
@@ -132,8 +112,9 @@ export function Cluster({ cluster, mayChange }) {
       <//>
       <div class="stack">
         <${Requests} cluster=${cluster} onLoad=${mayChange && ((rate) => change("load", { rate }))} />
-        <${LastFailover} story=${cluster.stories[0]} mayInjectFaults=${mayInjectFaults} />
+        <${LastFailover} story=${cluster.stories[0]} ...${{ measured, mayInjectFaults }} />
       </div>
+      ${measured && html`<${Charts} history=${cluster.history} leaders=${cluster.leaders} />`}
       <${Logs} nodes=${nodes} />
       <${Card} title="Leaders and events" kind="fill">
         <${Leaders} leaders=${cluster.leaders} at=${cluster.at} />

@@ -2,10 +2,10 @@
 import { download } from "../lib/api.js";
 import { clock } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/ui.js";
-import { Empty, Heading, Problem } from "../parts/shell.js";
-import { Story } from "../parts/story.js";
+import { Heading, Problem } from "../parts/shell.js";
+import { NoStories, Story } from "../parts/story.js";
 
-export function Failovers({ cluster: { stories }, argument }) {
+export function Failovers({ cluster: { stories, measured }, argument }) {
   const [problem, setProblem] = useState("");
   const story = stories.find((each) => String(each.term) === argument) ?? stories[0];
   useEffect(() => {
@@ -15,7 +15,7 @@ export function Failovers({ cluster: { stories }, argument }) {
   if (!story) {
     return html`
       <${Heading} title="Failovers" />
-      <${Empty} title="No failover so far" command="raftkv cluster kill leader"
+      <${NoStories} measured=${measured} command="raftkv cluster kill leader"
         >Each change of the leader can be replayed here, step by step.<//
       >
     `;

@@ -2,17 +2,20 @@
 import { duration, number, percent, plural } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 import { usePagedStream } from "../parts/pager.js";
+import { Revoke } from "../parts/revoke.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
 const KEYS_COUNTED = 100; // a node stops counting the keys of a lease here
 
-function TimeLeft({ lease, now }) {
-  if (lease.ends == null) return html`<span class="muted small">known only to a leader</span>`;
+function TimeLeft({ lease, cluster: { at: now, leader } }) {
+  if (lease.ends == null || !leader) return html`<span class="muted small">known only to a leader</span>`;
   const remaining = Math.min(lease.ttl, Math.max(0, lease.ends - now));
   const text = (seconds) => (seconds < 10 ? `${seconds.toFixed(1)} s` : duration(seconds));
   return html`
-    <div class="time-left ${remaining < lease.ttl / 4 ? "low" : ""}">
-      <div><i style=${{ width: percent(remaining, 0, lease.ttl) }}></i></div>
+    <div class="time-left">
+      <div class="meter ${remaining < lease.ttl / 4 ? "low" : ""}">
+        <i style=${{ width: percent(remaining, 0, lease.ttl) }}></i>
+      </div>
       <span class="muted small">${text(remaining)} of ${text(lease.ttl)}</span>
     </div>
   `;
@@ -22,60 +25,93 @@ function TimeLeft({ lease, now }) {
 const PollingLimit = ({ count, shown }) =>
   count > shown && html`<p class="muted">This page looks at ${number(shown)} of ${plural(count, "lease")}.</p>`;
 
-export function Leases({ cluster }) {
+const Staleness = ({ cluster }) =>
+  !cluster.leader && html`<p class="problem">No leader is in sight, so this list may be out of date.</p>`;
+
+export function Leases({ cluster, mayWrite }) {
   const { leases = [], count, error, polled, pager } = usePagedStream("leases");
   const row = (lease) => html`
     <tr key=${lease.id}>
       <td class="data">${lease.id}</td>
-      <td><${TimeLeft} lease=${lease} now=${cluster.at} /></td>
+      <td><${TimeLeft} ...${{ lease, cluster }} /></td>
       <td>
         ${lease.keys.map((key) => html`<div class="data">${key}</div>`)}
         ${lease.keyCount > lease.keys.length && `and ${lease.keyCount === KEYS_COUNTED ? "at least " : ""}${number(lease.keyCount - lease.keys.length)} more`}
       </td>
+      ${mayWrite && html`<td class="number"><${Revoke} lease=${lease.id} effect="Its keys are deleted, and its locks are released." /></td>`}
     </tr>
   `;
   return html`
     <${Heading} title="Leases" detail="A lease runs out unless its client renews it. Its keys are deleted then." />
-    <${Problem} text=${error} />
+    <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
     <${Card} title="Leases" aside=${plural(count, "lease")}>
       ${
         count === 0
           ? html`<${Empty} title="No leases" command="raftkv lease grant 30">Make one, and watch it run out.<//>`
-          : html`<${Table} columns=${["Lease", "Time left", "Keys"]}>${leases.map(row)}<//>`
+          : html`<${Table} columns=${["Lease", "Time left", "Keys", ...(mayWrite ? [""] : [])]}>${leases.map(row)}<//>`
       }
     <//>
     ${pager} ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;
 }
 
-export function Locks({ cluster }) {
-  const { locks, leases = [], count, error, polled, pager } = usePagedStream("locks");
-  const contender = ({ owner, lease: id, fence }, place) => {
+// For each kind in `lock_holders.py`: its title, and the words for one holder and for a count of holders.
+const KINDS = {
+  lock: () => ["lock or election", "holds", "holding"],
+  semaphore: (limit) => [`semaphore with ${plural(limit, "permit")}`, "holds", "holding"],
+  share: (limit) => [`share of ${number(limit)} in a bulkhead`, "within its share", "within the share"],
+  "read-write": () => ["read-write lock", "holds", "holding"],
+  barrier: (limit) => [`double barrier for ${number(limit)}`, "inside", "inside"],
+  queue: () => ["consumers in line for a queue's items"],
+  schedule: () => ["scheduled task", "leads", "leading"],
+  unknown: () => ["holders unknown"],
+};
+
+function Lock({ lock: { name, kind, limit, holding, behind, queue, more }, leases, cluster, mayWrite }) {
+  const [title, holds, holdingWord] = KINDS[kind](limit);
+  const count = queue.length + more;
+  const counts =
+    holding == null
+      ? [`${number(count)} in the queue`]
+      : [holdingWord && `${number(holding)} ${holdingWord}`, `${number(count - holding)} waiting`];
+  const contender = ({ owner, lease: id, fence, mode }, place) => {
     const lease = leases.find((each) => each.id === id);
+    const isHolder = place < holding;
+    const waits = `waits${mode ? ` to ${mode}` : ""}, place ${place - holding + 1}`;
+    const state = holding == null ? `place ${place + 1}` : isHolder ? `${holds}${mode ? ` to ${mode}` : ""}` : waits;
+    const effect = `${owner || "Its client"} loses its place in ${name}, and all keys of the lease are deleted. The process is not stopped.`;
     return html`
-      <li key=${id} class=${place ? "waiter" : "holder"}>
-        <span class="pill">${place ? `waits, place ${place}` : "holds"}</span>
+      <li key="${id} ${fence}" class=${isHolder ? "holder" : "waiter"}>
+        <span class="pill">${state}</span>
         <strong class="data">${owner || `lease ${id}`}</strong>
         <span>fence ${fence}</span>
-        ${lease && html`<${TimeLeft} lease=${lease} now=${cluster.at} />`}
+        ${lease && html`<${TimeLeft} ...${{ lease, cluster }} />`}
+        ${mayWrite && html`<${Revoke} lease=${id} effect=${effect} />`}
       </li>
     `;
   };
   return html`
+    <${Card} title=${name} aside=${[title, ...counts].filter(Boolean).join(" · ")}>
+      ${behind && html`<p class="muted">The nested lock <span class="data">${behind}</span> comes first.</p>`}
+      <ol class="queue">
+        ${queue.map(contender)}
+      </ol>
+      ${more > 0 && html`<p class="muted small">and ${number(more)} more</p>`}
+    <//>
+  `;
+}
+
+export function Locks({ cluster, mayWrite }) {
+  const { locks, leases = [], count, error, polled, pager } = usePagedStream("locks");
+  const isComplete = !pager && !(polled && count > leases.length);
+  return html`
     <${Heading}
       title="Locks and elections"
-      detail="The first in a queue holds the lock, or leads. Each holder has a higher fence than the one before."
+      detail="Who holds and who waits, in the order of arrival. A lock's default owner is HOST:PID."
     />
-    <${Problem} text=${error} />
-    ${locks?.length === 0 && !pager && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">Run this in two terminals.<//>`}
-    ${locks?.map(
-      ({ name, queue, more }) =>
-        html` <${Card} key=${name} title=${name} aside="${number(queue.length - 1 + more)} waiting">
-          <ol class="queue">
-            ${queue.map(contender)}
-          </ol>
-        <//>`,
-    )}
-    ${pager} ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
+    <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
+    ${locks?.length === 0 && isComplete && html`<${Empty} title="No lock is held" command="raftkv lock deploy -- sleep 20">None whose keys you may read, that is. Run this in two terminals.<//>`}
+    ${locks?.map((lock) => html`<${Lock} key=${lock.id} ...${{ lock, leases, cluster, mayWrite }} />`)} ${pager}
+    ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}
   `;
 }
