@@ -21,6 +21,7 @@ import logging
 import os
 import random
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -410,7 +411,8 @@ def run(nodes: int, kills: int, base_port: int, stay: bool) -> bool:
             order = json.dumps({"id": "mine", "item": "tea", "count": 2, "card": "valid", "city": "Oslo"})
             say("\nThe shop stays up until Ctrl-C. Send this order twice:")
             say(f"  curl http://{HOST}:{workers.port}/orders -d '{order}'\n  curl http://{HOST}:{workers.port}/stock")
-            say(f"  raftkv get --endpoints {','.join(cluster.endpoints)} orders/.saga/states/mine")
+            raftkv = f"{shlex.quote(sys.executable)} -m raftkv"  # another terminal may not have it on its PATH
+            say(f"  {raftkv} get --endpoints {','.join(cluster.endpoints)} orders/.saga/states/mine")
             threading.Event().wait()
         return right
 

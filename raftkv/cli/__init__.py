@@ -26,10 +26,13 @@ from raftkv.cli.common.options import SuggestingGroup, client_options, write_opt
 _COMMANDS = {
     "put": ("Keys and values", "keys.kv:put", "Write a key."),
     "get": ("Keys and values", "keys.kv:get", "Read a key, a range or a prefix."),
+    "ls": ("Keys and values", "keys.ls:ls", "List the keys and folders in a folder."),
     "del": ("Keys and values", "keys.kv:delete", "Delete a key, a range or a prefix."),
     "txn": ("Keys and values", "keys.txn:txn", "Run one transaction, read from stdin."),
     "compact": ("Keys and values", "keys.kv:compact", "Discard the history before a revision."),
     "watch": ("Keys and values", "keys.watch:watch", "Show changes to keys as they happen."),
+    "export": ("Keys and values", "keys.transfer:export", "Write the keys under a prefix as JSON Lines."),
+    "import": ("Keys and values", "keys.transfer:import_", "Load keys exported from raftkv, etcd or Consul."),
     "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
     "elect": ("Coordination", "coordination.lock:elect", "Campaign in an election, or observe its leader."),

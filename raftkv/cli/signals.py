@@ -15,7 +15,8 @@ from typing import Any, NoReturn, TypeVar
 
 R = TypeVar("R")
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_TERMINATING = (signal.SIGTERM, signal.SIGHUP) if hasattr(signal, "SIGHUP") else (signal.SIGTERM,)  # Windows has none
+SIGNALS = (signal.SIGINT, *_TERMINATING)
 
 
 @contextlib.contextmanager
@@ -28,9 +29,7 @@ def exit_on_signals() -> Iterator[None]:
     def raise_system_exit(signum: int, _: FrameType | None) -> NoReturn:
         raise SystemExit(128 + signum)
 
-    old_handlers = [
-        (signum, signal.signal(signum, raise_system_exit)) for signum in _not_ignored(signal.SIGTERM, signal.SIGHUP)
-    ]
+    old_handlers = [(signum, signal.signal(signum, raise_system_exit)) for signum in _not_ignored(*_TERMINATING)]
     try:
         yield
     finally:
@@ -54,7 +53,7 @@ def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
             received_signals.append(signum)
             task.cancel()
 
-        for signum in _not_ignored(signal.SIGTERM, signal.SIGHUP):
+        for signum in _not_ignored(*_TERMINATING):
             asyncio.get_running_loop().add_signal_handler(signum, cancel, signum)
         return await main
 

@@ -246,10 +246,10 @@ def running_endpoints() -> list[str]:
     return [] if layout is None else [layout.client(node) for node in layout.nodes]
 
 
-def running_layout() -> layouts.Layout | None:
-    """Return the nodes and ports of the cluster running in the default directory, or None. Never raises."""
+def running_layout(directory: Path | None = None) -> layouts.Layout | None:
+    """Return the nodes and ports of the cluster running in `directory` or the default one, or None. Never raises."""
     try:
-        layout, supervisor = layouts.read_state_file(layouts.default_directory())
+        layout, supervisor = layouts.read_state_file(directory or layouts.default_directory())
         if layout is None or not supervisor or not supervisor_record.is_alive(supervisor):
             return None
     except (OSError, LocalClusterError, ValueError, KeyError, TypeError, AttributeError):

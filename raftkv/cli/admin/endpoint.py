@@ -14,7 +14,7 @@ import click
 
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.printing import fields, output
-from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.answers import is_read_by_person, print_answer
 
 if TYPE_CHECKING:
     from raftkv.client.errors import RaftkvError
@@ -32,11 +32,15 @@ _cluster_option = click.option(
 @_cluster_option
 @client_command
 def status(settings: Settings, all_members: bool) -> int:
-    """Show the state of each endpoint."""
+    """Show the state of each endpoint.
+
+    A terminal gets a table with names and versions. A pipe, or `-o simple`, gets etcdctl's lines.
+    """
     from raftkv._pb import maintenance_pb2
     from raftkv.client.methods import STATUS
 
-    responses, exit_code = _call_each_endpoint(settings, all_members, STATUS, maintenance_pb2.StatusRequest())
+    addresses = _target_endpoints(settings, all_members)
+    responses, exit_code = _call_each_endpoint(settings, addresses, STATUS, maintenance_pb2.StatusRequest())
     for address, response in responses:
         if response.exposure:  # a warning that the node is reachable from the network without protection
             click.echo(f"Warning: {address}: {response.exposure}", err=True)
@@ -55,9 +59,14 @@ def status(settings: Settings, all_members: bool) -> int:
         )
         for endpoint, response in responses
     ]
+    lines = [", ".join(row) for row in rows]
+    if responses and is_read_by_person(settings):
+        from raftkv.cli.admin.node_tables import status_lines
+
+        lines = status_lines(settings, addresses, dict(responses))
     print_answer(
         settings.output,
-        simple=map(", ".join, rows),
+        simple=lines,
         json=[{"Endpoint": endpoint, "Status": response} for endpoint, response in responses],
         fields=(line for endpoint, response in responses for line in fields.format_status(endpoint, response)),
         table=(_STATUS_COLUMNS, rows),
@@ -131,7 +140,7 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     from raftkv.client.methods import HASH_KV
 
     responses, exit_code = _call_each_endpoint(
-        settings, all_members, HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
+        settings, _target_endpoints(settings, all_members), HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
     )
     rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
     print_answer(
@@ -172,13 +181,12 @@ def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:
 
 
 def _call_each_endpoint(
-    settings: Settings, all_members: bool, method: Any, request: Any
+    settings: Settings, addresses: list[str], method: Any, request: Any
 ) -> tuple[list[tuple[str, Any]], int]:
     """Call every endpoint and print any errors. Return the (endpoint, response) pairs and the exit code."""
     from raftkv.cli.common.calls import query_endpoints
     from raftkv.client.errors import RaftkvError
 
-    addresses = _target_endpoints(settings, all_members)
     responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []
     for endpoint, response_or_error in query_endpoints(settings, addresses, lambda node: node.call(method, request)):

@@ -103,11 +103,11 @@ def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
     FILE`. A streamed backup is complete only if the exit code is 0.
     """
-    from raftkv.cli.admin.backup_output import backup_writer, is_stream
+    from raftkv.cli.printing.file_output import file_writer, is_stream
     from raftkv.cli.signals import exit_on_signals
 
-    # Turn SIGTERM and SIGHUP into exceptions, so that `backup_writer` can remove the partial file.
-    with exit_on_signals(), backup_writer(file, overwrite=overwrite) as write:
+    # Turn SIGTERM and SIGHUP into exceptions, so that `file_writer` can remove the partial file.
+    with exit_on_signals(), file_writer(file, overwrite=overwrite) as write:
         _receive_snapshot(settings, write)
     if not is_stream(file):
         click.echo(f"Snapshot saved at {file}")

@@ -15,7 +15,7 @@ from raftkv.cli.common import completers
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.printing import fields, output
-from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.answers import is_read_by_person, print_answer
 from raftkv.host_port import split_host_port
 
 if TYPE_CHECKING:
@@ -33,7 +33,10 @@ def member() -> None:
 @member.command("list")
 @client_command
 def member_list(settings: Settings) -> None:
-    """Show the members."""
+    """Show the members.
+
+    A terminal gets a table with roles and versions. A pipe, or `-o simple`, gets etcdctl's lines.
+    """
     response = _fetch_members(settings)
     rows = [
         (
@@ -50,6 +53,10 @@ def member_list(settings: Settings) -> None:
     # catching up. etcdctl has no such column, so omit the column if no member has a standing.
     standings = [member_info.standing or ("joining" if member_info.joining else "") for member_info in response.members]
     lines = [", ".join((*row, standing) if standing else row) for row, standing in zip(rows, standings, strict=True)]
+    if is_read_by_person(settings):
+        from raftkv.cli.admin.node_tables import member_lines
+
+        lines = member_lines(settings, response.members, standings)
     table: output.Table = _COLUMNS, rows
     if any(standings):
         table = (*_COLUMNS, "STANDING"), [(*row, standing) for row, standing in zip(rows, standings, strict=True)]

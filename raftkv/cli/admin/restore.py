@@ -162,7 +162,7 @@ def export(backup: Path, file: Path, overwrite: bool) -> None:
     with explain_missing_package("exporting a snapshot"):
         from raftkv.server.recovery.restore import export as export_backup
     from raftkv.cli.admin.backup_input import seekable_backup
-    from raftkv.cli.admin.backup_output import backup_writer, is_stream
+    from raftkv.cli.printing.file_output import file_writer, is_stream
     from raftkv.cli.printing.progress import progress
     from raftkv.cli.signals import exit_on_signals
 
@@ -171,7 +171,7 @@ def export(backup: Path, file: Path, overwrite: bool) -> None:
         raise click.UsageError(f"{file} is the backup itself; name another file")
     with (
         exit_on_signals(),
-        backup_writer(file, overwrite=overwrite) as write,
+        file_writer(file, overwrite=overwrite) as write,
         seekable_backup(backup, scratch_dir) as source,
         progress("exporting") as show_progress,
     ):

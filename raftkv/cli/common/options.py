@@ -153,6 +153,7 @@ class Settings:
     hex: bool  # whether to show keys and values in hexadecimal
     tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
     credentials: Credentials | None = None
+    is_output_default: bool = False  # whether neither a flag nor a variable chose `output`
 
     @property
     def tls_and_login_arguments(self) -> dict[str, Any]:
@@ -320,6 +321,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
             hex=bool(options["hex_"]),
             tls_settings=tls_settings,
             credentials=passwords.credentials_from(options),
+            is_output_default=not options["output"],
         )
         return function(settings, *args, **kwargs)
 

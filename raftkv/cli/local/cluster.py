@@ -17,7 +17,7 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -114,11 +114,18 @@ def up(
 ) -> None:
     """Start the cluster, reusing any existing data in --dir.
 
-    Shows a live table until Ctrl-C, which stops all nodes.
+    Shows a live table until Ctrl-C, which stops all nodes. If the cluster is already running, --open only opens its
+    dashboard.
     """
     from raftkv.local import layout as layouts
+    from raftkv.local.control import running_layout
 
     directory = _resolve_directory(directory)
+    if open_page and ready_fd is None and running_layout(directory) is not None:
+        from raftkv.cli.local import running_page
+
+        running_page.open_page(directory, detach=detach)
+        return
     # A topology holds the requested cluster settings, such as the node count and the base port.
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
     topology = topology.with_options(nodes, base_port, tls)
@@ -134,6 +141,16 @@ def up(
         _detach(directory, topology, config, extra_options)
         return
     run_until_signal(_supervise(directory, topology, code_origin(python, command), ready_fd, open_page))
+
+
+@cluster.command("serve-page", hidden=True)
+@_directory_option
+@click.option("--supervise", "report_fd", type=int, required=True, help="The pipe for reporting the page's address.")
+def serve_page(directory: Path | None, report_fd: int) -> None:
+    """Internal: the background process of `up --open --detach` on a running cluster."""
+    from raftkv.cli.local import running_page
+
+    running_page.serve_in_background(_resolve_directory(directory), report_fd)
 
 
 async def _supervise(
@@ -302,12 +319,13 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
 @click.option(
     "-n", "--lines", type=click.IntRange(min=0), default=50, show_default=True, help="Number of recent lines to show."
 )
-@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C.")
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines until Ctrl-C, even if the log is rotated.")
 @click.option("--raw", is_flag=True, help="Print the JSON lines unformatted.")
 def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool) -> None:
     """Show what a node has logged. Works on a stopped cluster too."""
     from raftkv.local import layout as layouts
     from raftkv.local.errors import ClusterNotRunning, UnknownNode
+    from raftkv.local.log_tail import tail
 
     directory = _resolve_directory(directory)
     layout, _ = layouts.read_state_file(directory)
@@ -315,27 +333,8 @@ def logs(node: str, directory: Path | None, lines: int, follow: bool, raw: bool)
         raise ClusterNotRunning(directory)
     if node not in layout.names:
         raise UnknownNode(node, layout.names)
-    for line in _tail(layout.log(node), lines, follow):
+    for line in tail(layout.log(node), lines, follow):
         click.echo(line if raw else format_log_line(line))
-
-
-def _tail(path: Path, count: int, follow: bool) -> Iterator[str]:
-    """Yield the last `count` lines of a file. With `follow`, keep yielding new lines, like `tail -f`."""
-    try:
-        with path.open(encoding="utf-8", errors="replace") as log:
-            old_lines = log.readlines()
-            # Hold back an incomplete last line until the node has finished writing it.
-            pending_line = old_lines.pop() if follow and old_lines and not old_lines[-1].endswith("\n") else ""
-            yield from (line.rstrip("\n") for line in (old_lines[-count:] if count else []))
-            while follow:
-                pending_line += log.readline()
-                if pending_line.endswith("\n"):
-                    yield pending_line.rstrip("\n")
-                    pending_line = ""
-                else:
-                    time.sleep(0.1)
-    except FileNotFoundError:
-        return
 
 
 def format_log_line(line: str) -> str:

@@ -93,7 +93,6 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
             )
             for line in status_table_lines(await cluster.status()):
                 _print_line(f"  {line}")
-            _show_commands_to_try(cluster)
             if open_page:
                 await stack.enter_async_context(ControlServer(cluster))  # executes the dashboard's fault requests
                 # Entering `page` starts the dashboard and returns a message with the URL.
@@ -103,9 +102,12 @@ async def _demo(nodes: int, kill_count: int, base_port: int, stay: bool, open_pa
         kills_done.set()
         exit_code = _show_summary(verdict, load, gaps)
         if stay:
+            _show_commands_to_try(cluster)
             _print_line("\nThe cluster stays up. Ctrl-C stops it and removes its files.")
             await asyncio.Event().wait()
     _print_line(output.style("all nodes are stopped, their files removed", dim=True))
+    _print_title("\nTo keep the cluster up and try it yourself:")
+    _print_line(f"  {_raftkv_command()} demo --stay")
     return exit_code
 
 
@@ -257,15 +259,20 @@ def _show_summary(verdict: LoadVerdict, load: Load, gaps: list[Gap]) -> int:
 
 
 def _show_commands_to_try(cluster: AsyncLocalCluster) -> None:
-    endpoints = ",".join(cluster.endpoints)
-    _print_title("\nTry it while it runs (raftkv demo --stay leaves it up):")
-    folder = Path(sys.executable).parent
-    if shutil.which("raftkv") != str(folder / "raftkv") and (folder / "raftkv").exists():
-        _print_line(f"  export PATH={shlex.quote(str(folder))}:$PATH")
-    _print_line(f"  export ETCDCTL_API=3 ETCDCTL_ENDPOINTS={endpoints}   # raftkv reads it too")
-    _print_line("  raftkv put greeting hello && raftkv get greeting")
-    _print_line("  etcdctl get greeting -w json                # any etcd client will do")
-    _print_line("  python3 -c 'import raftkv; print(raftkv.Client().get(\"greeting\").text)'")
+    """Print commands for a new shell, which has another PATH. They have no comments, which zsh takes for arguments."""
+    raftkv = _raftkv_command()
+    _print_title("\nTry it in another terminal:")
+    _print_line(f"  export RAFTKV_ENDPOINTS={','.join(cluster.endpoints)}")
+    for words in ("put greeting hello", "get greeting", "status"):
+        _print_line(f"  {raftkv} {words}")
+    _print_line(f"  {shlex.quote(sys.executable)} -c 'import raftkv; print(raftkv.Client().get(\"greeting\").text)'")
+    if etcdctl := shutil.which("etcdctl"):
+        _print_line(f'  ETCDCTL_API=3 {shlex.quote(etcdctl)} --endpoints "$RAFTKV_ENDPOINTS" get greeting -w json')
+
+
+def _raftkv_command() -> str:
+    script = Path(sys.executable).with_name("raftkv")
+    return shlex.join([str(script)] if script.exists() else [sys.executable, "-m", "raftkv"])
 
 
 def _times_text(count: int) -> str:

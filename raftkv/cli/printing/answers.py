@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -43,6 +44,11 @@ def print_answer(
     else:
         for line in simple:
             click.echo(line)
+
+
+def is_read_by_person(settings: Settings) -> bool:
+    """Return whether the simple form may differ from etcdctl's: stdout is a terminal, and no format was chosen."""
+    return settings.is_output_default and sys.stdout.isatty()
 
 
 def print_response(

@@ -189,6 +189,17 @@ def printable_text(value: bytes, *, hex_: bool) -> str:
     return text if text.isprintable() else repr(text)[1:-1]
 
 
+def escaped(name: bytes) -> str:
+    """Format a name for a terminal. Each byte that is not part of a printable character becomes \\xNN."""
+    text = name.decode(errors="surrogateescape")
+    if text.isprintable():
+        return text
+    return "".join(
+        each if each.isprintable() else maybe_hex_escaped(each.encode(errors="surrogateescape"), hex_=True).decode()
+        for each in text
+    )
+
+
 def kv_table(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool) -> Table:
     """Return a table of keys, values and revisions."""
     return ("KEY", "VALUE", "CREATED", "MODIFIED", "VERSION", "LEASE"), (

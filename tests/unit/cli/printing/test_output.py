@@ -11,9 +11,10 @@ import pytest
 from raftkv._pb import cluster_pb2, kv_pb2
 from raftkv.cli.common.ranges import parse_key_range
 from raftkv.cli.local import cluster_upgrade
-from raftkv.cli.local.cluster import _tail, format_log_line, status_table_lines
+from raftkv.cli.local.cluster import format_log_line, status_table_lines
 from raftkv.cli.printing import output
 from raftkv.cli.printing.fields import quoted
+from raftkv.local.log_tail import tail
 from raftkv.local.status import NodeRow
 
 
@@ -116,9 +117,9 @@ def test_a_followed_log_is_shown_in_whole_lines(tmp_path: Path, monkeypatch: pyt
             file.write(next(further))
 
     monkeypatch.setattr(time, "sleep", write_on)
-    assert list(islice(_tail(log, 5, follow=True), 3)) == ["one", "two", "three"]
+    assert list(islice(tail(log, 5, follow=True), 3)) == ["one", "two", "three"]
     log.write_text("one\ntw")
-    assert list(_tail(log, 5, follow=False)) == ["one", "tw"]
+    assert list(tail(log, 5, follow=False)) == ["one", "tw"]
 
 
 def test_the_command_that_ends_an_upgraded_cluster_names_its_directory(

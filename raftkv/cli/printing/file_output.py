@@ -1,10 +1,10 @@
-"""Writes a backup to a new file, a pipe or a device, for the command `snapshot save FILE`.
+"""Writes a backup or an export to a new file, a pipe or a device, as in `snapshot save FILE`.
 
 The behaviour depends on what FILE is:
 
-- A path that does not exist: the backup is written to FILE.part, which is renamed to FILE once it is complete.
+- A path that does not exist: the data is written to FILE.part, which is renamed to FILE once it is complete.
 - An existing file: the command fails, unless --overwrite replaces the file. For a symlink, its target is replaced.
-- "-", /dev/stdout, /dev/fd/N, or a symlink to such a path: the backup is written to the already open file descriptor.
+- "-", /dev/stdout, /dev/fd/N, or a symlink to such a path: the data is written to the already open file descriptor.
 - A named pipe or a device: the command writes to it directly.
 
 In the last two cases, FILE is called a *stream*.
@@ -29,22 +29,24 @@ WriteFunction = Callable[[bytes], None]
 
 
 @contextlib.contextmanager
-def backup_writer(path: Path, *, overwrite: bool) -> Iterator[WriteFunction]:
-    """Yield a function that writes backup data to `path`. If the `with` body raises, the partial file is removed.
+def file_writer(path: Path, *, overwrite: bool, noun: str = "backup") -> Iterator[WriteFunction]:
+    """Yield a function that writes to `path`. If the `with` body raises, the partial file is removed.
 
+    Args:
+        noun: what error messages call the data.
     Raises:
         click.ClickException: `path` cannot be written.
     """
-    stream = _stream_context(path)
+    stream = _stream_context(path, noun)
     if stream is not None:
-        with _translate_os_errors(path), stream as descriptor:
+        with _translate_os_errors(path, noun), stream as descriptor:
             if os.isatty(descriptor):
                 raise click.UsageError(
-                    "cannot write a backup to a terminal; name a file or use a pipe: … | gzip > FILE"
+                    f"cannot write a {noun} to a terminal; name a file or use a pipe: … | gzip > FILE"
                 )
             yield lambda data: write_all(descriptor, data)
         return
-    with _translate_os_errors(path):
+    with _translate_os_errors(path, noun):
         file = None
         try:
             # `NewFile` creates FILE.part. If a signal such as Ctrl-C interrupted this code before `file` was assigned,
@@ -63,14 +65,14 @@ def is_stream(path: Path) -> bool:
     return str(path) == "-" or _descriptor_of(path) is not None or (path.exists() and not _is_file_or_directory(path))
 
 
-def _stream_context(path: Path) -> contextlib.AbstractContextManager[int] | None:
+def _stream_context(path: Path, noun: str) -> contextlib.AbstractContextManager[int] | None:
     """Return a context manager that yields the file descriptor for `path`, or None if `path` is not a stream."""
     if str(path) == "-":
-        return contextlib.nullcontext(_stdout_descriptor())
+        return contextlib.nullcontext(_stdout_descriptor(noun))
     descriptor = _descriptor_of(path)
-    # If a standard stream was closed at startup, raftkv has pointed it to /dev/null, where the backup would be lost.
+    # If a standard stream was closed at startup, raftkv has pointed it to /dev/null, where the data would be lost.
     if descriptor is not None and standard_streams.was_closed(descriptor):
-        raise click.UsageError(f"cannot write the backup: {path} is closed")
+        raise click.UsageError(f"cannot write the {noun}: {path} is closed")
     if descriptor is not None:
         # Do not reopen `path`. If the descriptor refers to a regular file, a new descriptor would start at offset 0 and
         # overwrite earlier output.
@@ -78,10 +80,10 @@ def _stream_context(path: Path) -> contextlib.AbstractContextManager[int] | None
     return _open_stream(path) if is_stream(path) else None
 
 
-def _stdout_descriptor() -> int:
+def _stdout_descriptor(noun: str) -> int:
     """Flush stdout and return its file descriptor."""
     if standard_streams.was_closed(1):
-        raise click.UsageError("cannot write the backup: stdout is closed")
+        raise click.UsageError(f"cannot write the {noun}: stdout is closed")
     sys.stdout.flush()
     return sys.stdout.fileno()
 
@@ -113,7 +115,7 @@ def _descriptor_of(path: Path) -> int | None:
 
 
 @contextlib.contextmanager
-def _translate_os_errors(path: Path) -> Iterator[None]:
+def _translate_os_errors(path: Path, noun: str) -> Iterator[None]:
     """Convert an OSError into a ClickException with a one-line message that includes the file name."""
     try:
         yield
@@ -121,6 +123,6 @@ def _translate_os_errors(path: Path) -> Iterator[None]:
         hint = " (--overwrite replaces it)" if os.path.lexists(path) and error.filename == str(path) else ""
         raise click.ClickException(f"{error.filename}: {error.strerror}{hint}") from error
     except BrokenPipeError as error:
-        raise click.ClickException(f"{path}: the reader closed the pipe before the backup was complete") from error
+        raise click.ClickException(f"{path}: the reader closed the pipe before the {noun} was complete") from error
     except OSError as error:
         raise click.ClickException(f"{path}: {error.strerror or error}; nothing was saved") from error

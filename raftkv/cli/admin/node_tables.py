@@ -1,0 +1,96 @@
+"""The tables that `status` and `member list` print for a person at a terminal."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Sequence
+
+from raftkv._pb.cluster_pb2 import Member, MemberListRequest
+from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
+from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
+from raftkv.cli.common.options import Settings
+from raftkv.cli.printing import output
+from raftkv.client.connections.addresses import parse_endpoint
+from raftkv.client.errors import ConfigError, RaftkvError
+from raftkv.client.methods import MEMBER_LIST, STATUS
+
+_NO_ANSWER = "no answer"
+
+
+def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:
+    """Return a table with a row for each address, including those that have no response."""
+    answers = query_endpoints(
+        _impatient(settings), list(responses), lambda node: node.call(MEMBER_LIST, MemberListRequest())
+    )
+    # The endpoints may belong to different clusters, so each node is asked for its own name.
+    members = [member for _, answer in answers if not isinstance(answer, RaftkvError) for member in answer.members]
+    name_by_id = {member.ID: member.name for member in members}
+    name_by_address = {address: member.name for member in members for address in _client_addresses(member)}
+    rows = []
+    for address in addresses:
+        if (status := responses.get(address)) is None:
+            rows.append([name_by_address.get(address, "-"), address, _NO_ANSWER, *["-"] * 5, ""])
+            continue
+        name = name_by_id.get(status.header.member_id) or f"{status.header.member_id:x}"
+        numbers = map(str, (status.raftTerm, status.raftIndex, status.raftAppliedIndex))
+        size, errors = output.format_size(status.dbSize), ", ".join(status.errors)
+        rows.append([name, address, _role(status), _version(status), size, *numbers, errors])
+    columns = ("NAME", "ENDPOINT", "ROLE", "VERSION", "DB SIZE", "TERM", "COMMIT", "APPLIED", "ERRORS")
+    return _table(columns, rows, right_aligned=(4, 5, 6, 7))
+
+
+def member_lines(settings: Settings, members: Sequence[Member], standings: Sequence[str]) -> list[str]:
+    """Return a table of the members, with the role and version that each reports."""
+    # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
+    addresses = {*endpoint_addresses(settings), *(each for member in members for each in _client_addresses(member)[:1])}
+
+    async def fetch_status(node: NodeClient) -> StatusResponse:
+        return await node.call(STATUS, StatusRequest())
+
+    answers = query_endpoints(_impatient(settings), list(addresses), fetch_status)
+    statuses = {answer.header.member_id: answer for _, answer in answers if not isinstance(answer, RaftkvError)}
+    rows = []
+    for member, standing in zip(members, standings, strict=True):
+        if (status := statuses.get(member.ID)) is not None:
+            role, version = _role(status), _version(status)
+        else:
+            role, version = _NO_ANSWER if member.clientURLs else "unstarted", "-"
+            standing = standing or ("learner" if member.isLearner else "")
+        urls = (",".join(member.peerURLs), ",".join(member.clientURLs) or "-")
+        rows.append([member.name or "-", f"{member.ID:x}", role, version, *urls, standing])
+    return _table(("NAME", "ID", "ROLE", "VERSION", "PEER ADDRS", "CLIENT ADDRS", "STANDING"), sorted(rows))
+
+
+def _impatient(settings: Settings) -> Settings:
+    """Shorten the timeout, for details that the table can do without."""
+    return dataclasses.replace(settings, timeout_s=settings.timeout_s / 3)
+
+
+def _client_addresses(member: Member) -> list[str]:
+    with contextlib.suppress(ConfigError):  # etcd may advertise a Unix socket
+        return [parse_endpoint(url.rpartition("://")[2]) for url in member.clientURLs]
+    return []
+
+
+def _role(status: StatusResponse) -> str:
+    if status.isLearner:
+        return "learner"
+    if not status.leader:
+        return "no leader"
+    return "leader" if status.leader == status.header.member_id else "follower"
+
+
+def _version(status: StatusResponse) -> str:
+    # etcd and older nodes report only the version of etcd's API.
+    return f"raftkv {status.raftkv_version}" if status.raftkv_version else f"etcd API {status.version}"
+
+
+def _table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:
+    """Format rows whose third cell is a role. The last column is left out if it is empty."""
+    width = len(columns) if any(row[-1] for row in rows) else len(columns) - 1
+    cells = [[output.escaped(cell.encode()) for cell in row[:width]] for row in rows]
+    for row in cells:
+        row[2] = output.style(row[2], fg="red" if row[2] == _NO_ANSWER else output.COLOURS.get(row[2]))
+    titles = [output.style(title, bold=True) for title in columns[:width]]
+    return output.plain_table(titles, cells, right_aligned=right_aligned)

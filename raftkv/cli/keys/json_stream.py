@@ -1,0 +1,115 @@
+"""Reads JSON of any size piece by piece, and knows the line of each piece.
+
+It accepts the encodings and line endings that `raftkv.user_text` accepts.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, BinaryIO
+
+CHUNK_BYTES = 1 << 18
+_LOOKAHEAD = 256  # characters; a syntax error this close to the end of a chunk may be a token that was cut in two
+_SPACE = re.compile("[ \t\n\ufeff]*")  # files that were joined have byte-order marks in the middle
+_DECODER = json.JSONDecoder()
+
+
+class BadInput(Exception):
+    """A line of the input cannot be used."""
+
+    def __init__(self, line: int, problem: str) -> None:
+        super().__init__(f"line {line}: {problem}")
+
+
+class JsonStream:
+    """A position in a sequence of JSON values. Its methods raise `BadInput`."""
+
+    def __init__(self, source: BinaryIO) -> None:
+        self.line = 1
+        self._source = source
+        self._text, self._position, self._is_complete = "", 0, False
+        start = source.read(4)
+        if start.startswith(b"\x1f\x8b"):
+            raise BadInput(1, "the file is compressed; pipe it through `gzip -dc`")
+        self._decoder = io.IncrementalNewlineDecoder(
+            codecs.getincrementaldecoder(json.detect_encoding(start))(), translate=True
+        )
+        self._append(start)
+
+    def peek(self) -> str:
+        """Skip whitespace and return the next character, or "" at the end."""
+        while True:
+            space = _SPACE.match(self._text, self._position)
+            assert space is not None
+            self._advance(space.end())
+            if self._is_complete or len(self._text) - self._position >= _LOOKAHEAD:
+                return self._text[self._position : self._position + 1]
+            self._append(self._source.read(CHUNK_BYTES))
+
+    def is_at(self, pattern: re.Pattern[str]) -> bool:
+        """Return whether the next few characters match."""
+        return bool(self.peek() and pattern.match(self._text, self._position))
+
+    def value(self) -> Any:
+        """Read one whole value."""
+        self.peek()
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._position)
+            except json.JSONDecodeError as error:
+                is_in_string = error.msg.startswith("Unterminated")
+                if self._is_complete or not (is_in_string or error.pos > len(self._text) - _LOOKAHEAD):
+                    raise self._syntax_error(error, is_cut=is_in_string or error.pos == len(self._text)) from None
+                self._append(self._source.read(max(CHUNK_BYTES, len(self._text) - self._position)))
+            except (ValueError, RecursionError):
+                raise BadInput(self.line, "a number is too long, or values are nested too deeply") from None
+            else:
+                self._advance(end)
+                return value
+
+    def items(self, brackets: str) -> Iterator[None]:
+        """Stop at each item of an array ("[]") or object ("{}"). The caller reads the item."""
+        self.expect(brackets[0])
+        if self.peek() == brackets[1]:
+            self.expect(brackets[1])
+            return
+        yield
+        while self.expect("," + brackets[1]) == ",":
+            self.peek()
+            yield
+
+    def expect(self, characters: str) -> str:
+        """Read one of `characters`."""
+        found = self.peek()
+        if not found:
+            raise BadInput(self.line, "the file ends in the middle of its JSON; it was cut short")
+        if found not in characters:
+            raise BadInput(self.line, f"not valid JSON: expected {' or '.join(map(repr, characters))}, not {found!r}")
+        self._advance(self._position + 1)
+        return found
+
+    def _syntax_error(self, error: json.JSONDecodeError, is_cut: bool) -> BadInput:
+        if is_cut:
+            return BadInput(self.line, "the file ends in the middle of this entry; it was cut short")
+        line = self.line + self._text.count("\n", self._position, error.pos)
+        found = self._text[error.pos : error.pos + 1]  # no more than that, because values may be secrets
+        where = "" if line == self.line else f" on line {line}"
+        problem = error.msg.removesuffix(" at")
+        return BadInput(self.line, f"not valid JSON: {problem[0].lower()}{problem[1:]} at {found!r}{where}")
+
+    def _advance(self, position: int) -> None:
+        self.line += self._text.count("\n", self._position, position)
+        self._position = position
+
+    def _append(self, data: bytes) -> None:
+        self._text, self._position, self._is_complete = self._text[self._position :], 0, not data
+        try:
+            self._text += self._decoder.decode(data, final=not data)
+        except UnicodeDecodeError as error:
+            before = self._text + error.object[: error.start].decode(error.encoding, "replace")
+            problem = f"not {error.encoding.upper()} (byte 0x{error.object[error.start]:02x}); save the file as UTF-8"
+            raise BadInput(self.line + before.count("\n"), problem) from None

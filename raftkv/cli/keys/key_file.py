@@ -1,0 +1,157 @@
+"""The file formats of `export` and `import`.
+
+raftkv  {"key": TEXT, "value": TEXT} on each line; `key_base64` and `value_base64` hold what is not text
+etcd    {"header": …, "kvs": [{"key": BASE64, "value": BASE64, "mod_revision": …}]}, without empty fields
+consul  [{"key": TEXT, "flags": 0, "value": BASE64}]
+
+An entry's own fields tell its format, so entries that jq has taken out of their list are read correctly too.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from typing import Any, BinaryIO, NamedTuple
+
+from raftkv.cli.keys.json_stream import BadInput, JsonStream
+
+INCOMPLETE_LINE = b'{"error":"the export failed, so this file is incomplete"}\n'
+"""Ends a failed export to a pipe, so that `import` rejects it."""
+
+_FIELDS = {
+    "raftkv": {"key", "key_base64", "value", "value_base64", "lease"},
+    "etcd": {"key", "value", "lease", "create_revision", "mod_revision", "version"},
+    "consul": {"key", "value", "flags", "namespace", "partition"},
+}
+_ETCD_RESPONSE = re.compile(r'\{\s*"(header|kvs|count|more)"')
+
+
+class Entry(NamedTuple):
+    """A key in a file."""
+
+    line: int
+    key: bytes
+    value: bytes
+    is_leased: bool = False
+
+
+def json_field(name: str, data: bytes) -> dict[str, str]:
+    """Return the field `name` if `data` is text, and otherwise the field `name`_base64."""
+    if b"\0" not in data:
+        with contextlib.suppress(UnicodeDecodeError):
+            return {name: data.decode()}
+    return {f"{name}_base64": base64.b64encode(data).decode()}
+
+
+def format_line(key: bytes, value: bytes, lease: int) -> bytes:
+    """Return a line of an export. It is ASCII, which neither a terminal nor PowerShell's `>` can misread."""
+    fields = json_field("key", key) | json_field("value", value) | ({"lease": f"{lease:x}"} if lease else {})
+    return json.dumps(fields, separators=(",", ":")).encode() + b"\n"
+
+
+class KeyFile:
+    """Iterates over the entries of a file, and raises `BadInput` at the first bad one."""
+
+    def __init__(self, source: BinaryIO, file_format: str | None = None) -> None:
+        self.warnings: set[str] = set()
+        self._stream = JsonStream(source)
+        self._format = file_format
+
+    def __iter__(self) -> Iterator[Entry]:
+        stream = self._stream
+        while start := stream.peek():
+            if start == "[":
+                yield from (self._entry(default_format=None) for _ in stream.items("[]"))
+            elif stream.is_at(_ETCD_RESPONSE):
+                yield from self._etcd_response()
+            elif start == "{":
+                yield self._entry(default_format="raftkv")
+            else:
+                sources = "`raftkv export`, `etcdctl get -w json` or `consul kv export`"
+                raise BadInput(stream.line, f"begins with {start!r}, but expected JSON from {sources}")
+
+    def _etcd_response(self) -> Iterator[Entry]:
+        stream = self._stream
+        line, has_keys, has_values = stream.line, False, False
+        fields: dict[str, Any] = {}
+        for _ in stream.items("{}"):
+            name = stream.value()
+            stream.expect(":")
+            if name == "kvs":
+                for _ in stream.items("[]"):
+                    entry = self._entry(default_format="etcd")
+                    has_keys, has_values = True, has_values or bool(entry.value)
+                    yield entry
+            elif name in ("header", "count", "more"):
+                fields[name] = stream.value()
+            else:
+                raise BadInput(stream.line, f"`etcdctl get -w json` writes no field {name!r}")
+        if fields.get("count") and not has_keys:
+            raise BadInput(line, "has a count but no keys; run `etcdctl get` without --count-only")
+        if has_keys and not has_values and self._format is None:
+            raise BadInput(
+                line, "no key has a value, as with `etcdctl get --keys-only`; if they are empty, pass --format etcd"
+            )
+        if fields.get("more"):
+            self.warnings.add("the file has only some of the keys that matched, because `etcdctl get` had a --limit")
+
+    def _entry(self, default_format: str | None) -> Entry:
+        line, fields = self._stream.line, self._stream.value()
+        try:
+            if not isinstance(fields, dict):
+                raise ValueError("expected an object with a key and a value")
+            if "error" in fields:
+                raise ValueError("the export that wrote this file failed, so the file is incomplete")
+            file_format = self._format or _format_of(fields) or default_format
+            if file_format is None:
+                raise ValueError("pass --format consul if the values in this list are base64, or else --format raftkv")
+            if unknown := fields.keys() - _FIELDS[file_format]:
+                raise ValueError(f"unknown field {min(unknown)!r}; expected {', '.join(sorted(_FIELDS[file_format]))}")
+            if file_format == "raftkv":
+                key, value = _text_or_base64(fields, "key"), _text_or_base64(fields, "value")
+            elif file_format == "etcd":
+                key, value = _base64(fields, "key"), _base64(fields, "value") if "value" in fields else b""
+            else:
+                key, value = _text(fields, "key"), b"" if fields.get("value", "") is None else _base64(fields, "value")
+            if not key:
+                raise ValueError("the key is empty")
+        except ValueError as error:
+            raise BadInput(line, str(error)) from None
+        if fields.get("flags"):
+            self.warnings.add("some keys have Consul flags, which are not imported")
+        return Entry(line, key, value, is_leased=fields.get("lease") not in (None, 0, "0", ""))
+
+
+def _format_of(fields: dict[str, Any]) -> str | None:
+    if "flags" in fields:
+        return "consul"
+    return "etcd" if "mod_revision" in fields or "create_revision" in fields else None
+
+
+def _text_or_base64(fields: dict[str, Any], name: str) -> bytes:
+    if f"{name}_base64" not in fields:
+        return _text(fields, name)
+    if name in fields:
+        raise ValueError(f"has both {name!r} and '{name}_base64'")
+    return _base64(fields, f"{name}_base64")
+
+
+def _text(fields: dict[str, Any], name: str) -> bytes:
+    text = fields.get(name)
+    if not isinstance(text, str):
+        raise ValueError(f"{name!r} must be a string" if name in fields else f"{name!r} is missing")
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise ValueError(f"{name!r} is not valid Unicode") from None
+
+
+def _base64(fields: dict[str, Any], name: str) -> bytes:
+    encoded = b"".join(_text(fields, name).split())  # base64(1) wraps its lines
+    try:
+        return base64.b64decode(encoded, validate=True)
+    except ValueError:
+        raise ValueError(f"{name!r} is not valid base64") from None

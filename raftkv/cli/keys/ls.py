@@ -1,0 +1,89 @@
+"""The command `ls`, which shows keys as a tree of folders that "/" separates."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.common.completers import complete_keys
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
+
+if TYPE_CHECKING:
+    from raftkv.client import Client
+
+Name = tuple[str, bytes]
+"""The kind, "key" or "folder", and the full name."""
+
+
+@click.command(cls=ClientCommand)
+@click.argument("folder", default="", shell_complete=complete_keys)
+@click.option("-r", "-R", "--recursive", is_flag=True, help="List every key below FOLDER.")
+@client_command
+def ls(settings: Settings, folder: str, recursive: bool) -> None:
+    """List the keys and folders in FOLDER, or at the top level.
+
+    A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision.
+    """
+    from raftkv.cli.keys.pages import connect
+    from raftkv.client import Compacted, PermissionDenied
+
+    with connect(settings) as client:
+        try:
+            pages = _list(client, argument_bytes(folder), recursive)
+            if not (first_page := next(pages)):
+                click.echo(f"there are no keys in {folder!r}" if folder else "there are no keys", err=True)
+            _print(settings, itertools.chain([first_page], pages))
+        except Compacted:
+            raise click.ClickException("the list is incomplete, because its revision was compacted; retry") from None
+        except PermissionDenied as error:
+            raise click.ClickException(f"{error.message}; name a folder that this user may read in full") from None
+
+
+def _list(client: Client, name: bytes, recursive: bool) -> Iterator[list[Name]]:
+    from raftkv.cli.keys.pages import read_pages
+    from raftkv.client import PermissionDenied
+    from raftkv.client.keys import prefix_end
+
+    prefix = name if not name or name.endswith(b"/") else name + b"/"
+
+    def listed_as(key: bytes) -> Name:
+        slash = -1 if recursive else key.find(b"/", len(prefix))
+        return ("key", key) if slash < 0 else ("folder", key[: slash + 1])
+
+    def next_key(key: bytes) -> bytes:
+        kind, listed = listed_as(key)
+        return prefix_end(listed) if kind == "folder" else key + b"\0"  # the rest of a folder is never fetched
+
+    for number, page in enumerate(read_pages(client, prefix, keys_only=True, next_key=next_key)):
+        names = list(dict.fromkeys(listed_as(kv.key) for kv in page.kvs))
+        if number == 0 and not names and name != prefix:  # like ls(1), accept the name of a key
+            with contextlib.suppress(PermissionDenied):
+                names = [("key", item.key) for item in client.range(name, keys_only=True)]
+        yield names
+
+
+def _print(settings: Settings, pages: Iterator[list[Name]]) -> None:
+    from raftkv.cli.keys.key_file import json_field
+
+    def text(name: bytes) -> str:
+        return output.escaped(output.maybe_hex_escaped(name, hex_=settings.hex))
+
+    if settings.output == "table":
+        rows = ((text(name), kind) for page in pages for kind, name in page)
+        print_answer("table", simple=[], json=None, table=(("NAME", "KIND"), rows))
+    elif settings.output == "json":
+        for kind, name in itertools.chain.from_iterable(pages):
+            print_answer("json", simple=[], json=json_field(kind, name))
+    else:
+        is_escaped = settings.hex or sys.stdout.isatty()
+        for page in filter(None, pages):
+            lines = "\n".join(text(name) for _, name in page) if is_escaped else b"\n".join(name for _, name in page)
+            print_answer("simple", simple=[lines], json=None)

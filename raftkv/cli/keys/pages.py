@@ -1,0 +1,55 @@
+"""Reads a prefix in pages at one revision, for `ls` and `export`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
+from raftkv.cli.common.options import Settings
+from raftkv.client import Client, RequestTooLarge
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.keys import FROM_KEY, prefix_end
+from raftkv.client.methods import RANGE
+
+FIRST_PAGE_KEYS = 8
+PAGE_KEYS_MAX = 1000
+PAGE_BYTES = 4 << 20  # a request can limit only the number of keys, so each page's size sets the next one's limit
+
+
+def connect(settings: Settings) -> Client:
+    """Create a blocking client, whose connections stay alive while the command waits for a pipe."""
+    return Client(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
+
+
+def read_pages(
+    client: Client,
+    prefix: bytes,
+    *,
+    revision: int = 0,
+    keys_only: bool = False,
+    next_key: Callable[[bytes], bytes] = lambda key: key + b"\0",
+) -> Iterator[RangeResponse]:
+    """Yield at least one page. The header of each has the revision that was read.
+
+    Args:
+        next_key: returns where the next page starts, given the last key of a page.
+    """
+    request = RangeRequest(
+        key=prefix or b"\0", range_end=prefix_end(prefix), limit=FIRST_PAGE_KEYS, revision=revision, keys_only=keys_only
+    )
+    while True:
+        try:
+            page = client.call(RANGE, request, RoutingPurpose.READ)
+        except RequestTooLarge:
+            if request.limit == 1:
+                raise
+            request.limit = max(request.limit // 8, 1)
+            continue
+        page.header.revision = request.revision = request.revision or page.header.revision
+        yield page
+        if not page.more:
+            return
+        request.key = next_key(page.kvs[-1].key)
+        if request.range_end != FROM_KEY and request.key >= request.range_end:
+            return
+        request.limit = max(min(PAGE_BYTES * len(page.kvs) // page.ByteSize(), 4 * request.limit, PAGE_KEYS_MAX), 1)

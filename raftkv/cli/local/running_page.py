@@ -1,0 +1,55 @@
+"""Opens the dashboard of a cluster that already runs, for `raftkv cluster up --open`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+
+import click
+
+from raftkv.cli.local import dashboard
+from raftkv.cli.local.detached import start_supervisor
+from raftkv.local.control import running_layout
+from raftkv.local.layout import SUPERVISOR_LOG_FILE, command_text
+
+POLL_INTERVAL_S = 0.5
+
+
+def open_page(directory: Path, *, detach: bool) -> None:
+    """Serve the page until Ctrl-C, or with `detach` in the background until the cluster stops."""
+    click.echo(f"the cluster in {directory} is already running, and stays as it is", err=True)
+    if not detach:
+        _serve(directory)
+        return
+    process, pipe = start_supervisor(directory, "serve-page", [])
+    with pipe:
+        page_line = pipe.readline().decode()
+    if not page_line:
+        process.wait()
+        raise click.ClickException(f"the dashboard did not start; see {directory / SUPERVISOR_LOG_FILE}")
+    click.echo(f"{page_line}`{command_text('down', directory)}` stops the cluster and the page")
+    process.returncode = 0  # suppress Popen's "still running" warning
+
+
+def serve_in_background(directory: Path, report_fd: int) -> None:
+    """Serve the page while the cluster runs. Its address goes to `report_fd`, and so stays out of the log."""
+
+    def stop_with_cluster() -> None:
+        while running_layout(directory) is not None:
+            time.sleep(POLL_INTERVAL_S)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    # Only `sys.stdout` is redirected: a browser inherits descriptor 1, and would die of the closed pipe.
+    sys.stdout = os.fdopen(report_fd, "w")
+    threading.Thread(target=stop_with_cluster, daemon=True).start()
+    _serve(directory)
+
+
+def _serve(directory: Path) -> None:
+    root = click.get_current_context().find_root()  # it has the options before the command's name, such as --user
+    with dashboard.command.make_context("dashboard", ["--dir", str(directory)], parent=root) as context:
+        dashboard.command.invoke(context)

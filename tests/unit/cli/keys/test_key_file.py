@@ -1,0 +1,105 @@
+"""The files that `import` reads."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+
+import pytest
+
+from raftkv.cli.keys import json_stream
+from raftkv.cli.keys.json_stream import BadInput
+from raftkv.cli.keys.key_file import KeyFile, format_line
+
+PAIRS = [("é/a".encode(), b"\xff\x00"), (b"empty", b""), (b"long", b"abc" * 400)]
+OURS = [
+    {"key": "é/a", "value_base64": "/wA="},
+    {"key": "empty", "value": ""},
+    {"key": "long", "value": "abc" * 400},
+]
+KVS = [
+    {"key": "w6kvYQ==", "create_revision": 2, "mod_revision": 2, "version": 1, "value": "/wA="},
+    {"key": "ZW1wdHk=", "create_revision": 3, "mod_revision": 3, "version": 1},
+    {"key": "bG9uZw==", "create_revision": 4, "mod_revision": 4, "version": 1, "value": "YWJj" * 400},
+]
+CONSUL = [
+    {"key": "é/a", "flags": 0, "value": "/wA="},
+    {"key": "empty", "flags": 0, "value": ""},
+    {"key": "long", "flags": 0, "value": "YWJj" * 400, "namespace": "default"},
+]
+DOCUMENTS = {
+    "raftkv": OURS,
+    "etcd": [{"header": {"revision": 4}, "kvs": KVS, "count": 3}],
+    "etcd, joined": [{"header": {}}, {"count": 1, "kvs": KVS[:1]}, {"kvs": KVS[1:]}],
+    "etcd's entries": KVS,
+    "consul": [CONSUL],
+    "consul's entries": CONSUL,
+}
+GOOD = b'{"key":"a","value":"1"}\n'
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_stream, "CHUNK_BYTES", 37)
+
+
+def read(data: bytes, file_format: str | None = None) -> list[tuple[bytes, bytes]]:
+    return [(entry.key, entry.value) for entry in KeyFile(io.BytesIO(data), file_format)]
+
+
+@pytest.mark.parametrize("name", DOCUMENTS)
+def test_a_file_reads_the_same_however_it_was_saved(name: str) -> None:
+    for indent in (None, 4, "\t"):
+        text = "".join(json.dumps(each, indent=indent, ensure_ascii=False) + "\n" for each in DOCUMENTS[name])
+        for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"):
+            for newline in ("\n", "\r\n"):
+                assert read(text.replace("\n", newline).encode(encoding)) == PAIRS
+
+
+def test_any_bytes_round_trip_as_printable_ascii() -> None:
+    pairs = [(bytes([byte]), bytes([byte, 255 - byte])) for byte in range(256)] + [("\ufeff\u2028😀".encode(),) * 2]
+    lines = [format_line(key, value, 0) for key, value in pairs]
+    assert all(line[:-1].decode("ascii").isprintable() for line in lines)
+    assert read(b"".join(lines)) == pairs
+
+
+@pytest.mark.parametrize(
+    ("bad", "problem"),
+    [
+        (b'{"key":"b","value":"2"\n' + GOOD * 30, "not valid JSON"),
+        (b'{"key":"b","value":"2', "cut short"),
+        (b'[{"key":"b","flags":0,"value":""}', "cut short"),
+        (b'{"key":"b"}', "'value' is missing"),
+        (b'{"key":"b","value":2}', "'value' must be a string"),
+        (b'{"key":"","value":""}', "key is empty"),
+        (b'{"key":"b","value":"\\ud800"}', "not valid Unicode"),
+        (b'{"key":"b","value":"","ttl":5}', "unknown field 'ttl'"),
+        (b'{"key":"b","value":"","value_base64":""}', "has both"),
+        (b'{"key":"b","flags":0,"value":"plain!"}', "not valid base64"),
+        (b'{"key":"b","value":"caf\xe9"}', "not UTF-8"),
+        (b'[{"key":"b","value":"YWJj"}]', "pass --format"),
+        (b'{"header":{},"kvs":[{"key":"YQ=="}],"count":1}', "--keys-only"),
+        (b'{"header":{},"count":1}', "--count-only"),
+        (b"key=value", "expected JSON"),
+        (b'{"key":' + b"[" * 200_000, "nested too deeply"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_a_bad_line_is_named(bad: bytes, problem: str) -> None:
+    with pytest.raises(BadInput, match=f"^line 41: .*{problem}"):
+        read(GOOD.replace(b"\n", b"\r\n") * 40 + bad)
+
+
+def test_a_format_settles_what_is_ambiguous() -> None:
+    assert read(b'[{"key":"b","value":"YWJj"}]', "consul") == [(b"b", b"abc")]
+    assert read(b'[{"key":"b","value":"YWJj"}]', "raftkv") == [(b"b", b"YWJj")]
+    assert read(b'{"header":{},"kvs":[{"key":"YQ=="}],"count":1}', "etcd") == [(b"a", b"")]
+    with pytest.raises(BadInput, match="compressed"):
+        read(gzip.compress(GOOD))
+
+
+def test_a_long_list_is_not_read_at_once() -> None:
+    source = io.BytesIO(json.dumps({"header": {}, "kvs": KVS[:1] * 1000}).encode())
+    next(iter(KeyFile(source)))
+    assert source.tell() < 1000
