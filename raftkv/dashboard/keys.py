@@ -1,4 +1,4 @@
-"""Formats keys and values for the dashboard, and reads the history of one key.
+"""Formats keys and values for the dashboard, and reads the versions of one key.
 
 A *row* is a JSON object that the browser shows as one line of a list. It is built from the SDK's `KeyValue`, or from
 `KeyVersion`, the protobuf message in which a node reports one version of a key.
@@ -6,6 +6,7 @@ A *row* is a JSON object that the browser shows as one line of a list. It is bui
 
 from __future__ import annotations
 
+import base64
 import codecs
 from typing import Any
 
@@ -15,7 +16,6 @@ from raftkv.client import AsyncClient, Compacted, KeyValue
 CHANGES_SHOWN = 50  # how many recent key changes the dashboard lists
 VERSIONS_SHOWN = 20  # the most versions that a key's history shows
 PREVIEW_BYTES = 200  # how much of a key or value a row shows by default
-VALUE_BYTES = 64 << 10  # how much of each value a key's history shows
 
 
 def as_text(data: bytes, limit: int = PREVIEW_BYTES) -> str:
@@ -34,12 +34,12 @@ def contender_row(item: KeyValue | KeyVersion) -> dict[str, Any]:
     return {"owner": as_text(item.value), "lease": f"{item.lease:x}", "fence": item.create_revision}
 
 
-def key_row(item: KeyValue | KeyVersion, limit: int = PREVIEW_BYTES) -> dict[str, Any]:
-    """Return the row for one version of a key, with key and value cut to `limit` bytes."""
+def key_row(item: KeyValue | KeyVersion) -> dict[str, Any]:
+    """Return the row for one version of a key, with key and value cut to `PREVIEW_BYTES`."""
     return {
         "id": item.key.hex(),  # the exact key, since the text below may be truncated or escaped
-        "key": as_text(item.key, limit),
-        "value": as_text(item.value, limit),
+        "key": as_text(item.key),
+        "value": as_text(item.value),
         "bytes": len(item.value),
         "version": item.version,
         "revision": item.mod_revision,
@@ -47,18 +47,37 @@ def key_row(item: KeyValue | KeyVersion, limit: int = PREVIEW_BYTES) -> dict[str
     }
 
 
+def whole_version(item: KeyValue | None) -> dict[str, Any]:
+    """Return one version of a key with its exact value, in base64. A key that does not exist has revision 0."""
+    if item is None:
+        return {"revision": 0, "value": ""}
+    return {**_version_facts(item), "value": base64.b64encode(item.value).decode()}
+
+
+async def read_version(client: AsyncClient, key: bytes, revision: int) -> dict[str, Any]:
+    """Return the key as of `revision`, or as it is now if that is 0."""
+    return whole_version(await client.get(key, revision=revision, serializable=True))
+
+
 async def history(client: AsyncClient, key: bytes) -> dict[str, Any]:
-    """Return the latest versions of a key, the newest first. The text under "end" explains why the list ends."""
+    """Return the latest versions of a key without their values, the newest first. "end" explains why the list ends.
+
+    Each version's "at" is a revision at which to read it. The one that wrote it may have been compacted.
+    """
     versions: list[dict[str, Any]] = []
-    footer = "The key does not exist now."
+    footer, revision = "The key does not exist now.", 0
     try:
-        item = await client.get(key, serializable=False)
-        while item is not None:
-            versions.append(key_row(item, VALUE_BYTES))
+        while result := await client.range(key, revision=revision, keys_only=True, serializable=True):
+            (item,) = result.items
+            versions.append({**_version_facts(item), "at": revision or result.revision})
             footer = "The key was created here." if item.version == 1 else "`raftkv get --rev` reads older versions."
             if item.version == 1 or len(versions) == VERSIONS_SHOWN:
                 break
-            item = await client.get(key, revision=item.mod_revision - 1)
+            revision = item.mod_revision - 1
     except Compacted:
         footer = "Older versions have been compacted."
     return {"versions": versions, "end": footer}
+
+
+def _version_facts(item: KeyValue) -> dict[str, Any]:
+    return {"version": item.version, "revision": item.mod_revision, "lease": f"{item.lease:x}" if item.lease else ""}

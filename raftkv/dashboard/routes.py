@@ -16,8 +16,9 @@ from starlette.routing import Route
 from starlette.types import Receive, Scope, Send
 
 from raftkv._pb.samples_pb2 import SampleRequest
-from raftkv.client import RaftkvError
-from raftkv.dashboard import keys, load, sampled_lists
+from raftkv.client import InvalidRequest, PermissionDenied, RaftkvError
+from raftkv.dashboard import load, sampled_lists
+from raftkv.dashboard.key_routes import Fields, Handler, hex_field, key_reads, key_writes
 from raftkv.dashboard.live import LiveCluster
 from raftkv.dashboard.story_file import story_file
 from raftkv.local.errors import LocalClusterError
@@ -30,20 +31,28 @@ action is a (time in ms, action, target) tuple, such as (500, "kill", "n1").
 """
 
 
-def live_routes(live: LiveCluster, *, allows_writes: bool) -> list[Route]:
-    """Return the routes for a real cluster. `live` is the dashboard's connection to that cluster."""
+def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> list[Route]:
+    """Return the routes for a real cluster. `live` is the dashboard's connection to it, which logs in as `user`."""
 
-    def write_route(path: str, write: Callable[[Any], Awaitable[dict[str, Any]]]) -> Route:
-        """Return a route that changes the cluster's data. `write` gets the request's JSON body."""
+    def read_route(path: str, read: Handler) -> Route:
+        async def handle(request: Request) -> Response:
+            return JSONResponse(await read(request.query_params))
+
+        return _route("GET", path, handle)
+
+    def write_route(path: str, write: Handler) -> Route:
+        """Return a route that changes the cluster's data."""
 
         async def handle(request: Request) -> Response:
             if not allows_writes:
                 raise HTTPException(403, "This page is read-only. Start `raftkv dashboard` with --allow-writes.")
-            return JSONResponse(await write(await request.json()))
+            if not isinstance(body := await request.json(), dict):
+                raise ValueError("the request's body must be a JSON object")
+            return JSONResponse(await write(body))
 
         return _route("POST", path, handle)
 
-    async def revoke(body: Any) -> dict[str, Any]:
+    async def revoke(body: Fields) -> dict[str, Any]:
         try:
             lease_id = int(body["lease"], 16)
         except (TypeError, ValueError):
@@ -55,15 +64,18 @@ def live_routes(live: LiveCluster, *, allows_writes: bool) -> list[Route]:
         return _Stream(live.updates())
 
     async def follow_list(subject: SampleRequest.Subject.ValueType, request: Request) -> Response:
-        """Stream samples of the `subject`: keys, locks or leases. A *sample* holds only the rows that are on screen."""
-        query = request.query_params
+        """Stream samples of the `subject`: locks or leases. A *sample* holds only the rows that are on screen."""
         # `cursor` selects the page of the list. It is empty for the first page.
-        sample_request = sampled_lists.request_for(subject, query.get("prefix", ""), query.get("cursor", ""))
+        sample_request = sampled_lists.request_for(subject, "", request.query_params.get("cursor", ""))
         return _Stream(sampled_lists.follow_list(live, sample_request))
 
-    async def history(request: Request) -> Response:
-        """Return the latest versions of one key. The query gives the key in hex."""
-        return JSONResponse(await keys.history(live.client, bytes.fromhex(request.query_params["key"])))
+    async def follow_keys(request: Request) -> Response:
+        """Stream the first keys and the changes under a prefix, which is given as text or else in hex."""
+        query = request.query_params
+        sample_request = sampled_lists.request_for(SampleRequest.KEYS, query.get("prefix", ""), query.get("cursor", ""))
+        sample_request.prefix = sample_request.prefix or hex_field(query, "hex", default="")
+        pages = sampled_lists.follow_list(live, sample_request)
+        return _Stream(pages if query.get("values") == "1" else _without_values(pages))
 
     async def story(request: Request) -> Response:
         """Return a story as a self-contained HTML file. A *story* records one failover, identified by Raft term."""
@@ -86,15 +98,22 @@ def live_routes(live: LiveCluster, *, allows_writes: bool) -> list[Route]:
 
     return [
         _route("GET", "cluster", follow_cluster),
-        _route("GET", "keys", partial(follow_list, SampleRequest.KEYS)),
+        _route("GET", "keys", follow_keys),
         _route("GET", "locks", partial(follow_list, SampleRequest.LOCKS)),
         _route("GET", "leases", partial(follow_list, SampleRequest.LEASES)),
-        _route("GET", "history", history),
+        *(read_route(path, read) for path, read in key_reads(live, user).items()),
         _route("GET", "stories/{term:int}", story),
         _route("POST", "faults", run_fault_action),
         _route("POST", "load", set_load),
         write_route("revoke", revoke),
+        *(write_route(path, write) for path, write in key_writes(live.client).items()),
     ]
+
+
+async def _without_values(pages: AsyncGenerator[dict[str, Any], None]) -> AsyncGenerator[dict[str, Any], None]:
+    async with contextlib.aclosing(pages):
+        async for page in pages:
+            yield page | {name: [row | {"value": None} for row in page[name]] for name in ("keys", "changes")}
 
 
 def simulator_routes(run_simulation: RunSimulation) -> list[Route]:
@@ -117,6 +136,8 @@ def _route(method: str, path: str, handle: Callable[[Request], Awaitable[Respons
     async def endpoint(request: Request) -> Response:
         try:
             return await handle(request)
+        except InvalidRequest as error:
+            raise HTTPException(403 if isinstance(error, PermissionDenied) else 400, error.message) from error
         except RaftkvError as error:
             raise HTTPException(502, error.message) from error
         except KeyError as error:

@@ -160,25 +160,28 @@ def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> N
     client.put(key, "first")
     visit(page, url, "Keys")
     page.get_by_label("Prefix").fill("shop/")
-    expect(card(page, "Keys").get_by_role("button")).to_have_text([key])
-    click(page, key)
+    expect(card(page, "Keys").locator("td a")).to_have_text(["<b>price</b>"])
+    card(page, "Keys").locator("td a").click()
+    page.get_by_label("Show values").check()
+    expect(card(page, "Keys")).to_contain_text("first")
     client.put(key, markup)
+    expect(card(page, "Key").locator("pre")).to_have_text(markup)
     client.put(key, b"\xff\x00" + "\u202eé".encode())
     expect(card(page, "Live watch")).to_contain_text(markup)
-    expect(card(page, "History").locator("pre")).to_have_text([r"\xff\x00\u202eé", markup, "first"])
+    expect(card(page, "Key").locator("pre")).to_have_text(r"\xff\x00\u202eé")
     expect(page.locator("main img, main b")).to_have_count(0)
     client.delete(key)
     expect(card(page, "Keys")).to_contain_text("No key has this prefix")
 
 
 def test_long_lists_have_pages(page: Page, url: str, client: Client) -> None:
-    client.txn().then(*(Put(f"many/{number:02}", "") for number in range(22))).commit()
+    client.txn().then(*(Put(f"many/{number:02}", "") for number in range(52))).commit()
     visit(page, url, "Keys")
     page.get_by_label("Prefix").fill("many/")
-    expect(card(page, "Keys")).to_contain_text("20 of about 22")
+    expect(card(page, "Keys")).to_contain_text("about 52 keys")
     click(page, "Next")
-    keys = card(page, "Keys").locator("td button")
-    expect(keys).to_have_text(["many/20", "many/21"])
+    keys = card(page, "Keys").locator("td a")
+    expect(keys).to_have_text(["50", "51"])
     page.get_by_label("Prefix").fill("many/0")
     expect(keys).to_have_count(10)
     client.delete("many/", prefix=True)
@@ -213,7 +216,7 @@ def test_every_view_fits_a_phone(page: Page, url: str, client: Client) -> None:
     client.put("long/" + "k" * 300, "v" * 5000)
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(url)
-    views = {"Cluster": "Who hears whom", "Keys": "long/k", "Members": client.endpoints[0]}
+    views = {"Cluster": "Who hears whom", "Keys": "long/", "Members": client.endpoints[0]}
     for view, text in (views | {"Failovers": "Save as|No failover", "Locks": "No lock", "Leases": "0 leases"}).items():
         page.get_by_role("link", name=view, exact=True).click()
         expect(page.locator("main")).to_contain_text(re.compile(text))
@@ -228,8 +231,8 @@ def test_firefox_shows_a_failover_and_the_other_views(url: str, client: Client, 
         window.find("//*[@aria-label = 'Last failover'][contains(., 'is paused')]")
         window.click("Heal everything")
         window.wait_for_text("3 of 3 nodes in contact")
-        client.put("browser", "<b>Firefox</b>")
-        views = {"Failovers": "votes for", "Keys": "<b>Firefox</b>", "Locks": "No lock", "Members": client.endpoints[0]}
+        client.put("browser <b>Firefox", "")
+        views = {"Failovers": "votes for", "Keys": "<b>Firefox", "Locks": "No lock", "Members": client.endpoints[0]}
         for view, text in views.items():
             window.click(view)
             window.wait_for_text(text)

@@ -93,7 +93,8 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         cluster_directory = directory or default_directory()
         live = LiveCluster(connect, endpoints, cluster_directory)
         allows_writes = allow_writes or await asyncio.to_thread(_is_local, cluster_directory, live.client.endpoints)
-        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allows_writes), no_open)
+        user = client_arguments.get("user") or ""
+        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allows_writes, user=user), no_open)
 
     run_until_signal(show())
 
@@ -153,7 +154,7 @@ def _page_line(url: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool) -> AsyncIterator[Page]:
+async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool, user: str = "") -> AsyncIterator[Page]:
     from raftkv.dashboard.routes import live_routes
     from raftkv.dashboard.server import serve
 
@@ -162,7 +163,7 @@ async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool) ->
     live_task = asyncio.create_task(live.run())
     try:
         page_settings = {"endpoints": live.client.endpoints, "mayWrite": allows_writes}
-        async with serve(live_routes(live, allows_writes=allows_writes), page_settings, listener) as page:
+        async with serve(live_routes(live, allows_writes=allows_writes, user=user), page_settings, listener) as page:
             yield page
     finally:
         live_task.cancel()

@@ -151,7 +151,7 @@ def test_etcd_is_shown_by_its_status() -> None:
         assert read_until(stream, is_whole)["nodes"][0]["role"] == "leader"
         with Client(etcd.endpoints, timeout=60) as client, client.lease(60) as lease:
             for view in ("keys", "locks"):
-                with request(url, view) as pages:
+                with request(url, f"{view}?values=1") as pages:
                     assert read_until(pages, bool)["polled"]
                     client.put(f"door/{lease.id:x}", f"seen in {view}", lease=lease.id)
                     read_until(pages, lambda page, view=view: f"seen in {view}" in str(page[view]))

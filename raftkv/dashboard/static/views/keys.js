@@ -1,120 +1,120 @@
-// The keys with a prefix, their changes as they happen, and the history of one key.
-import { get } from "../lib/api.js";
+// The key browser: the folder at a prefix, one of its keys, and the changes under that prefix as they happen.
+import { useStream } from "../lib/api.js";
+import { fromEscaped, fromHex, keyText, toHex } from "../lib/bytes.js";
 import { number, plural } from "../lib/format.js";
-import { html, useEffect, useRef, useState } from "../lib/ui.js";
-import { usePagedStream } from "../parts/pager.js";
+import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "../lib/ui.js";
+import { KeyDetails, NewKey } from "../parts/keys/details.js";
+import { Folder, shortName } from "../parts/keys/folder.js";
+import { goTo, linkTo, readPlace } from "../parts/keys/place.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
-const VERSIONS_SHOWN = 20;
+const TYPING_PAUSE_MS = 200;
 
-function describe({ version, revision, bytes, lease }) {
-  if (!version) return `Deleted · revision ${number(revision)}`;
-  const facts = [`Version ${number(version)}`, `revision ${number(revision)}`, plural(bytes, "byte")];
-  return [...facts, ...(lease ? [`lease ${lease}`] : [])].join(" · ");
-}
-
-/** Returns the newest versions, each once. If both lists have a revision, the row from `preferredRows` is kept. */
-function mergeVersions(rows, preferredRows) {
-  const rowsByRevision = new Map([...rows, ...preferredRows].map((row) => [row.revision, row]));
-  return [...rowsByRevision.values()].sort((one, other) => other.revision - one.revision).slice(0, VERSIONS_SHOWN);
-}
-
-/**
- * Reading a history takes one request for each version, so it is read only on demand. Later versions are added from
- * `liveRows`, which have only the start of a long value and may skip versions of a busy key.
- */
-function History({ item, liveRows, onClose }) {
-  const [history, setHistory] = useState({ versions: [] });
-  const reload = () =>
-    get("history", { key: item.id }).then(setHistory, (error) => setHistory({ versions: [], end: error.message }));
-  useEffect(() => void reload(), []);
-  const shownRows = useRef([]);
-  const versions = (shownRows.current = mergeVersions([...liveRows, ...shownRows.current], history.versions));
-  const hasLiveRows = history.versions.length > 0 && versions.some((row) => !history.versions.includes(row));
-  const buttons = html`
-    <div class="row"><button onClick=${reload}>Reload</button><button onClick=${onClose}>Close</button></div>
-  `;
-  const version = (each) => html`
-    <li>
-      <p class="muted small">${describe(each)}</p>
-      ${each.version > 0 && html`<pre>${each.value}</pre>`}
-    </li>
-  `;
-  return html`
-    <${Card} title="History" kind="history" aside=${buttons}>
-      <h3 class="data">${history.versions[0]?.key ?? item.key}</h3>
-      <ol class="versions scroll" tabindex="0">
-        ${versions.map(version)}
-      </ol>
-      <p class="muted small">
-        ${hasLiveRows ? "Reload shows long values in full, and skipped versions." : history.end}
-      </p>
-    <//>
-  `;
-}
-
-function Changes({ changes, sampled }) {
+function Changes({ place, live: { changes = [], sampled, error }, showsValues }) {
   const row = (each) => html`
     <tr key="${each.revision} ${each.kind} ${each.id}">
       <td>${number(each.revision)}</td>
       <td><span class="pill ${each.kind}">${each.kind}</span></td>
-      <td class="data">${each.key}</td>
-      <td class="data muted">${each.value}</td>
+      <td class="data"><a href=${linkTo({ ...place, key: fromHex(each.id) })}>${shortName(fromHex(each.id))}</a></td>
+      <td class="muted ${showsValues ? "data" : "size"}">
+        ${each.kind === "put" && (showsValues ? html`<div class="preview">${each.value}</div>` : plural(each.bytes, "byte"))}
+      </td>
     </tr>
   `;
+  const content = () => {
+    if (changes.length)
+      return html`<${Table} columns=${["Revision", "Change", "Key", "Value"]}>${changes.map(row)}<//>`;
+    const command = !place.prefix && "raftkv put greeting hello";
+    return !error && html`<${Empty} title="No change yet" command=${command}>Changes appear as they happen.<//>`;
+  };
   return html`
-    <${Card} title="Live watch" aside=${sampled && "Some changes may be missing. raftkv watch shows all."}>
-      ${
-        changes.length
-          ? html`<${Table} columns=${["Revision", "Change", "Key", "Value"]}>${changes.map(row)}<//>`
-          : html`<${Empty} title="No change yet" command="raftkv put greeting hello">Changes appear as they happen.<//>`
-      }
+    <${Card}
+      title="Live watch"
+      kind="changes"
+      aside=${sampled && "Some changes may be missing. raftkv watch shows all."}
+    >
+      ${/permission denied/.test(error) ? html`<p class="muted">You may not watch this prefix.</p>` : html`<${Problem} text=${error} />`}
+      ${content()}
     <//>
   `;
 }
 
-export function Keys() {
-  const [prefix, setPrefix] = useState("");
-  const [selectedKey, setSelectedKey] = useState(null);
-  const { keys = [], count, changes = [], sampled, error, pager } = usePagedStream("keys", prefix);
-  const changePrefix = (event) => {
-    setPrefix(event.target.value);
-    setSelectedKey(null);
+/** A field for a part of the address. All that is typed in one go is one step for the back button. */
+function AddressField({ label, placeholder, bytes, placeFor }) {
+  const input = useRef();
+  const typing = useRef({}).current;
+  useLayoutEffect(() => {
+    if (bytes === typing.bytes) return;
+    clearTimeout(typing.timer);
+    input.current.value = keyText((typing.bytes = bytes));
+    typing.link = null;
+  }, [bytes]);
+  useEffect(() => () => clearTimeout(typing.timer), []);
+  const apply = () => {
+    const link = linkTo(placeFor((typing.bytes = fromEscaped(input.current.value))));
+    location[location.hash === typing.link ? "replace" : "assign"](link);
+    typing.link = link;
   };
-  const row = (item) => html`
-    <tr key=${item.id} aria-current=${item.id === selectedKey?.id}>
-      <td><button class="text data" onClick=${() => setSelectedKey(item)}>${item.key}</button></td>
-      <td class="data">${item.value}</td>
-      <td>${number(item.version)}</td>
-    </tr>
-  `;
-  const liveRows = [...changes, ...keys].filter((item) => item.id === selectedKey?.id);
-  const total = count > keys.length ? `about ${number(count)}` : pager && "many";
+  const onInput = () => {
+    clearTimeout(typing.timer);
+    typing.timer = setTimeout(apply, TYPING_PAUSE_MS);
+  };
+  return html`<input
+    type="search"
+    ref=${input}
+    aria-label=${label}
+    placeholder=${placeholder}
+    autocapitalize="off"
+    spellcheck=${false}
+    onInput=${onInput}
+  />`;
+}
+
+function Browser({ argument, mayWrite }) {
+  const place = readPlace(argument);
+  const { prefix, search, key } = place;
+  const [showsValues, setShowsValues] = useState(false);
+  const [writes, setWrites] = useState(0);
+  const path = `keys?hex=${toHex(prefix)}&values=${Number(showsValues)}`;
+  const stream = useStream(path);
+  const live = stream.path === path ? stream : {};
+  const shared = {
+    place,
+    mayWrite,
+    trigger: { now: writes, soon: stream },
+    onWritten: () => setWrites((count) => count + 1),
+  };
+  const details = key
+    ? html`<${KeyDetails} key=${key} ...${shared} />`
+    : key === "" && mayWrite && html`<${NewKey} ...${shared} />`;
+  const detail = mayWrite
+    ? "Keys are grouped into folders at each slash."
+    : "Read-only. To edit, run raftkv dashboard --allow-writes on this machine.";
   return html`
-    <${Heading} title="Keys" detail="Pick a key to see its history.">
-      <input
-        type="search"
-        aria-label="Prefix"
-        placeholder="Prefix, such as config/"
-        autocapitalize="off"
-        value=${prefix}
-        onInput=${changePrefix}
-      />
-    <//>
-    <${Problem} text=${error} />
-    <div class="columns ragged">
-      <${Card} title="Keys" aside=${total ? `${keys.length} of ${total}` : plural(count, "key")}>
-        ${
-          count === 0 && !keys.length
-            ? html`<${Empty} title=${prefix ? "No key has this prefix" : "No keys yet"} />`
-            : html`<${Table} columns=${["Key", "Value", "Version"]}>${keys.map(row)}<//>`
-        }
-        ${pager}
+    <div class="stack key-browser ${details ? "has-details" : ""}">
+      <${Heading} title="Keys" detail=${detail}>
+        <${AddressField}
+          label="Prefix"
+          placeholder="Go to a prefix"
+          bytes=${prefix}
+          placeFor=${(bytes) => ({ prefix: bytes })}
+        />
+        <${AddressField}
+          label="Search"
+          placeholder=${prefix ? "Search names here" : "Search all names"}
+          bytes=${search}
+          placeFor=${(bytes) => ({ prefix, search: bytes })}
+        />
+        ${mayWrite && html`<button class="primary" onClick=${() => goTo({ ...place, key: "" })}>New key</button>`}
       <//>
-      <div class="stack">
-        ${selectedKey && html`<${History} key=${selectedKey.id} item=${selectedKey} liveRows=${liveRows} onClose=${() => setSelectedKey(null)} />`}
-        <${Changes} changes=${changes} sampled=${sampled} />
+      <div class="columns ragged">
+        <${Folder} live=${live} showsValues=${showsValues} onShowValues=${setShowsValues} ...${shared} />
+        <div class="stack">${details}<${Changes} place=${place} live=${live} showsValues=${showsValues} /></div>
       </div>
     </div>
   `;
 }
+
+/** The cluster's frames arrive ten times a second, and do not concern this view. */
+export const Keys = ({ argument = "", mayWrite }) =>
+  useMemo(() => html`<${Browser} argument=${argument} mayWrite=${mayWrite} />`, [argument, mayWrite]);

@@ -1,0 +1,72 @@
+"""The key browser's part of the HTTP API. Keys and prefixes are in hex, and whole values are in base64."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any
+
+from raftkv.client import AsyncClient, PermissionDenied
+from raftkv.dashboard import key_edits, key_folders, keys
+from raftkv.dashboard.live import LiveCluster
+
+Fields = Mapping[str, Any]
+"""The query of a GET request, or the JSON body of a POST request."""
+Handler = Callable[[Fields], Awaitable[dict[str, Any]]]
+
+
+def key_reads(live: LiveCluster, user: str) -> dict[str, Handler]:
+    """Return the handlers of GET requests by path. `user` is the name with which `live` logs in, if any."""
+
+    def node() -> AsyncClient:
+        return live.best_node_client() or live.client
+
+    async def folder(fields: Fields) -> dict[str, Any]:
+        prefix, start, text = (hex_field(fields, name, default="") for name in ("prefix", "start", "search"))
+        if start and not start.startswith(prefix):
+            raise ValueError("start: must begin with the prefix")
+        with_values = fields.get("values") == "1"
+        try:
+            if text:
+                return await key_folders.search(node(), prefix, start, text, with_values=with_values)
+            return await key_folders.list_folder(node(), prefix, start, with_values=with_values)
+        except PermissionDenied:
+            return {"rows": await key_folders.readable_places(live.client, user), "next": "", "denied": True}
+
+    return {
+        "folder": folder,
+        "history": lambda fields: keys.history(node(), hex_field(fields, "key")),
+        "value": lambda fields: keys.read_version(node(), hex_field(fields, "key"), _revision(fields)),
+        "count": lambda fields: key_edits.count(live.client, hex_field(fields, "prefix")),
+    }
+
+
+def key_writes(client: AsyncClient) -> dict[str, Handler]:
+    """Return the handlers of POST requests by path."""
+    return {
+        "put": lambda fields: key_edits.put(client, hex_field(fields, "key"), _value(fields), _revision(fields)),
+        "delete": lambda fields: key_edits.delete(client, hex_field(fields, "key"), _revision(fields)),
+        "delete-prefix": lambda fields: key_edits.delete_prefix(client, hex_field(fields, "prefix"), _revision(fields)),
+    }
+
+
+def hex_field(fields: Fields, name: str, default: str | None = None) -> bytes:
+    """Decode a field. Without a `default`, it is required."""
+    try:
+        return bytes.fromhex(fields[name] if default is None else fields.get(name, default))
+    except (TypeError, ValueError):
+        raise ValueError(f"{name}: must be bytes in hex") from None
+
+
+def _value(fields: Fields) -> bytes:
+    try:
+        return base64.b64decode(fields["value"], validate=True)
+    except (TypeError, ValueError):
+        raise ValueError("value: must be bytes in base64") from None
+
+
+def _revision(fields: Fields) -> int:
+    text = str(fields["revision"])
+    if not (text.isdecimal() and len(text) <= 18):
+        raise ValueError("revision: must be a non-negative integer of at most 18 digits")
+    return int(text)

@@ -1,0 +1,90 @@
+// The dialogs that confirm a deletion.
+import { post, useAction, useFetched } from "../../lib/api.js";
+import { fromEscaped, keyText, toHex } from "../../lib/bytes.js";
+import { plural } from "../../lib/format.js";
+import { html, useLayoutEffect, useRef, useState } from "../../lib/ui.js";
+import { Button, Problem } from "../shell.js";
+import { Difference } from "./value.js";
+
+/** `remove` returns the server's answer. */
+function Confirmation({ title, button, enabled = true, remove, onConflict, onDeleted, onClose, children }) {
+  const dialog = useRef();
+  useLayoutEffect(() => dialog.current.showModal(), []);
+  const { run, isBusy, error } = useAction(async () => {
+    const { conflict } = await remove();
+    if (conflict) return onConflict(conflict);
+    dialog.current?.close();
+    onDeleted();
+  });
+  const confirmOnEnter = (event) =>
+    event.key === "Enter" && event.target.matches("input") && enabled && !isBusy && run();
+  return html`
+    <dialog class="card deletion" ref=${dialog} aria-label=${title} onClose=${onClose} onKeyDown=${confirmOnEnter}>
+      <h2>${title}</h2>
+      ${children}
+      <${Problem} text=${error} />
+      <div class="row">
+        <button onClick=${() => dialog.current.close()}>Cancel</button>
+        <${Button} kind="danger" enabled=${enabled && !isBusy} onClick=${run}>${button}<//>
+      </div>
+    </dialog>
+  `;
+}
+
+export function DeleteKey({ name, version, ...callbacks }) {
+  const [seen] = useState(version); // later versions do not count, because the dialog covers them
+  const [conflict, setConflict] = useState(null);
+  const remove = async () => {
+    const answer = await post("delete", { key: toHex(name), revision: (conflict ?? seen).revision });
+    return answer.conflict?.revision ? answer : {}; // a key that is already gone is no conflict
+  };
+  return html`
+    <${Confirmation}
+      title="Delete this key?"
+      button="Delete key"
+      remove=${remove}
+      onConflict=${setConflict}
+      ...${callbacks}
+    >
+      <code>${keyText(name)}</code>
+      ${
+        conflict &&
+        html`
+          <${Problem} text="Not deleted: the key has changed since you saw it." />
+          <${Difference} before=${seen.bytes} after=${atob(conflict.value)} />
+        `
+      }
+    <//>
+  `;
+}
+
+export function DeletePrefix({ prefix, ...callbacks }) {
+  const first = useFetched("count", { prefix: toHex(prefix) });
+  const [conflict, setConflict] = useState(null);
+  const [typed, setTyped] = useState("");
+  const { count, revision } = conflict ?? first;
+  return html`
+    <${Confirmation}
+      title="Delete every key with this prefix?"
+      button=${count === undefined ? "Counting…" : `Delete ${plural(count, "key")}`}
+      enabled=${count > 0 && fromEscaped(typed) === prefix}
+      remove=${() => post("delete-prefix", { prefix: toHex(prefix), revision })}
+      onConflict=${setConflict}
+      ...${callbacks}
+    >
+      <code>${keyText(prefix)}</code>
+      <p>This includes all subfolders, and cannot be undone.</p>
+      <label>
+        Type the prefix to confirm
+        <input
+          class="data"
+          autofocus
+          autocapitalize="off"
+          spellcheck=${false}
+          onInput=${(event) => setTyped(event.target.value)}
+        />
+      </label>
+      <${Problem} text=${first.error || (conflict && "Not deleted: keys have been added. Check the new number.")} />
+    <//>
+  `;
+}

@@ -1,0 +1,209 @@
+"""The Keys view, as a visitor uses it. tests/integration/dashboard/test_key_api.py has its guards, and etcd."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from raftkv import Client, Put
+from tests.browser.browsers import click, serving
+from tests.support.commands import Terminal
+
+pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
+    with Terminal(tmp_path_factory.mktemp("keys") / "cluster") as made:
+        made.run("cluster", "up", "-n", "1", "--base-port", "0", "--detach")
+        yield made
+
+
+@pytest.fixture(scope="module")
+def url(terminal: Terminal) -> Iterator[str]:
+    """The cluster is local, so the page may write without a flag."""
+    with serving(terminal, "dashboard", "--no-open", "--dir", str(terminal.directory)) as address:
+        yield address
+
+
+@pytest.fixture(scope="module")
+def client(terminal: Terminal) -> Iterator[Client]:
+    with Client([row["client"] for row in terminal.rows()], timeout=60) as made:
+        yield made
+
+
+def visit(page: Page, url: str, place: str) -> None:
+    page.goto(url)
+    page.get_by_role("link", name="Keys", exact=True).wait_for()
+    page.goto(f"{url.partition('#')[0]}#keys/{place}")
+
+
+def names(page: Page) -> Locator:
+    return page.locator(".entry-name")
+
+
+def value(page: Page, label: str = "Value") -> Locator:
+    return page.get_by_role("group", name=label, exact=True)
+
+
+def test_folders_links_and_the_back_button(page: Page, url: str, client: Client) -> None:
+    for key in (b"t/a", b"t/a/", b"t/a//b", b"t/a/\xff ?&token=%41#"):
+        client.put(key, b"of " + key)
+    visit(page, url, "t/")
+    expect(names(page)).to_have_text(["a", "a/"])
+    names(page).first.press("ArrowDown")
+    page.keyboard.press("Enter")
+    expect(names(page)).to_have_text(["t/a/ (the key itself)", "/", r"\xff ?&token=%41#"])
+    names(page).last.click()
+    page.context.grant_permissions(["clipboard-read", "clipboard-write"])
+    click(page, "Copy link")
+    expect(page.get_by_role("button", name="Copied")).to_be_attached()
+    link = page.evaluate("navigator.clipboard.readText()")
+    assert link == page.url
+    assert url.partition("token=")[2] not in link
+    page.reload()
+    expect(value(page)).to_have_text(r"of t/a/\xff ?&token=%41#")
+    names(page).nth(1).click()
+    expect(names(page)).to_have_text(["b"])
+    page.go_back()
+    expect(value(page)).to_be_visible()
+    page.get_by_role("link", name="Close").press("Enter")
+    expect(names(page).last).to_be_focused()
+    page.get_by_role("list", name="Folders").get_by_role("link", name="t/").click()
+    client.put("t/new/key", "")
+    client.delete("t/a")
+    expect(names(page)).to_have_text(["a/", "new/"])
+
+
+def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) -> None:
+    client.txn().then(*(Put(f"p/Item{number:02}", "secret") for number in range(60))).commit()
+    visit(page, url, "p/")
+    expect(names(page)).to_have_count(50)
+    client.put("p/Item00", "secret too")
+    expect(page.get_by_role("region", name="Live watch")).to_contain_text("10 bytes")
+    assert "secret" not in page.content()
+    click(page, "Next")
+    expect(names(page)).to_have_count(10)
+    page.get_by_role("searchbox", name="Search").fill("item")
+    expect(page.get_by_role("status")).to_have_text("Searched 50 of 60 keys.")
+    click(page, "Search further")
+    expect(page.get_by_role("status")).to_have_text("Searched all 60 keys.")
+    page.get_by_label("Show values").check()
+    expect(page.locator(".folder-list .preview")).to_have_text(["secret"] * 10)
+    page.get_by_label("Prefix").fill("p/Item5")
+    expect(page.get_by_role("searchbox", name="Search")).to_have_value("")
+    expect(names(page).first).to_have_text("Item50")
+
+
+def test_json_is_formatted_and_compared_without_changing_it(page: Page, url: str, client: Client) -> None:
+    template = '{"id":1234567890123456789%d,"2":1.10,"1":"<b>{\\",</b>","1":[]}'
+    for digit in range(3):
+        client.put("json", template % digit)
+    visit(page, url, "?key=json")
+    lines = ["{", '  "id": 12345678901234567892,', '  "2": 1.10,', '  "1": "<b>{\\",</b>",', '  "1": []', "}"]
+    assert value(page).text_content() == "\n".join(lines)
+    click(page, "Raw")
+    expect(value(page)).to_have_text(template % 2)
+    click(page, "History")
+    expect(page.locator("del, ins")).to_have_text(['"id": 12345678901234567891,', '"id": 12345678901234567892,'])
+    page.get_by_label("From").select_option(index=2)
+    expect(page.locator("mark")).to_have_text(["0", "2"])
+    expect(page.locator("main b")).to_have_count(0)
+
+
+def test_an_edit_changes_only_what_was_typed(page: Page, url: str, client: Client) -> None:
+    values = [b"a\r\nb\r\n", b"a\r\nb\nc\r", b"\xef\xbb\xbf\\x41\\\xff\0", b'{"n":1e999,  "s":"\\u00e9\xc3\xa9"}\n']
+    visit(page, url, "exact/")
+    for number, original in enumerate(values):
+        client.put(f"exact/{number}", original)
+        page.locator(".folder-list").get_by_role("link", name=str(number), exact=True).click()
+        expect(page.locator(".key-name")).to_have_text(f"exact/{number}")
+        click(page, "Edit")
+        page.keyboard.type("é")
+        page.keyboard.press("Control+Enter")
+        expect(page.get_by_text("Version 2")).to_be_visible()
+        assert client.get(f"exact/{number}").value == "é".encode() + original
+
+
+def test_all_bytes_survive_as_text_and_in_an_address(page: Page, url: str) -> None:
+    rng = random.Random(1)
+    parts = [b"\\", b"x41", b"u0041", b"\r", b"\n", b"\r\n", b"%41", b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80"]
+    parts += [character.encode() for character in "é€😀\u202e\x85\ufeff\U000e0001"]
+    samples = [b"".join(rng.choices([*parts, rng.randbytes(1), rng.randbytes(3)], k=n % 6)) for n in range(2000)]
+    page.goto(url)
+    changed = page.evaluate(
+        """async (samples) => {
+            const lib = await import("./lib/bytes.js");
+            const area = document.createElement("textarea");
+            const edited = ({ text, form }) => ((area.value = text), lib.valueBytes({ text: area.value, form }));
+            const copies = (data) =>
+                [edited(lib.valueText(data)), lib.fromEscaped(lib.keyText(data)), lib.fromAddress(lib.toAddress(data))];
+            return samples.filter((hex) => copies(lib.fromHex(hex)).some((copy) => lib.toHex(copy) !== hex));
+        }""",
+        [sample.hex() for sample in samples],
+    )
+    assert not changed
+
+
+def test_a_large_value_is_cut_only_on_screen(page: Page, url: str, client: Client) -> None:
+    data = b"0123456789abcde\n" * (1 << 16)
+    client.put("large", data)
+    visit(page, url, "?key=large")
+    expect(page.get_by_role("button", name="Show all 1,048,576 characters")).to_be_visible()
+    with page.expect_download() as download:
+        click(page, "Download")
+    assert Path(download.value.path()).read_bytes() == data
+
+
+def test_a_conflict_shows_both_values(page: Page, url: str, client: Client) -> None:
+    visit(page, url, "c/")
+    click(page, "New key")
+    page.keyboard.type("key")
+    page.get_by_role("textbox", name="Value").fill("first")
+    click(page, "Save")
+    click(page, "Edit")
+    page.get_by_role("textbox", name="Value").fill("mine")
+    client.put("c/key", "theirs")
+    page.get_by_role("link", name="Close").click()
+    names(page).click()  # the edit is still there, and still belongs to the first version
+    click(page, "Save")
+    expect(value(page, "Stored value")).to_have_text("theirs")
+    expect(page.get_by_label("Your value")).to_have_value("mine")
+    assert client.get("c/key").value == b"theirs"
+    click(page, "Overwrite")
+    expect(value(page)).to_have_text("mine")
+
+
+def test_deletions_are_confirmed(page: Page, url: str, client: Client) -> None:
+    client.txn().then(*(Put(key, "old") for key in ("d/f", "d/f/a", "d/f/b", "d/f/c/d"))).commit()
+    visit(page, url, "d/f/?key=d/f/a")
+    click(page, "Delete")
+    expect(page.get_by_role("button", name="Cancel")).to_be_focused()
+    client.put("d/f/a", "new")
+    click(page, "Delete key")
+    expect(page.get_by_role("dialog").locator("del, ins")).to_have_text(["old", "new"])
+    click(page, "Delete key")
+    expect(names(page)).to_have_text(["b", "c/"])
+    click(page, "Delete folder")
+    expect(page.get_by_role("button", name="Delete 2 keys")).to_be_disabled()
+    page.get_by_label("Type the prefix").fill("d/f/")
+    client.put("d/f/late", "")
+    click(page, "Delete 2 keys")
+    click(page, "Delete 3 keys")
+    expect(names(page)).to_have_text(["f"])
+    assert [item.key for item in client.scan("d/")] == [b"d/f"]
+
+
+def test_another_cluster_is_read_only(page: Page, terminal: Terminal, client: Client) -> None:
+    client.put("r/key", "shown")
+    stranger = Terminal(terminal.directory.with_name("no-cluster"))
+    with serving(stranger, "dashboard", "--no-open", "--endpoints", client.endpoints[0]) as own_url:
+        visit(page, own_url, "r/?key=r/key")
+        expect(value(page)).to_have_text("shown")
+        expect(names(page)).to_have_text(["key"])
+        expect(page.get_by_text("--allow-writes")).to_be_visible()
+        expect(page.locator("main button")).to_have_text(["Value", "History", "Copy link", "Copy value", "Download"])

@@ -1,0 +1,227 @@
+"""The key browser's API and its guards, on raftkv and on etcd. tests/browser/test_key_browser.py has the page."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import random
+from collections.abc import Iterator
+from typing import Any
+from urllib.parse import urlencode, urlsplit
+
+import pytest
+
+from raftkv import Client, Put
+from tests.browser.browsers import serving
+from tests.support.clusters import Cluster
+from tests.support.commands import Terminal
+from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+class Api:
+    """Calls the API of the page at `url`. Fields that are bytes are sent as the page sends them."""
+
+    def __init__(self, url: str) -> None:
+        self._page = urlsplit(url)
+
+    def call(self, method: str, path: str, headers: dict[str, str] | None = None, **fields: Any) -> dict[str, Any]:
+        """Return the response's first line, and its status."""
+        for name, data in fields.items():
+            if isinstance(data, bytes):
+                fields[name] = base64.b64encode(data).decode() if name == "value" else data.hex()
+        query, body = (urlencode(fields), None) if method == "GET" else ("", json.dumps(fields))
+        headers = {"authorization": self._page.fragment.replace("token=", "Bearer ")} | (headers or {})
+        with contextlib.closing(http.client.HTTPConnection(self._page.netloc, timeout=60)) as connection:
+            connection.request(method, f"/api/{path}?{query}", body, headers)
+            response = connection.getresponse()
+            return {"status": response.status, **json.loads(response.readline())}
+
+    def get(self, path: str, **fields: Any) -> dict[str, Any]:
+        return self.call("GET", path, **fields)
+
+    def post(self, path: str, **fields: Any) -> dict[str, Any]:
+        return self.call("POST", path, **fields)
+
+    def pages(self, **fields: Any) -> list[dict[str, Any]]:
+        pages = [self.get("folder", **fields)]
+        while pages[-1]["next"]:
+            pages.append(self.get("folder", start=pages[-1]["next"], **fields))
+        return pages
+
+
+def entries(*pages: dict[str, Any]) -> list[tuple[bytes, bool]]:
+    return [(bytes.fromhex(row["id"]), row.get("folder", False)) for page in pages for row in page["rows"]]
+
+
+def put_all(client: Client, keys: list[bytes]) -> None:
+    for start in range(0, len(keys), 128):
+        client.txn().then(*(Put(key, "") for key in keys[start : start + 128])).commit()
+
+
+@pytest.fixture(scope="module", params=["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with cluster_with_auth(request.param, tmp_path_factory.mktemp("keys"), 1) as made:
+        add_user(made, "guest", "guest/")
+        yield made
+
+
+@pytest.fixture(scope="module")
+def client(cluster: Cluster) -> Iterator[Client]:
+    with Client(cluster.endpoints, timeout=60, **ROOT) as made:
+        yield made
+
+
+@contextlib.contextmanager
+def dashboard(cluster: Cluster, user: str, *options: str) -> Iterator[Api]:
+    terminal = Terminal(cluster.local.directory / "none", RAFTKV_ENDPOINTS=cluster.endpoints[0])
+    with serving(terminal, "dashboard", "--no-open", "--user", f"{user}:{PASSWORD}", *options) as url:
+        yield Api(url)
+
+
+@pytest.fixture(scope="module")
+def api(cluster: Cluster) -> Iterator[Api]:
+    with dashboard(cluster, "root", "--allow-writes") as made:
+        yield made
+
+
+def writes(key: bytes, revision: int, lease: int) -> dict[str, dict[str, Any]]:
+    """The body of a request for each route that writes. Each one would change `key`."""
+    return {
+        "put": {"key": key, "value": b"changed", "revision": revision},
+        "delete": {"key": key, "revision": revision},
+        "delete-prefix": {"prefix": key, "revision": revision},
+        "revoke": {"lease": f"{lease:x}"},
+    }
+
+
+def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
+    cluster: Cluster, api: Api, client: Client
+) -> None:
+    with (
+        client.lease(600) as lease,
+        dashboard(cluster, "root") as read_only,
+        dashboard(cluster, "guest", "--allow-writes") as guest,
+    ):
+        revision = client.put("guarded", "kept", lease=lease.id).revision
+        assert (api.get("hello")["mayWrite"], read_only.get("hello")["mayWrite"]) == (True, False)
+        for path, body in writes(b"guarded", revision, lease.id).items():
+            for cause, refusal in {
+                "--allow-writes": read_only.post(path, **body),
+                "token": api.post(path, headers={"authorization": ""}, **body),
+                "other pages": api.post(path, headers={"origin": "http://127.0.0.1:1"}, **body),
+                "permission denied": guest.post(path, **body),
+            }.items():
+                assert refusal["status"] == 403, (path, cause)
+                assert cause in refusal["error"]
+            assert api.get(path, **body)["status"] in (404, 405)
+        assert client.get("guarded").mod_revision == revision
+
+        for path in ("value", "history", "count"):
+            assert guest.get(path, key=b"guarded", prefix=b"guarded", revision=0)["status"] == 403
+        for search in (b"", b"guard"):
+            denied = guest.get("folder", search=search)
+            assert (denied["denied"], entries(denied)) == (True, [(b"guest/", True)])
+        assert guest.post("put", key=b"guest/own", value=b"", revision=0)["revision"]
+        assert entries(guest.get("folder", prefix=b"guest/")) == [(b"guest/own", False)]
+
+        assert api.post("revoke", lease=f"{lease.id:x}")["status"] == 200
+        assert client.get("guarded") is None
+
+
+def test_folders_equal_the_keys_grouped_at_slashes(api: Api, client: Client) -> None:
+    rng = random.Random(1)
+    parts = [b"/", b"/", b"0", b".", b"\0", b"\xff", *(b"%d" % number for number in range(40))]
+    keys = {b"tree/" + b"".join(rng.choices(parts, k=rng.randint(0, 4))) for _ in range(400)}
+    keys |= {b"tree", b"tree/big", b"/", b"\0", b"\xff", b"\xff\xff/\xff", *(b"tree/big/%d" % n for n in range(1100))}
+    put_all(client, sorted(keys))
+    stored = [item.key for item in client.scan("", keys_only=True)]
+    for prefix in (b"", b"/", b"\xff", b"tree", b"tree/", b"tree//", b"tree/1", b"tree/big/1", b"none"):
+        parted = (key[len(prefix) :].partition(b"/") for key in stored if key.startswith(prefix))
+        expected = sorted({(prefix + name + slash, bool(slash)) for name, slash, _ in parted})
+        pages = api.pages(prefix=prefix)
+        assert entries(*pages) == expected, prefix
+        assert max(len(page["rows"]) for page in pages) <= 50
+
+
+def test_large_values_leave_no_gap_in_a_folder(api: Api, client: Client) -> None:
+    keys = [b"large/%d" % number for number in range(5)]
+    for key in keys:
+        client.put(key, b"v" * (1 << 20))
+    assert entries(*api.pages(prefix=b"large/")) == [(key, False) for key in keys]
+
+
+def test_a_search_says_how_far_it_has_looked(api: Api, client: Client) -> None:
+    keys = [f"find/{number:03}/{'Ärger' if number % 2 else 'joy'}".encode() for number in range(130)]
+    put_all(client, keys)
+    pages = api.pages(prefix=b"find/", search="äRG".encode())
+    assert entries(*pages) == [(key, False) for key in keys[1::2]]
+    assert [(page["searched"], page["left"]) for page in pages] == [(101, 29), (29, 0)]
+    assert not entries(*api.pages(prefix=b"find/", search=b"find"))
+
+
+def test_lists_have_values_only_on_request(api: Api, client: Client) -> None:
+    client.put("hidden/key", "secret")
+    for path, fields in [
+        ("folder", {"prefix": b"hidden/"}),
+        ("folder", {"prefix": b"hidden/", "search": b"k"}),
+        ("keys", {"hex": b"hidden/"}),
+    ]:
+        plain = str(api.get(path, **fields))
+        assert b"hidden/key".hex() in plain
+        assert "secret" not in plain
+        assert "secret" in str(api.get(path, values=1, **fields))
+
+
+def test_an_edit_is_a_compare_and_swap_that_keeps_the_lease(api: Api, client: Client) -> None:
+    key = b"swap/\xff"
+    with client.lease(600) as lease:
+        seen = client.put(key, "first", lease=lease.id).revision
+        latest = api.post("put", key=key, value=b"\0\xff", revision=seen)["revision"]
+        for path, revision in [("put", seen), ("put", 0), ("delete", seen)]:
+            conflict = api.post(path, key=key, value=b"lost", revision=revision)["conflict"]
+            assert (conflict["revision"], base64.b64decode(conflict["value"])) == (latest, b"\0\xff")
+        assert (client.get(key).value, client.get(key).lease) == (b"\0\xff", lease.id)
+        assert api.post("delete", key=key, revision=latest)["deleted"] == 1
+        assert api.post("put", key=key, value=b"lost", revision=latest)["conflict"]["revision"] == 0
+
+
+def test_a_prefix_is_deleted_only_as_it_was_counted(api: Api, client: Client) -> None:
+    put_all(client, [b"old", b"old/a", b"old/b/c", b"old0"])
+    counted = api.get("count", prefix=b"old/")
+    client.put("old/new", "")
+    recounted = api.post("delete-prefix", prefix=b"old/", revision=counted["revision"])["conflict"]
+    assert (counted["count"], recounted["count"]) == (2, 3)
+    assert api.post("delete-prefix", prefix=b"old/", revision=recounted["revision"])["deleted"] == 3
+    assert [item.key for item in client.scan("old")] == [b"old", b"old0"]
+
+
+def test_listed_versions_can_be_read_after_a_compaction(api: Api, client: Client) -> None:
+    for value in ("gone", "kept"):
+        client.put("aged", value)
+    client.compact(client.put("other", "").revision)
+    client.put("aged", "new")
+    history = api.get("history", key=b"aged")
+    values = [api.get("value", key=b"aged", revision=version["at"])["value"] for version in history["versions"]]
+    assert list(map(base64.b64decode, values)) == [b"new", b"kept"]
+    assert "compacted" in history["end"]
+
+
+def test_bad_requests_name_the_field(api: Api) -> None:
+    put = {"key": b"bad", "value": b"", "revision": 0}
+    for cause, refusal in {
+        "key: must be": api.post("put", **put | {"key": "xyz"}),
+        "key is not provided": api.post("put", **put | {"key": b""}),
+        "value: must be": api.post("put", **put | {"value": "not base64"}),
+        "large": api.post("put", **put | {"value": b"v" * (3 << 20)}),
+        "revision: must be": api.post("put", **put | {"revision": -1}),
+        "revision: is missing": api.post("delete-prefix", prefix=b"bad"),
+        "prefix: must not be empty": api.post("delete-prefix", prefix=b"", revision=10**9),
+        "lease: must be": api.post("revoke", lease=7),
+        "start: must begin": api.get("folder", prefix=b"a", start=b"b"),
+    }.items():
+        assert refusal["status"] == 400, refusal
+        assert cause in refusal["error"]
