@@ -418,7 +418,8 @@ class SimCluster:
                 )
             self.history.record_return(operation, outcome, answer)
             self.workload.remember_version(operation)  # remembers the key's version for later compare-and-swaps
-        self.add_to_trace(f"client   {operation}")
+        if self._tracing:
+            self.add_to_trace(f"client   {operation}")
         if operation.on_return is not None:
             on_return = operation.on_return
             # Defer the callback until the node has finished its current work.
@@ -431,7 +432,8 @@ class SimCluster:
                 _, payload = operations.encode_command(operation)
                 self._operation_of_payload[payload] = operation
             self.history.record_call(operation)
-        self.add_to_trace(f"client   {operation}")
+        if self._tracing:
+            self.add_to_trace(f"client   {operation}")
 
     def on_raft_event(self, node: SimNode, event: RaftEvent) -> None:
         self.add_to_trace(f"{node.id} event   {describe_event(event)}")

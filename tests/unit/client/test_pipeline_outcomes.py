@@ -167,7 +167,8 @@ async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
         await client.put("b", "1", timeout=2)
     for node in cluster.nodes:
         await node.stop()
-    await asyncio.sleep(0.1)
+    await eventually(lambda: not any(endpoint.is_ready() for endpoint in client._context.pool.endpoints))
+    await eventually(lambda: client._context.pool.shared_objects["pipeline"]._stream is None)
     with pytest.raises(DeadlineExceeded):
         await client.put("c", "1", timeout=0.3)
 

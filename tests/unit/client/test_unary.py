@@ -37,7 +37,7 @@ NOT_DONE = ("raftkv-executed", "no")
 PERHAPS = ("raftkv-executed", "unknown")
 
 
-async def settled(client, tools):
+async def settled(client):
     """Wait until the client knows the leader and all member ids."""
     pool = client._context.pool
     pool.ensure_open()
@@ -53,9 +53,9 @@ async def settled(client, tools):
 # --- routing ----------------------------------------------------------------------------------------------------------
 
 
-async def test_writes_go_to_a_follower_and_reads_to_the_leader(cluster, make_client, tools):
+async def test_writes_go_to_a_follower_and_reads_to_the_leader(cluster, make_client):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     for number in range(10):
         await client.put(f"k{number}", "v")
         assert (await client.get(f"k{number}")).text == "v"
@@ -66,24 +66,24 @@ async def test_writes_go_to_a_follower_and_reads_to_the_leader(cluster, make_cli
     assert sorted(node.count("Put") for node in followers) == [0, 10]
 
 
-async def test_routing_leader_sends_everything_there(cluster, make_client, tools):
+async def test_routing_leader_sends_everything_there(cluster, make_client):
     client = make_client(routing="leader")
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     await client.get("k", serializable=True)
     assert cluster.nodes[0].count("Put") == 1
     assert cluster.nodes[0].count("Range") == 1
 
 
-async def test_a_new_leader_is_followed(cluster, make_client, tools):
+async def test_a_new_leader_is_followed(cluster, make_client):
     seen = []
     client = make_client(event_hooks={"leader": seen.append})
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     writer = next(node for node in cluster.nodes if node.count("Put"))
     cluster.elect(writer.member_id)
     await client.put("k", "v")  # its answer names the new leader
-    await settled(client, tools)
+    await settled(client)
     for _ in range(5):
         await client.put("k", "v")
         await client.get("k")
@@ -94,12 +94,12 @@ async def test_a_new_leader_is_followed(cluster, make_client, tools):
     assert client.stats().leader_changes == 2
 
 
-async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, make_client, tools):
+async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, make_client):
     """etcd's headers do not name the leader, but its Status does. A newer term shows that it is time to ask."""
     for node in cluster.nodes:
         node.shows_leader = False
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     assert cluster.nodes[0].count("Put") == 1  # to the leader, see docs/build/client.md
     cluster.elect(2)
@@ -149,7 +149,7 @@ def move_to_another_cluster(node, term):
 async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(cluster, make_client, tools):
     ours, foreign = cluster.nodes[:2]
     client = make_client(ours)
-    await settled(client, tools)
+    await settled(client)
     client = make_client(ours, foreign)
     pool = client._context.pool
     first = asyncio.Event()  # our cluster has answered first
@@ -214,7 +214,7 @@ async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(clust
 
 async def test_a_write_with_an_unknown_outcome_is_never_repeated(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "perhaps", ("raftkv-error", "TIMEOUT"), PERHAPS)
     with pytest.raises(OutcomeUnknown) as caught:
@@ -228,7 +228,7 @@ async def test_a_write_with_an_unknown_outcome_is_never_repeated(cluster, make_c
 
 async def test_a_write_that_provably_was_not_done_is_repeated(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "no", ("raftkv-error", "NO_LEADER"), NOT_DONE, times=2)
     assert (await client.put("k", "v")).revision == 2
@@ -238,7 +238,7 @@ async def test_a_write_that_provably_was_not_done_is_repeated(cluster, make_clie
 
 async def test_a_server_that_dies_under_a_write_leaves_its_outcome_unknown(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     held = asyncio.Event()
     for node in cluster.nodes:
         node.script = tools.holding(held, "Put")
@@ -258,7 +258,7 @@ async def test_a_server_that_dies_under_a_write_leaves_its_outcome_unknown(clust
 
 async def test_a_server_that_dies_under_a_read_is_not_noticed(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     cluster.nodes[0].script = tools.holding(asyncio.Event(), "Range")
     reads = [asyncio.create_task(client.get("k", timeout=Timeout(total=5, attempt=None))) for _ in range(20)]
@@ -267,11 +267,11 @@ async def test_a_server_that_dies_under_a_read_is_not_noticed(cluster, make_clie
     assert all(item.text == "v" for item in await asyncio.gather(*reads))
 
 
-async def test_reads_leave_a_frozen_leader(cluster, make_client, make_proxy, tools):
+async def test_reads_leave_a_frozen_leader(cluster, make_client, make_proxy):
     """Its TCP connection stays open, so only the missing answers show it."""
     proxy = await make_proxy(cluster.nodes[0])
     client = make_client(proxy, cluster.nodes[1], cluster.nodes[2])
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     proxy.set(is_cut=True)
     assert (await client.get("k")).text == "v"
@@ -327,7 +327,7 @@ async def test_a_call_waits_for_a_node_that_refuses_connections(cluster, make_cl
 @pytest.mark.parametrize("total_s", [0.8, 1.6])
 async def test_no_call_outlives_its_deadline(cluster, make_client, tools, total_s):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     never = asyncio.Event()
     for node in cluster.nodes:
         node.script = tools.holding(never, "Put", "Range")
@@ -343,7 +343,7 @@ async def test_no_call_outlives_its_deadline(cluster, make_client, tools, total_
 
 async def test_reads_go_on_through_an_election(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "etcdserver: no leader", ("raftkv-error", "NO_LEADER"), NOT_DONE)
@@ -360,7 +360,7 @@ async def test_reads_go_on_through_an_election(cluster, make_client, tools):
 
 async def test_no_leader_within_the_time_says_so(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "etcdserver: no leader", ("raftkv-error", "NO_LEADER"), NOT_DONE)
     with pytest.raises(NoLeader) as caught:
@@ -372,7 +372,7 @@ async def test_no_leader_within_the_time_says_so(cluster, make_client, tools):
 
 async def test_overload_waits_as_long_as_the_server_asks(cluster, make_client, tools):
     client = make_client(cluster.nodes[0])
-    await settled(client, tools)
+    await settled(client)
     trailers = (("raftkv-error", "TOO_MANY_REQUESTS"), NOT_DONE, ("grpc-retry-pushback-ms", "200"))
     cluster.nodes[0].script = tools.failing(grpc.StatusCode.RESOURCE_EXHAUSTED, "busy", *trailers, times=1)
     started = time.monotonic()
@@ -386,7 +386,7 @@ async def test_overload_waits_as_long_as_the_server_asks(cluster, make_client, t
 
 async def test_a_refused_request_is_not_repeated(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     trailers = (("raftkv-error", "COMPACTED"), NOT_DONE, ("raftkv-compact-revision", "17"))
     for node in cluster.nodes:
         node.script = tools.failing(grpc.StatusCode.OUT_OF_RANGE, "compacted", *trailers)
@@ -398,7 +398,7 @@ async def test_a_refused_request_is_not_repeated(cluster, make_client, tools):
 
 async def test_an_unknown_error_is_tried_three_times(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(grpc.StatusCode.INTERNAL, "boom")
     with pytest.raises(Unavailable, match="boom"):
@@ -408,7 +408,7 @@ async def test_an_unknown_error_is_tried_three_times(cluster, make_client, tools
 
 async def test_without_a_retry_policy_everything_is_tried_once(cluster, make_client, tools):
     client = make_client(retry=None)
-    await settled(client, tools)
+    await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "no", ("raftkv-error", "NO_LEADER"), NOT_DONE)
     with pytest.raises(NoLeader):
@@ -433,9 +433,9 @@ async def test_hooks_get_every_failed_attempt(cluster, make_client, tools):
 # --- health, breaker, state -------------------------------------------------------------------------------------------
 
 
-async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_client, tools):
+async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_client):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     writer = next(node for node in cluster.nodes if node.count("Put"))
     pool = client._context.pool
@@ -453,14 +453,14 @@ async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_clien
     await client.put("k", "v")
 
 
-async def test_a_server_without_health_service_counts_as_serving(cluster, make_client, tools):
+async def test_a_server_without_health_service_counts_as_serving(cluster, make_client):
     for node in cluster.nodes:
         await node.stop()
         node.has_health = False
         node.port = 0
         await node.start()
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     assert client.stats().failures == 0
 
@@ -471,7 +471,7 @@ async def test_repeated_breaks_open_the_breaker_and_a_new_connection_closes_it(c
     client = make_client(
         proxy, breaker=BreakerConfig(failures_max=3, trials_max=2), event_hooks={"breaker": events.append}
     )
-    await settled(client, tools)
+    await settled(client)
     held = asyncio.Event()
     cluster.nodes[0].script = tools.holding(held, "Put")
     writes = [asyncio.create_task(client.put("k", "v")) for _ in range(4)]
@@ -514,7 +514,7 @@ async def test_the_state_is_connected_suspended_lost(cluster, make_client):
 async def test_closing_ends_everything(cluster, make_client, tools):
     before = asyncio.all_tasks()
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     never = asyncio.Event()
     for node in cluster.nodes:
         node.script = tools.holding(never, "Put", "Range")
@@ -535,7 +535,7 @@ async def test_closing_ends_everything(cluster, make_client, tools):
 async def test_a_call_that_ends_with_its_client_counts_all_attempts(cluster, make_client, tools, during):
     node = cluster.nodes[0]
     client = make_client(node, retry=Retry(backoff_initial_s=0.001, backoff_max_s=0.001))
-    await settled(client, tools)
+    await settled(client)
     trailers = (("raftkv-error", "TOO_MANY_REQUESTS"), NOT_DONE)
     refuse = tools.failing(grpc.StatusCode.RESOURCE_EXHAUSTED, "busy", *trailers, times=2)
     pause = tools.failing(
@@ -571,9 +571,9 @@ async def test_a_call_that_waits_for_a_connection_ends_with_the_client(cluster, 
         await waiting
 
 
-async def test_cancelling_a_call_cancels_it_on_the_server(cluster, make_client, tools):
+async def test_cancelling_a_call_cancels_it_on_the_server(cluster, make_client):
     client = make_client(cluster.nodes[0])
-    await settled(client, tools)
+    await settled(client)
     ended = asyncio.Event()
 
     async def script(name, request, context):
@@ -749,9 +749,9 @@ async def test_an_answer_over_the_limit_of_the_client_is_too_large(cluster, make
         await client.get("k")
 
 
-async def test_members_status_and_moving_the_leader(cluster, make_client, tools):
+async def test_members_status_and_moving_the_leader(cluster, make_client):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     members = await client.cluster.members()
     assert [(member.id, member.name) for member in members] == [(1, "n1"), (2, "n2"), (3, "n3")]
     await client.cluster.move_leader("n3")
@@ -767,11 +767,11 @@ async def test_members_status_and_moving_the_leader(cluster, make_client, tools)
         await client.cluster.move_leader("n9")
 
 
-async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, make_client, make_proxy, tools):
+async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, make_client, make_proxy):
     """The write in flight may be done or not; the next one must not wait for its deadline as well."""
     proxies = [await make_proxy(node) for node in cluster.nodes]
     client = make_client(*proxies, timeout=Timeout(total=8))
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     writer = next(proxy for proxy, node in zip(proxies, cluster.nodes, strict=True) if node.count("Put"))
     writer.set(is_cut=True)
@@ -784,10 +784,10 @@ async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, ma
         await stuck
 
 
-async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_client, tools, monkeypatch):
+async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_client, monkeypatch):
     monkeypatch.setattr(monitor, "PROBE_TIMEOUT_S", 10.0)  # enough for a node on a busy machine
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
 
     async def slow(name, request, context):
         if name == "Put":
@@ -804,7 +804,7 @@ async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_cl
 async def test_when_no_node_serves_a_read_says_that_there_is_no_leader(cluster, make_client, tools):
     """A node without a leader holds the request, so the reason in the error comes from the nodes' health."""
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     never = asyncio.Event()
     for node in cluster.nodes:
         node.script = tools.holding(never, "Range")
@@ -840,7 +840,7 @@ async def test_no_stream_outlives_its_client_or_its_connection(cluster, make_cli
 
 async def test_a_node_that_says_it_is_stopping_gets_no_more(cluster, make_client, tools):
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     writer = next(node for node in cluster.nodes if node.count("Put"))
     stopping = (("raftkv-error", "STOPPING"), NOT_DONE)
@@ -854,7 +854,7 @@ async def test_a_node_that_says_it_is_stopping_gets_no_more(cluster, make_client
 async def test_a_server_that_cancels_new_calls_gets_no_more(cluster, make_client, tools):
     """A gRPC server that shuts down cancels new calls without a reason, so a write may have been done."""
     client = make_client()
-    await settled(client, tools)
+    await settled(client)
     await client.put("k", "v")
     writer = next(node for node in cluster.nodes if node.count("Put"))
     writer.script = tools.failing(grpc.StatusCode.CANCELLED, "")

@@ -242,7 +242,7 @@ def test_nothing_is_left_after_an_error(tmp_path: Path, file: Path, monkeypatch:
         file.write_bytes(damaged)
         error = SnapshotFailed()
     elif step in ("renew", "interrupt"):
-        monkeypatch.setitem(globals(), "renew", fail)
+        monkeypatch.setattr("tests.unit.storage.backups.renew", fail)
     elif step == "log":
         monkeypatch.setattr(LogStore, "install", fail)
     elif step == "sync":

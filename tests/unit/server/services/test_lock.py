@@ -118,7 +118,7 @@ async def test_a_call_that_is_cancelled_while_its_key_is_created_withdraws_it(se
     call = lock(served, b"l", 1, timeout=20)
     await eventually(lambda: served.node.deadlines and served.node.deadlines[-1] is not None)
     call.cancel()
-    await asyncio.sleep(0.1)
+    await eventually(lambda: served.services.counts["raftkv.v1.Lock/Lock"].failed[Code.CANCELLED])
     served.node.release()
     await eventually(lambda: [kind for kind, _ in served.node.proposed].count(CommandKind.TXN) == 2)
     assert keys(served, b"l/") == []
