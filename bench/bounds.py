@@ -31,7 +31,7 @@ MIB = 1 << 20
 OPTIONS = [
     nodes(3),
     Option("--keys", [100_000, 1_000_000], "multiples of 500", quick=[500]),
-    Option("--by", ["prefix", "lease"], "what to measure", choices=["prefix", "lease"]),
+    Option("--by", ["prefix", "lease"], "how the keys are deleted", quick=["prefix"], choices=["prefix", "lease"]),
 ]
 
 

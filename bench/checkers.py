@@ -17,10 +17,10 @@ from raftkv.testing.checkers import History, check
 OPTIONS = [nodes(quick=3), Option("--calls", 50_000, "size of the history, without a watch's events", quick=200)]
 
 
-async def until_calls(history: History, count: int) -> None:
+async def until_calls(history: History, count: int, poll_s: float) -> None:
     """Wait until the history has this many operations that are no events."""
     while sum(each.kind != "event" for each in history) < count:  # noqa: ASYNC110 - there is no event to wait for
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(poll_s)
 
 
 async def run(options: Options, report: Report) -> None:
@@ -29,9 +29,9 @@ async def run(options: Options, report: Report) -> None:
         workers = [Worker(f"c{number}", client, history, seed=0) for number in range(50)]
         watch = asyncio.create_task(workers[0].watch(1))
         work = asyncio.gather(*(worker.work(stop) for worker in workers))
-        await until_calls(history, options.calls // 2)
+        await until_calls(history, options.calls // 2, options.scaled(0.5))
         await cluster.kill("leader")
-        await until_calls(history, options.calls)
+        await until_calls(history, options.calls, options.scaled(0.5))
         stop.set()
         await work
         await workers[0].read_all_then_write()

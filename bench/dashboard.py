@@ -84,9 +84,9 @@ class Bench:
         self._cluster, self._client, self._page, self._probe_lease = cluster, client, page, probe_lease
         self._probe_numbers = itertools.count(1000)
 
-    async def open(self, view: str) -> None:
+    async def open(self, view: str, settle_s: float) -> None:
         await self._page.get_by_role("link", name=view, exact=True).click()
-        await asyncio.sleep(0.7)
+        await asyncio.sleep(settle_s)
 
     async def write_lag_ms(self) -> float:
         """Return the time from the acknowledgement of a lock's key until the page has it. All three lists show it."""
@@ -199,7 +199,7 @@ async def run(options: Options, report: Report) -> None:
             baseline, control_baseline = await quiet_percents(cluster, control, options.quiet_seconds)
             bench = Bench(cluster, client, await open_page(stack, cluster), probe_lease)
             for view in options.views:
-                await bench.open(view)
+                await bench.open(view, options.scaled(0.7))
                 totals, control_total = await quiet_percents(cluster, control, options.quiet_seconds)
                 slowdown = quotient(control_total, control_baseline)
                 rises = [total - base * slowdown for base, total in zip(baseline, totals, strict=True)]
@@ -208,7 +208,7 @@ async def run(options: Options, report: Report) -> None:
                     f"{view}, quiet: {max(rises):.2f} % of a core; the control took {slowdown:.2f} times as long"
                 )
         for view in options.views:
-            await bench.open(view)
+            await bench.open(view, options.scaled(0.7))
             figures: dict[str, Any] = {"quiet_core_percent": quiet_costs[view]}
             if view not in LIST_VIEWS:
                 probe_count = 3 if view == "Failovers" else 10

@@ -204,7 +204,7 @@ async def run(options: Options, report: Report) -> None:
                 if options.leader_core:
                     reserve_core(cluster.process(leader).pid)
                 load = functools.partial(run_load, options, cluster.endpoint(leader), way)
-                for callers in (100, 300, 1000):
+                for callers in (100,) if options.quick else (100, 300, 1000):
                     rate, *_ = await loop.run_in_executor(pool, load, callers, options.seconds / 8)
                     report.line(f"{way}, {callers} callers: {rate:.0f} puts/s")
                     rates[callers] = rate

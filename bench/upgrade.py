@@ -26,7 +26,7 @@ from bench.kit.load import (
     steady_load,
     steady_options,
 )
-from bench.kit.options import Option, Options, nodes
+from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv.local import UpgradeStep
 from raftkv.local.load import Load
@@ -35,7 +35,6 @@ from raftkv.local.supervisor import NODE_COMMAND
 GOAL_MS = 200
 AFTERMATH_S = 0.5  # a gap that begins within this time after the last node's start still counts
 OPTIONS = [
-    nodes(quick=3),
     *steady_options(pause_ms=5.0),
     Option("--mode", "upgrade", "how the nodes are replaced", choices=["upgrade", "restart"]),
     Option("--times", 5, "how often all nodes are replaced", quick=1),

@@ -18,13 +18,14 @@ from raftkv.recipes import EventLog, Ids, LogEvent, Saga, Step, StepAttempt, blo
 
 IDS = 2_000_000
 SAGAS = 500
+CALLS = 100  # for each median
 OPTIONS = [
     Option("--events", 1_000_000, "number of events in the log", quick=100),
     Option("--batch", 1000, "events in each append that fills the log", quick=50),
 ]
 
 
-async def median_ms(call: Callable[[int], Awaitable[object]], count: int = 100) -> float:
+async def median_ms(call: Callable[[int], Awaitable[object]], count: int) -> float:
     """The median time of `call(0)`, `call(1)` and so on."""
     times = []
     for number in range(count):
@@ -61,15 +62,15 @@ async def measure_ids(client: AsyncClient, count: int) -> dict[str, float]:
     return figures | await asyncio.to_thread(ids_in_a_thread, client.endpoints, count)
 
 
-async def measure_once(client: AsyncClient) -> dict[str, float]:
+async def measure_once(client: AsyncClient, count: int) -> dict[str, float]:
     """One put without `once`, with it, and repeated."""
 
     @once(client, key="number")
     async def put(number: int) -> None:
         current_attempt().write(Put(f"once/{number}", "x"))
 
-    plain_ms = await median_ms(lambda number: client.put(f"plain/{number}", "x"))
-    return {"plain_ms": plain_ms, "first_ms": await median_ms(put), "repeated_ms": await median_ms(put)}
+    plain_ms = await median_ms(lambda number: client.put(f"plain/{number}", "x"), count)
+    return {"plain_ms": plain_ms, "first_ms": await median_ms(put, count), "repeated_ms": await median_ms(put, count)}
 
 
 async def measure_sagas(client: AsyncClient, count: int) -> dict[str, float]:
@@ -86,6 +87,7 @@ async def measure_sagas(client: AsyncClient, count: int) -> dict[str, float]:
 async def measure_log(client: AsyncClient, options: Options) -> dict[str, float]:
     """Fill a log, and then use it."""
     log, chance = EventLog(client, "log"), random.Random(1)
+    count, few = options.scaled(CALLS), options.scaled(20)
     event = {"kind": "deposited", "amount": 1}
 
     def apply(total: int, event: LogEvent) -> int:
@@ -95,7 +97,7 @@ async def measure_log(client: AsyncClient, options: Options) -> dict[str, float]
         after = chance.randrange(options.events)
         return [each async for each in log.read(after=after, until=after + 100)]
 
-    figures = {"append_when_empty_ms": await median_ms(lambda _: log.append(event))}
+    figures = {"append_when_empty_ms": await median_ms(lambda _: log.append(event), count)}
     started, version = time.time(), 0
     while version < options.events:
         version = await log.append(*[event] * options.batch)
@@ -104,10 +106,10 @@ async def measure_log(client: AsyncClient, options: Options) -> dict[str, float]
     figures |= {"fill_s": round(filled - started, 2), "rebuild_all_s": round(time.time() - filled, 2)}
     await log.save_snapshot("total", state)
     return figures | {
-        "append_when_full_ms": await median_ms(lambda _: log.append(event)),
-        "read_100_ms": await median_ms(read),
-        "find_time_ms": await median_ms(lambda _: log.version(at=chance.uniform(started, filled)), 20),
-        "rebuild_from_snapshot_ms": await median_ms(lambda _: log.rebuild(apply, 0, snapshots="total"), 20),
+        "append_when_full_ms": await median_ms(lambda _: log.append(event), count),
+        "read_100_ms": await median_ms(read, count),
+        "find_time_ms": await median_ms(lambda _: log.version(at=chance.uniform(started, filled)), few),
+        "rebuild_from_snapshot_ms": await median_ms(lambda _: log.rebuild(apply, 0, snapshots="total"), few),
         "lost": version - state.state,
     }
 
@@ -117,7 +119,7 @@ async def run(options: Options, report: Report) -> None:
         async with make_cluster(kind, options) as cluster, AsyncClient(cluster.endpoints, timeout=60) as client:
             figures = {
                 "ids": await measure_ids(client, options.scaled(IDS)),
-                "once": await measure_once(client),
+                "once": await measure_once(client, options.scaled(CALLS)),
                 "sagas": await measure_sagas(client, options.scaled(SAGAS)),
                 "event log": await measure_log(client, options),
             }
