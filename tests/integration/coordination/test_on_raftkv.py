@@ -180,7 +180,7 @@ async def test_locks_exclude_while_leaders_die(
 
 async def test_a_lock_is_tried_and_its_delay_is_the_clusters(client: AsyncClient, other: AsyncClient) -> None:
     async with client.lock("try", ttl=5, timeout=0, lock_delay=20) as lock:
-        item = await client.get(lock.key)
+        item = await client.get(lock.key.removeprefix(client.namespace))
         assert item is not None
         assert (await client.lease_info(item.lease)).granted_s == 25
         assert lock.remaining() < 5
