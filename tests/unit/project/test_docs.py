@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
+import tomllib
 import runpy
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
@@ -180,3 +181,10 @@ def test_the_chart_and_the_ratios_agree_with_the_figures() -> None:
     rows = re.findall(r"\| ([\d,]+) \| ([\d,]+) \| (\d\.\d+) \|", chart["PAGE"].read_text().replace(",", ""))
     assert len(rows) >= 4
     assert not [row for row in rows if round(int(row[0]) / int(row[1]), 2) != float(row[2])]
+
+
+def test_the_table_of_packages_is_in_the_order_of_the_checked_layers() -> None:
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
+    names = [name for layer in contracts[0]["layers"] for name in layer.split(" | ")]
+    table = re.findall(r"^\| `raftkv/(\w+)/`", (ROOT / "docs" / "internals" / "architecture.md").read_text(), re.M)
+    assert table == [name for name in names if (ROOT / "raftkv" / name).is_dir()]
