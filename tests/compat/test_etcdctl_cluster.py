@@ -161,16 +161,13 @@ def test_snapshot_arrives_whole(etcdctl: Etcdctl, tmp_path: Path, prefix: str) -
 def test_a_new_cluster_can_begin_with_what_etcdctl_saved(
     cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path, prefix: str
 ) -> None:
-    """Of raftkv, that is: etcd's own file is another, and refused."""
     at = etcdctl.json("put", f"{prefix}k", "v")["header"]["revision"]
     Etcdctl(etcdctl.endpoints[:1])("get", f"{prefix}k")  # linearizable: this member has applied the put now
     Etcdctl(etcdctl.endpoints[:1])("snapshot", "save", str(tmp_path / "saved"))
     options = ["--name", "n1", "--data-dir", str(tmp_path / "data"), "--initial-cluster", "n1=127.0.0.1:1"]
     done = run_raftkv("snapshot", "restore", tmp_path / "saved", *options)
-    if cluster.kind == "etcd":
-        assert (done.returncode, "not a raftkv snapshot" in done.stderr) == (1, True)
-        return
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
+    assert "--bump-revision" in done.stderr if cluster.kind == "etcd" else not done.stderr
     assert int(re.search(r"of the backup: (\d+)", done.stdout)[1]) >= at
 
 

@@ -47,7 +47,7 @@ async def test_concurrent_callers_wait_for_the_first(client: AsyncClient, other:
     answers = asyncio.gather(*(call("a") for call in callers * 10))
     await work.entered.wait()
     with pytest.raises(LockTimeout):
-        await once(other, key="id", timeout=0.1)(work.do)("a")
+        await once(other, key="id", timeout=2)(work.do)("a")
     work.go.set()
     assert await answers == [1] * 20
     assert [await callers[1](id="a"), await callers[1]("a/b ü")] == [1, 2]
@@ -136,7 +136,7 @@ async def test_an_early_answer_costs_one_round_trip_and_close_stores_it(
     assert client.stats().calls - calls_before == 1
     closing = asyncio.create_task(client.close())
     with pytest.raises(LockTimeout):
-        await once(other, key="id", timeout=0.1)(echo)("a", "second")
+        await once(other, key="id", timeout=2)(echo)("a", "second")
     gate.set()
     await closing
     assert await once(other, key="id")(echo)("a", "second") == "first"
