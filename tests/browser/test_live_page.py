@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
+from urllib.request import Request, urlopen
 
 import psutil
 import pytest
@@ -65,6 +66,19 @@ def wait_healthy(page: Page) -> None:
     expect(page.locator(".link.heard")).to_have_count(4)
 
 
+def wait_story_shows_down(url: str, name: str) -> None:
+    """The news of a kill may reach the story a second after the election, and only while the node is down."""
+    page = urlsplit(url)
+    headers = {"authorization": page.fragment.replace("token=", "Bearer ")}
+    with urlopen(Request(f"http://{page.netloc}/api/cluster", headers=headers), timeout=60) as frames:
+
+        def stopped() -> list[str]:
+            latest = json.loads(frames.readline()).get("stories", [])[:1]
+            return [node["name"] for story in latest for _, node in story["states"] if node["process"] == "down"]
+
+        until(lambda: name in stopped(), f"a story in which {name} is down")
+
+
 def test_only_the_page_that_the_command_opened_gets_in(page: Page, url: str, terminal: Terminal) -> None:
     page.goto(url.partition("#")[0])
     expect(page.get_by_text("Open the whole address")).to_be_visible()
@@ -93,6 +107,7 @@ def test_kill_the_leader_read_the_story_and_save_it(page: Page, url: str, termin
     for text in ("First write", "ms without a write", "The test load saw no errors"):
         expect(story).to_contain_text(text)
     assert [row["name"] for row in terminal.rows() if row["process"] == "exited"] == [killed]
+    wait_story_shows_down(url, killed)
     replay = story.get_by_role("link").get_attribute("href")
     click(page, "Heal everything")
     wait_healthy(page)
