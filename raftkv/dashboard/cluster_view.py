@@ -52,6 +52,7 @@ class ClusterView:
         self._shown_events: list[RecordedStep] | None = None  # a cache; None after a new event
         # Stories that are still being rebuilt: term -> (time the election was detected, process states, active faults)
         self._unfinished_stories: dict[int, tuple[float, dict[str, str], list[RecordedFault]]] = {}
+        self._told_states: dict[str, str] = {}  # `process_states` at the time of the last frame
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
         self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
         self._writes, self._reads = RateMeter(), RateMeter()
@@ -126,7 +127,8 @@ class ClusterView:
         if has_new_events:
             self._shown_events = self._latest_steps()
             self._start_stories_for_new_elections(nodes)
-        if has_new_events or is_new_second:
+        has_new_states, self._told_states = self._told_states != self.process_states, self.process_states
+        if has_new_events or has_new_states or is_new_second:
             self._rebuild_stories(nodes)
         writes, reads = self._writes.summary(at), self._reads.summary(at)
         if is_new_second:

@@ -16,6 +16,7 @@ previous leader in "leader_changed".
     fault            a fault was injected
     last_heard       the last message that a node received from the old leader
     last_write       the last write that a node applied under the old leader
+    inherited_write  a node applied writes of the old leader that the new leader has committed
     first_write      the first write that the new leader appended, when a node applied it
 
 The *cause* of a failover is a "fault", "unreachable" or "last_heard" event that precedes the loss of the old leader.
@@ -58,6 +59,7 @@ class Story(Recording):
     began: float  # time 0, in seconds since 1970
     elected: float  # milliseconds from time 0 until there was a new leader
     gap: float | None  # milliseconds for which writes were interrupted; None unless clients were writing all along
+    resumed: float | None  # milliseconds from time 0 until the end of `gap`
     summary: list[RecordedStep]  # the decisive steps
     callers: list[str]  # sentences about the errors and latency that clients experienced
 
@@ -116,7 +118,7 @@ def build_story(
     if last_write and first_write and first_write.revision > last_write.revision + 1:
         last_write = replace(last_write, detail="at least")  # the old leader may have acknowledged more
     writes = [event for event in (last_write, first_write) if event and event.at > began - LAST_WRITE_AGE_S]
-    gap = _gap(writes[0].at, began, new_election.at, writes[1].at, had_load) if len(writes) == 2 else None
+    interruption = _interruption(events, writes[0], writes[1], began, new_election, had_load) if writes[1:] else None
     election_events = _select_events(
         [event for event in events if noticed_at <= event.at < end and event.term <= term], old_election, new_election
     )
@@ -132,7 +134,8 @@ def build_story(
         term=term,
         began=began,
         elected=round((new_election.at - began) * 1000, 3),
-        gap=gap,
+        gap=round((interruption[1] - interruption[0]) * 1000, 3) if interruption else None,
+        resumed=round((interruption[1] - began) * 1000, 3) if interruption else None,
         callers=[],  # filled in later, by `cluster_view`
         start=start,
         end=story_events[-1].at,
@@ -184,18 +187,22 @@ def _first_write(reports: Sequence[NodeEvent], last_write: NodeEvent | None) -> 
     return replace(reports[0], revision=exact.revision, detail=exact.detail)
 
 
-def _gap(
-    last_write_at: float,
+def _interruption(
+    events: Sequence[NodeEvent],
+    last_write: NodeEvent,
+    first_write: NodeEvent,
     began: float,
-    elected_at: float,
-    first_write_at: float,
+    election: NodeEvent,
     had_load: Callable[[float, float], bool],
-) -> float | None:
-    """Return for how many milliseconds writes were interrupted, or None if the time may include idleness."""
-    if first_write_at - elected_at > IDLE_S and not had_load(began - LAST_WRITE_AGE_S, elected_at):
+) -> tuple[float, float] | None:
+    """Return from when until when no write completed, or None if that time may include idleness."""
+    if first_write.at - election.at > IDLE_S and not had_load(began - LAST_WRITE_AGE_S, election.at):
         return None
-    since = last_write_at if began - last_write_at <= IDLE_S else began
-    return round((first_write_at - since) * 1000, 3)
+    since, until = last_write.at, first_write.at
+    if last_write.detail:  # some writes in between were completed by one of the two leaders
+        inherited = (event.at for event in events if event.kind == "inherited_write" and event.term == election.term)
+        since, until = max(since, began), min(until, next(inherited, election.at))
+    return began if began - since > IDLE_S else since, until
 
 
 def _leader_lost_at(events: Sequence[NodeEvent], old_election: NodeEvent, new_election: NodeEvent) -> float:

@@ -13,6 +13,7 @@ The Raft core emits most events (see `raft.ready.EVENT_KINDS`). This module adds
     vote_refused      `peer` has refused this node a vote or a pre-vote
     last_write        the last write that this node applied before it lost its leader
     last_heard        the last message from the leader `peer`, before this node lost that leader
+    inherited_write   this node applied writes of an earlier leader that the new leader has committed
     first_write       the first write that the next leader appended to the log; with the detail "at most" if this node
                       applied it together with older entries, and knows only the revision after all of them
 """
@@ -100,6 +101,7 @@ class Activity:
             oldest_term = self.raft.log.term(self._applied_index + 1)  # None if a snapshot has skipped that entry
             self._applied_term, self._awaits_first_write = term, oldest_term is not None
             if has_written and oldest_term != term:
+                self._add_event("inherited_write", term)
                 if self.raft.log.term(index - 1) == term:  # there is more than the empty entry that begins a term
                     self._note_first_write(revision, "at most")
                 has_written, self._revision, self.last_write_at = False, revision, time.perf_counter()

@@ -5,8 +5,11 @@ import { Card } from "./shell.js";
 
 const ENTRIES_SHOWN = 12;
 
-/** A box has room for three digits. The table's header has the whole index. */
-const shortIndex = (index) => (index < 1000 ? index : html`<i>…</i>${String(index).slice(-3)}`);
+/** A box has room for four digits, or three on a phone. The table's header has the whole index. */
+function shortIndex(index) {
+  const digits = String(index);
+  return html`<i>${digits.length > 4 ? "…" : digits.slice(0, -3)}</i>${digits.slice(-3)}`;
+}
 
 function Entries({ node, first }) {
   const { log = [], last, commit = 0 } = node;
@@ -45,7 +48,12 @@ export function Logs({ nodes }) {
           <tr>
             <th>Node</th>
             <th>Entries from ${number(first)}</th>
-            <th class="number" title="Entries of the leader's log that the node lacks">Lag</th>
+            <th
+              class="number"
+              title="Entries that the node lacks from the leader's log, or else from the most up-to-date one"
+            >
+              Lag
+            </th>
           </tr>
         </thead>
         <tbody>

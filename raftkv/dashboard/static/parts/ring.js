@@ -87,7 +87,8 @@ function Links({ nodes, places, links, faults }) {
       const state = stateOf(sender, receiver);
       const isShared = state !== "heard" && state === stateOf(receiver, sender); // one line stands for both directions
       if (isShared && row > column) return null;
-      const label = LINK_WORDS[state] && `${receiver.name} ${LINK_WORDS[state]} ${sender.name}`;
+      const isKnown = links || state !== "idle"; // a recording does not say which links are in use
+      const label = isKnown && LINK_WORDS[state] && `${receiver.name} ${LINK_WORDS[state]} ${sender.name}`;
       const [from, to] = [places.get(sender.name), places.get(receiver.name)];
       return html`<${Link} ...${{ from, to, state, label }} lane=${isShared ? 0 : undefined} />`;
     }),

@@ -44,7 +44,7 @@ export function Leases({ cluster, mayWrite }) {
   return html`
     <${Heading} title="Leases" detail="A lease runs out unless its client renews it. Its keys are deleted then." />
     <${Problem} text=${error} /><${Staleness} cluster=${cluster} />
-    <${Card} title="Leases" aside=${plural(count, "lease")}>
+    <${Card} title="Leases" kind="leases" aside=${plural(count, "lease")}>
       ${
         count === 0
           ? html`<${Empty} title="No leases" command="raftkv lease grant 30">Make one, and watch it run out.<//>`

@@ -18,7 +18,7 @@ function database({ size, sizeInUse, quota }) {
   if (size == null) return null;
   const used = quota ? `${bytes(sizeInUse)} of ${bytes(quota)}` : bytes(sizeInUse);
   return html`
-    ${used} <span class="muted">in use, ${bytes(size)} on disk</span>
+    ${used} <span class="muted">in use, <span class="unbroken">${bytes(size)} on disk</span></span>
     ${quota && html`<div class="meter ${sizeInUse > NEARLY_FULL * quota ? "low" : ""}"><i style=${{ width: percent(sizeInUse, 0, quota) }}></i></div>`}
   `;
 }

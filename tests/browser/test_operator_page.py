@@ -1,0 +1,402 @@
+"""What the page tells an operator is true: each statement is compared with what the test has done to a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import socket
+import threading
+import time
+import urllib.request
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from cryptography import x509
+from playwright.sync_api import Locator, Page, expect
+
+import raftkv
+from raftkv import Client, RaftkvError, recipes
+from raftkv.local import LocalCluster
+from raftkv.local.control import ask_cluster
+from raftkv.local.faults.kinds import INJECTED_FAULTS
+from tests.browser.browsers import click, serving
+from tests.support.commands import Terminal
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+NAMES = ("n1", "n2", "n3")
+ALL_IN_CONTACT = re.compile(r"s\. 3 of 3 nodes in contact; a write needs 2\.$")
+CLOCK_ERROR_S = 0.005  # between this process's time of day and the dashboard's
+
+
+class Write(NamedTuple):
+    started: float
+    ended: float
+    revision: int
+
+
+class Cluster:
+    """A local cluster, whose faults do not go through its page."""
+
+    def __init__(self, terminal: Terminal, url: str, client: Client) -> None:
+        self.terminal, self.url, self.client = terminal, url, client
+
+    def ask(self, operation: str, **arguments: Any) -> Any:
+        return ask_cluster(self.terminal.directory, operation, **arguments)
+
+    def frame(self) -> dict[str, Any]:
+        address, _, token = self.url.partition("#token=")
+        request = urllib.request.Request(f"{address}api/cluster", headers={"authorization": f"Bearer {token}"})
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=60) as lines:
+            return json.loads(lines.readline())
+
+    def story_after(self, term: int) -> dict[str, Any]:
+        return until(lambda: [story for story in self.frame()["stories"] if story["term"] > term], "a story")[-1]
+
+    def heal(self) -> None:
+        self.ask("heal")
+        for row in self.ask("overview")["nodes"]:
+            if row["process"] != "running":
+                self.ask("resume" if row["process"] == "paused" else "restart", target=row["name"])
+
+    @contextlib.contextmanager
+    def writing(self) -> Iterator[list[Write]]:
+        writes: list[Write] = []
+        done = threading.Event()
+
+        def write() -> None:
+            while not done.wait(0.02):
+                with contextlib.suppress(RaftkvError):
+                    started = time.time()
+                    revision = self.client.put("written", "", timeout=3).revision
+                    writes.append(Write(started, time.time(), revision))
+
+        thread = threading.Thread(target=write)
+        thread.start()
+        try:
+            until(lambda: writes)
+            yield writes
+        finally:
+            done.set()
+            thread.join()
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Terminal(tmp_path_factory.mktemp("operator") / "cluster") as terminal:
+        terminal.run("cluster", "up", "-n", "3", "--base-port", "0", "--detach")
+        endpoints = [row["client"] for row in terminal.rows()]
+        with serving(terminal, "dashboard", "--no-open") as url, Client(endpoints, timeout=60) as client:
+            yield Cluster(terminal, url, client)
+
+
+@pytest.fixture
+def cluster(shared_cluster: Cluster, page: Page) -> Iterator[Cluster]:
+    page.emulate_media(reduced_motion="reduce")
+    page.set_viewport_size({"width": 1366, "height": 768})
+    page.goto(shared_cluster.url)
+    wait_whole(page, shared_cluster)
+    yield shared_cluster
+    shared_cluster.heal()
+
+
+def card(page: Page, title: str) -> Locator:
+    return page.get_by_role("region", name=title, exact=True)
+
+
+def detail(page: Page) -> Locator:
+    return page.locator(".heading p")
+
+
+def fact(page: Page, member: str, name: str) -> Locator:
+    return card(page, member).locator(f"dt:text-is('{name}') + dd")
+
+
+def true_leader(page: Page, cluster: Cluster) -> tuple[str, int]:
+    """Wait until the headline names the node that really leads, and return its name and term."""
+
+    def agreed() -> list[tuple[str, int]]:
+        leaders = [(row["name"], row["term"]) for row in cluster.ask("status") if row["role"] == "leader"]
+        return [each for each in leaders if page.locator("h1").inner_text() == "{} leads term {}".format(*each)]
+
+    return until(agreed)[0]
+
+
+def wait_whole(page: Page, cluster: Cluster) -> tuple[str, int]:
+    expect(detail(page)).to_have_text(ALL_IN_CONTACT)
+    return true_leader(page, cluster)
+
+
+def check_against_writes(story: dict[str, Any], writes: list[Write]) -> None:
+    def step(start: str) -> tuple[float, int, bool] | None:
+        """The time and revision of a write, and whether that revision is exact."""
+        for each in story["steps"]:
+            if each["text"].startswith(start):
+                return story["began"] + each["at"] / 1000, int(each["text"].split()[-1]), ": rev" in each["text"]
+        return None
+
+    last, first, elected = step("Last write"), step("First write"), story["began"] + story["elected"] / 1000
+    before = [write.revision for write in writes if write.ended < elected - CLOCK_ERROR_S]
+    after = [write.revision for write in writes if write.started > elected + CLOCK_ERROR_S]
+    if last:
+        assert all(last[1] < revision for revision in after), story
+    if first:
+        assert all(revision < first[1] for revision in before), story
+        assert not first[2] or all(first[1] <= revision for revision in after), story
+    if last and first:
+        assert last[1] < first[1], story
+    if story["gap"] is not None:
+        resumed = story["began"] + story["resumed"] / 1000
+        since, to = resumed - story["gap"] / 1000 + CLOCK_ERROR_S, resumed - CLOCK_ERROR_S
+        assert not [write for write in writes if since < write.started and write.ended < to], story
+
+
+# For each fault of the leader: its arguments, what the headline then says of that node, and how the story may begin.
+DEPOSING = {
+    "kill": ({}, "is down", "no longer answers|is gone"),
+    "stop": ({}, "is down", "hands leadership"),
+    "pause": ({}, "is paused", "for the last time|no longer answers"),
+    "partition": ({"target": "leader"}, "is out of contact", "Nothing passes between"),
+    "cut": ({"target": "all:leader"}, "is out of contact", "Nothing passes from"),
+    "drop": ({"target": "leader", "amount": "100%"}, "is out of contact", "100 % of the packets"),
+    "reset": ({"target": "leader", "amount": "100%"}, "is out of contact", "100 % of the packets"),
+}
+HARMLESS = {"delay": "5ms", "slow-disk": "5ms", "clock": "+1h", "memory": "8M"}
+
+
+def test_every_kind_of_fault_is_covered() -> None:
+    assert set(INJECTED_FAULTS) <= {*DEPOSING, *HARMLESS, "full-disk"}
+
+
+def test_faults_that_depose_the_leader(page: Page, cluster: Cluster) -> None:
+    def story_of(old: str, term: int) -> dict[str, Any]:
+        def matching() -> list[dict[str, Any]]:
+            return [
+                each
+                for each in cluster.frame()["stories"]
+                if each["term"] > term and each["title"].endswith(f" from {old}")
+            ]
+
+        return until(matching, f"the story of {old}")[0]
+
+    unexplained = []
+    with cluster.writing() as writes:
+        for kind, (arguments, absence, cause) in DEPOSING.items():
+            _, term = wait_whole(page, cluster)
+            if arguments:
+                links = cluster.ask("inject", kind=kind, **arguments)["links"]
+                (old,) = [name for name in NAMES if all(name in link for link in links)]
+            else:
+                (old,) = cluster.ask(kind, target="leader")
+            expect(detail(page)).to_contain_text(f"2 of 3 nodes in contact; a write needs 2. {old} {absence}.")
+            assert true_leader(page, cluster)[0] != old
+            expect(card(page, "Logs").get_by_role("row", name=old).locator(".number")).to_have_text(
+                re.compile("^[1-9]")
+            )
+            if not any(re.search(cause, step["text"]) for step in story_of(old, term)["steps"] if step["at"] == 0):
+                unexplained.append(kind)
+            cluster.heal()
+    assert len(unexplained) <= 2, unexplained  # on a busy machine, an election may begin just before its fault
+    stories = cluster.frame()["stories"]
+    assert any("First write" in step["text"] for story in stories for step in story["steps"])
+    for story in stories:
+        check_against_writes(story, writes)
+
+
+def test_harmless_faults_are_listed_and_not_blamed_for_a_kill(page: Page, cluster: Cluster) -> None:
+    texts = [cluster.ask("inject", kind=kind, target="leader", amount=HARMLESS[kind])["text"] for kind in HARMLESS]
+    expect(page.get_by_role("list", name="Faults in force").locator("span")).to_have_text(texts, ignore_case=True)
+    _, term = wait_whole(page, cluster)
+    assert abs(cluster.frame()["at"] - cluster.frame()["leader"]["since"]) < 600  # despite the leader's clock
+    cluster.ask("kill", target="leader")
+    steps = [step["text"].lower() for step in cluster.story_after(term)["steps"]]
+    assert not set(steps) & set(texts) or not any("is gone" in step for step in steps), steps
+
+
+def test_a_follower_that_is_not_heard_and_a_cluster_without_a_majority(page: Page, cluster: Cluster) -> None:
+    follower = cluster.terminal.one_with("follower")
+    cluster.ask("inject", kind="cut", target=f"{follower}:all")  # it still hears the leader
+    expect(detail(page)).to_contain_text(f"2 of 3 nodes in contact; a write needs 2. {follower} is out of contact.")
+    cluster.ask("inject", kind="partition", target="n1/n2/n3")
+    expect(page.locator("h1")).to_have_text("No leader")
+    cluster.ask("pause", target="n1,n3")
+    expect(detail(page)).to_have_text("An election needs 2 of 3 nodes that reach each other. n1 and n3 are paused.")
+    page.get_by_role("link", name="Leases").click()
+    expect(page.get_by_text("may be out of date")).to_be_visible()
+
+
+def test_a_full_disk_shows_its_alarm(page: Page, cluster: Cluster) -> None:
+    cluster.ask("inject", kind="full-disk", target="all")
+
+    def write_until_alarm() -> bool:
+        with contextlib.suppress(RaftkvError):
+            cluster.client.put("written", "", timeout=3)
+        return bool(cluster.client.maintenance.alarms())
+
+    until(write_until_alarm)
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"Alarm NOSPACE on n\d\. Writes that need space"))
+    page.get_by_role("link", name="Members").click()
+    alarms = page.locator("dt:text-is('Alarms') + dd")
+    expect(alarms.filter(has_text="NOSPACE").first).to_be_visible()
+    cluster.heal()
+    expect(alarms).to_have_text(["none"] * 3)
+
+
+def test_idle_time_is_no_outage_and_the_whole_story_fits_the_screen(page: Page, cluster: Cluster) -> None:
+    cluster.client.put("written", "before")
+    _, term = true_leader(page, cluster)
+    click(page, "Kill the leader")
+    story = cluster.story_after(term)
+    until(lambda: time.time() > story["began"] + story["elected"] / 1000 + 0.3)  # the idle time
+    cluster.client.put("written", "after")
+    summary = card(page, "Last failover")
+    expect(summary).to_contain_text("has a majority")
+    # A story ends two seconds after the election, so on a busy machine it may not include the write.
+    until(lambda: "First write" in summary.inner_text() or time.time() > story["began"] + 3)
+    expect(summary).not_to_contain_text("without a write")
+    expect(summary.get_by_role("listitem").last).to_be_in_viewport(ratio=1)
+    expect(card(page, "Throughput").get_by_role("img")).to_have_accessible_name(re.compile(r"n\d took over at"))
+
+    summary.get_by_role("link").click()
+    page.get_by_role("slider").press("End")
+    for last in (page.locator(".steps li").last, page.get_by_role("slider")):
+        expect(last).to_be_in_viewport(ratio=0.99)
+    assert page.evaluate("scrollY") == 0
+
+
+def test_charts_and_logs_show_what_was_written(page: Page, cluster: Cluster) -> None:
+    began = int(time.time()) + 1
+    until(lambda: cluster.frame()["history"][-1][0] >= began)  # earlier writes are in earlier points
+    for _ in range(25):
+        cluster.client.put("written", "")
+
+    def busy_points() -> list[list[float]]:
+        points = [point for point in cluster.frame()["history"] if point[0] > began and point[1]]
+        return points if sum(point[1] for point in points) >= 25 else []
+
+    points = until(busy_points)
+    assert sum(point[1] for point in points) < 50
+    second, rate = points[0][:2]
+    plot, clock = card(page, "Throughput").locator(".u-over"), f"{datetime.fromtimestamp(second).astimezone():%X}"
+
+    def hover() -> bool:
+        end, box = cluster.frame()["history"][-1][0] + 1, plot.bounding_box()
+        assert box
+        plot.hover(position={"x": box["width"] * (1 - (end - second - 0.5) / 60), "y": 20})
+        text = card(page, "Throughput").locator(".readings").inner_text()
+        return end > second + 1 and text.split()[:3] == [clock, "writes", f"{rate}/s"]
+
+    until(hover)
+    indexes = card(page, "Logs").get_by_role("row", name="n1").locator(".committed .index")
+    until(lambda: "".join(indexes.all_inner_texts()).endswith(str(cluster.ask("status")[0]["commit"])[-3:]))
+
+
+def test_recipes_have_their_true_holders(page: Page, cluster: Cluster) -> None:
+    client, loop_thread = cluster.client.async_client, cluster.client.loop_thread
+    tasks: dict[str, asyncio.Task[None]] = {}
+    inside: set[str] = set()
+
+    async def hold(name: str, lock: Any) -> None:
+        async with lock:
+            inside.add(name)
+            await asyncio.Event().wait()
+
+    async def join(name: str, lock: Any) -> None:
+        tasks[name] = asyncio.create_task(hold(name, lock))
+        while not any(item.value == name.encode() for item in (await client.range("r/", prefix=True)).items):  # noqa: ASYNC110 - polls the cluster
+            await asyncio.sleep(0.01)
+
+    async def leave(*names: str) -> None:
+        for name in names:
+            inside.discard(name)
+            tasks[name].cancel()
+        await asyncio.wait([tasks[name] for name in names])
+
+    def check(title: str, summary: str, *holders: str) -> None:
+        expect(card(page, title).locator("header")).to_contain_text(summary)
+        expect(card(page, title).locator(".holder strong")).to_have_text(list(holders))
+        names = set(card(page, title).locator("strong").all_inner_texts())
+        until(lambda: inside & names == set(holders), f"the holders of {title}")
+
+    pool, catalogue = recipes.Semaphore(client, "r/pool", 3, ttl=60), recipes.ReadWriteLock(client, "r/rw", ttl=60)
+    bulkhead = recipes.Bulkhead(client, "r/db", 5, service="shop", share=1, ttl=60)
+    locks = {
+        **{name: pool.permit(owner=name) for name in ("s1", "s2", "s3", "s4")},
+        **{name: (catalogue.write if "w" in name else catalogue.read)(owner=name) for name in ("r1", "r2", "w1", "r3")},
+        **{name: bulkhead.permit(owner=name) for name in ("b1", "b2")},
+        "inner": client.lock("r/a/b", 60, owner="inner"),
+        "outer": client.lock("r/a", 60, owner="outer"),
+        "p1": recipes.DoubleBarrier(client, "r/round", 2, 60, owner="p1"),
+    }
+    page.get_by_role("link", name="Locks").click()
+    try:
+        for name, lock in locks.items():
+            loop_thread.run(join(name, lock))
+        check("r/pool", "semaphore with 3 permits · 3 holding · 1 waiting", "s1", "s2", "s3")
+        check("r/rw", "2 holding · 2 waiting", "r1", "r2")
+        check("r/db: shop", "1 within the share · 1 waiting", "b1")
+        check("r/a", "0 holding · 1 waiting")
+        check("r/round", "0 inside · 1 waiting")
+        loop_thread.run(leave("s2", "r1", "r2", "inner"))
+        loop_thread.run(join("p2", recipes.DoubleBarrier(client, "r/round", 2, 60, owner="p2")))
+        check("r/pool", "3 holding · 0 waiting", "s1", "s3", "s4")
+        check("r/rw", "1 holding · 1 waiting", "w1")
+        check("r/a", "1 holding · 0 waiting", "outer")
+        check("r/round", "2 inside · 0 waiting", "p1", "p2")
+
+        async def consume() -> None:
+            tasks["consumer"] = asyncio.create_task(hold("consumer", recipes.Queue(client, "r/jobs").take()))
+
+        loop_thread.run(consume())
+        check("r/jobs", "items · 1 waiting")
+    finally:
+        loop_thread.run(leave(*tasks))
+
+
+def test_a_holder_is_named_by_host_and_pid_and_its_lease_can_be_revoked(page: Page, cluster: Cluster) -> None:
+    lock = cluster.client.lock("deploy", ttl=60).acquire()
+    lease = cluster.client.grant_lease(600).id
+    page.get_by_role("link", name="Locks").click()
+    expect(card(page, "deploy").locator(".holder")).to_contain_text(f"{socket.gethostname()}:{os.getpid()}")
+    for answer in ("Cancel", "Revoke the lease"):
+        assert lock.holder() is not None
+        card(page, "deploy").get_by_role("button", name="Revoke lease").click()
+        click(page, answer)
+        expect(page.get_by_role("dialog")).to_have_count(0)
+    expect(card(page, "deploy")).to_have_count(0)
+    assert lock.holder() is None
+    with contextlib.suppress(raftkv.LockLost):
+        lock.release()
+
+    page.get_by_role("link", name="Leases").click()
+    click(page, f"Revoke lease {lease:x}")
+    click(page, "Revoke the lease")
+    until(lambda: lease not in cluster.client.leases())
+
+
+def test_a_member_shows_its_version_size_memory_and_certificates(page: Page) -> None:
+    with LocalCluster(1, tls=True, arguments=["--quota-backend-bytes", str(64 << 20)]) as cluster:
+        variables = cluster.layout.client_environment()
+        with serving(Terminal(cluster.directory / "none", **variables), "dashboard", "--no-open") as url:
+            page.goto(url)
+            page.get_by_role("link", name="Members").click()
+            expect(fact(page, "n1", "Version")).to_have_text(f"raftkv {raftkv.__version__}")
+            expect(fact(page, "n1", "Database")).to_contain_text("of 64 MiB in use")
+            expect(fact(page, "n1", "Memory")).to_have_text(re.compile(r"^\d{2,3} MiB$"))
+            end = x509.load_pem_x509_certificate(Path(variables["RAFTKV_CACERT"]).read_bytes()).not_valid_after_utc
+            days = (end - datetime.now(UTC)).days
+            expect(fact(page, "n1", "Certificates")).to_contain_text(
+                re.compile(rf"client CA expires in ({days:,}|{days + 1:,}) days {end:%Y-%m-%d}")
+            )
+            with Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client:
+                client.grant_lease(600)
+            page.get_by_role("link", name="Leases").click()
+            expect(card(page, "Leases")).to_contain_text("1 lease")
+            expect(page.get_by_role("button", name="Revoke")).to_have_count(0)  # it is not this user's cluster

@@ -1,0 +1,121 @@
+"""Orders of events that a real cluster produces only by chance, and what the dashboard may say about them."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.dashboard.event_descriptions import NodeEvent
+from raftkv.dashboard.failover import Story, build_story
+from raftkv.dashboard.recording import NodeState, RecordedFault, set_lags
+from raftkv.raft.ready import RaftEvent
+from raftkv.server.observe.activity import Activity
+from raftkv.sim.playground.lessons import LESSON_ALIASES
+from raftkv.sim.playground.play import play
+
+ELECTION = [
+    NodeEvent(1, "a", "leader_changed", 1, leader="a"),
+    NodeEvent(10.005, "b", "leader_changed", 1, peer="a"),
+    NodeEvent(10.010, "b", "campaign", 2),
+    NodeEvent(10.012, "c", "vote_granted", 2, peer="b"),
+    NodeEvent(10.015, "b", "leader_changed", 2, leader="b"),
+    NodeEvent(10.015, "b", "became_leader", 2, leader="b"),
+]
+KILL = NodeEvent(10, "a", "fault", detail="a is killed")
+
+
+def story_with(*more: NodeEvent, has_load: bool = False) -> Story:
+    story = build_story(2, sorted([*ELECTION, *more], key=lambda each: each.at), {}, [], lambda *_: has_load)
+    assert story is not None
+    return story
+
+
+def texts(story: Story) -> list[str]:
+    return [step["text"] for step in story["summary"]]
+
+
+def writes(last_at: float, first_at: float, first_revision: int = 8) -> list[NodeEvent]:
+    return [
+        NodeEvent(last_at, "b", "last_write", 1, revision=7),
+        NodeEvent(first_at, "b", "first_write", 2, revision=first_revision),
+    ]
+
+
+def test_idle_time_on_either_side_is_no_outage() -> None:
+    assert story_with(KILL, *writes(9.5, 10.02))["gap"] == 20
+    assert story_with(KILL, *writes(9.99, 11))["gap"] is None
+    assert story_with(KILL, *writes(9.99, 11), has_load=True)["gap"] == 1010
+
+
+def test_one_revision_is_not_both_the_last_and_the_first_write() -> None:
+    story = story_with(KILL, *writes(9.99, 10.02, first_revision=7))  # as an older node reports it
+    assert not [text for text in texts(story) if text.startswith("First write")]
+
+
+def test_the_old_leader_may_have_written_more_than_was_reported() -> None:
+    story = story_with(KILL, *writes(9.99, 10.05, first_revision=9), NodeEvent(10.02, "b", "inherited_write", 2))
+    assert texts(story)[0].endswith("at least revision 7")
+    assert story["gap"] == 20  # revision 8 completed before the kill, or when the new leader committed it
+
+
+def test_a_silence_begins_with_the_last_message_and_not_with_an_unrelated_fault() -> None:
+    fault = RecordedFault(id=1, kind="partition", text="d is cut off", nodes=["d"], links=[("a", "d"), ("d", "a")])
+    story = story_with(
+        NodeEvent(9, "", "fault", detail=fault["text"], fault=fault), NodeEvent(9.6, "b", "last_heard", 1, peer="a")
+    )
+    assert (texts(story)[0], story["elected"]) == ("b hears from a for the last time", 415)
+
+
+def test_the_votes_of_a_large_cluster_are_one_step() -> None:
+    votes = [NodeEvent(at, name, "vote_granted", 2, peer="b") for at, name in ((10.013, "d"), (10.02, "e"))]
+    assert [text for text in texts(story_with(*votes)) if "votes for" in text] == ["d votes for b, after c"]
+
+
+@pytest.mark.parametrize(
+    ("batches", "expected"),
+    [
+        ([(2, 7), (3, 7), (4, 8)], [(8, "")]),
+        ([(3, 7), (5, 9)], [(8, "")]),  # the inherited write together with the empty entry
+        ([(2, 7), (5, 9)], [(8, "")]),
+        ([(4, 8), (5, 9)], [(8, "at most")]),
+        ([(3, 7)], []),
+    ],
+)
+def test_a_node_does_not_call_an_inherited_write_the_first(
+    batches: list[tuple[int, int]], expected: list[tuple[int, str]]
+) -> None:
+    """Entry 2 is the old leader's write of revision 7, and entry 3 begins term 2. A batch is (index, revision)."""
+    terms = {1: 1, 2: 1, 3: 2, 4: 2, 5: 2}
+    raft: Any = SimpleNamespace(log=SimpleNamespace(term=terms.get), node_id=1)
+    activity = Activity(raft, incarnation=1, revision=6, applied_index=1)
+    activity.on_event(RaftEvent("leader_changed", term=2, leader=2))
+    for index, revision in batches:
+        activity.on_applied(revision, terms[index], index)
+    with activity.subscribe() as subscription:
+        assert [(each.revision, each.detail) for each in subscription.events if each.kind == "first_write"] == expected
+
+
+def test_lag_counts_the_missing_entries_even_if_none_is_committed() -> None:
+    run = play("log-repair", 1)
+    (at,) = [step["at"] for step in run["steps"] if step["text"].startswith("n4 and n5 refuse")]
+    nodes = {state["name"]: state for when, state in run["states"] if when <= at}
+    shared = [nodes["n1"]["last"], 9, 4, 10, 10, 5, 3]  # as in the paper's figure
+    assert [nodes["n1"]["last"] - node["lag"] for node in nodes.values()] == shared
+
+
+def test_lag_of_logs_that_end_far_apart() -> None:
+    def node(role: str, last: int, commit: int, log: list[int]) -> NodeState:
+        return NodeState(process="up", role=role, term=log[-1], last=last, commit=commit, log=log)
+
+    nodes = [node("leader", 100, 90, [3, 3]), node("follower", 60, 50, [3, 3]), node("leader", 120, 40, [2, 2])]
+    set_lags(nodes)
+    assert [each["lag"] for each in nodes] == [0, 40, 60]
+
+
+@pytest.mark.parametrize("figure", ["figure-7", "figure-8", "figure-8e"])
+def test_lessons_keep_their_released_names(figure: str) -> None:
+    run = play(figure, 1)
+    assert run == play(LESSON_ALIASES[figure], 1)
+    assert "Figure" not in run["title"]
