@@ -10,6 +10,8 @@ from typing import Any
 from raftkv.client import AsyncClient, ConditionFailed, Delete, DeleteResult, Key
 from raftkv.dashboard.keys import whole_version
 
+PREFIX_TIMEOUT_S = 300.0  # deleting a million keys takes longer than the usual timeout
+
 
 async def put(client: AsyncClient, key: bytes, value: bytes, revision: int) -> dict[str, Any]:
     """Write a key if it was last changed in `revision`, and keep its lease. Revision 0 creates the key."""
@@ -39,7 +41,7 @@ async def delete_prefix(client: AsyncClient, prefix: bytes, revision: int) -> di
     if not prefix:
         raise ValueError("prefix: must not be empty, because the page does not delete all keys")
     has_no_new_key = Key(prefix, prefix=True).create_revision <= revision
-    result = await client.txn().when(has_no_new_key).then(Delete(prefix, prefix=True)).commit()
+    result = await client.txn().when(has_no_new_key).then(Delete(prefix, prefix=True)).commit(timeout=PREFIX_TIMEOUT_S)
     if not result.succeeded:
         return {"conflict": await count(client, prefix)}
     (deletion,) = result.results

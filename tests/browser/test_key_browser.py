@@ -37,9 +37,10 @@ def client(terminal: Terminal) -> Iterator[Client]:
 
 
 def visit(page: Page, url: str, place: str) -> None:
-    page.goto(url)
-    page.get_by_role("link", name="Keys", exact=True).wait_for()
-    page.goto(f"{url.partition('#')[0]}#keys/{place}")
+    """Follow a link in a browser that has the token from an earlier visit."""
+    address, _, token = url.partition("#token=")
+    page.add_init_script(f"localStorage.token = '{token}'")
+    page.goto(f"{address}#keys/{place}")
 
 
 def names(page: Page) -> Locator:
@@ -94,6 +95,7 @@ def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) ->
     expect(page.get_by_role("status")).to_have_text("Searched all 60 keys.")
     page.get_by_label("Show values").check()
     expect(page.locator(".folder-list .preview")).to_have_text(["secret"] * 10)
+    expect(page.get_by_role("region", name="Live watch")).to_contain_text("p/Item00")
     page.get_by_label("Prefix").fill("p/Item5")
     expect(page.get_by_role("searchbox", name="Search")).to_have_value("")
     expect(names(page).first).to_have_text("Item50")
@@ -134,7 +136,7 @@ def test_all_bytes_survive_as_text_and_in_an_address(page: Page, url: str) -> No
     parts = [b"\\", b"x41", b"u0041", b"\r", b"\n", b"\r\n", b"%41", b"\xed\xa0\x80", b"\xc0\x80", b"\xf4\x90\x80\x80"]
     parts += [character.encode() for character in "é€😀\u202e\x85\ufeff\U000e0001"]
     samples = [b"".join(rng.choices([*parts, rng.randbytes(1), rng.randbytes(3)], k=n % 6)) for n in range(2000)]
-    page.goto(url)
+    visit(page, url, "none/")
     changed = page.evaluate(
         """async (samples) => {
             const lib = await import("./lib/bytes.js");
@@ -153,7 +155,7 @@ def test_a_large_value_is_cut_only_on_screen(page: Page, url: str, client: Clien
     data = b"0123456789abcde\n" * (1 << 16)
     client.put("large", data)
     visit(page, url, "?key=large")
-    expect(page.get_by_role("button", name="Show all 1,048,576 characters")).to_be_visible()
+    expect(page.get_by_role("button", name="Show all 1,048,576 bytes")).to_be_visible()
     with page.expect_download() as download:
         click(page, "Download")
     assert Path(download.value.path()).read_bytes() == data

@@ -13,7 +13,8 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 
-from raftkv import Client, Put
+from raftkv import AsyncClient, Client, Put
+from raftkv.dashboard import key_folders
 from tests.browser.browsers import serving
 from tests.support.clusters import Cluster
 from tests.support.commands import Terminal
@@ -161,6 +162,20 @@ def test_a_search_says_how_far_it_has_looked(api: Api, client: Client) -> None:
     assert entries(*pages) == [(key, False) for key in keys[1::2]]
     assert [(page["searched"], page["left"]) for page in pages] == [(101, 29), (29, 0)]
     assert not entries(*api.pages(prefix=b"find/", search=b"find"))
+
+
+async def test_work_ends_at_its_limits(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_all(client, [b"limit/%d/%d" % (folder, number) for folder in range(2) for number in range(1001)])
+    monkeypatch.setattr(key_folders, "KEYS_PER_RANGE", 10)
+    monkeypatch.setattr(key_folders, "SEARCHED_KEYS_MAX", 30)
+    async with AsyncClient(cluster.endpoints, timeout=60, **ROOT) as reader:
+        for work_s, searched in [(600, 30), (-1, 10)]:
+            monkeypatch.setattr(key_folders, "WORK_S", work_s)
+            page = await key_folders.search(reader, b"limit/", b"", b"absent", with_values=False)
+            assert (page["searched"], page["left"]) == (searched, 2002 - searched)
+        first = await key_folders.list_folder(reader, b"limit/", b"", with_values=False)
+        second = await key_folders.list_folder(reader, b"limit/", bytes.fromhex(first["next"]), with_values=False)
+    assert (entries(first), entries(second)) == ([(b"limit/0/", True)], [(b"limit/1/", True)])
 
 
 def test_lists_have_values_only_on_request(api: Api, client: Client) -> None:

@@ -2,6 +2,7 @@
 import { useEffect, useListener, useRef, useState } from "./ui.js";
 
 const RETRY_MS = 1000;
+const PATH_LENGTH_MAX = 61_000; // the server accepts 64 KiB of headers, and keys are sent in hex
 const REFRESH_PAUSE_MIN_MS = 300;
 const REFRESH_PAUSE_FACTOR = 20; // so that refreshing takes about 5% of a node's time in the long run
 const REFRESH_CREDIT_MS = 60_000; // pauses may be owed up to this much, so that occasional changes show at once
@@ -24,6 +25,7 @@ export async function greet() {
 }
 
 async function request(path, options = {}) {
+  if (path.length > PATH_LENGTH_MAX) throw new Error("The page cannot open keys of more than 30 kB. Use raftkv get.");
   const headers = { authorization: `Bearer ${localStorage.token}` };
   const response = await fetch(`api/${path}`, { ...options, headers }).catch(() => null);
   if (!response) throw new Error(SERVER_GONE_MESSAGE);

@@ -49,14 +49,16 @@ export const escapedText = escaper(HIDDEN_IN_VALUE);
 export const fromEscaped = (text) =>
   fromText(text).replace(ESCAPE, (_, byte, unit) => (byte ? byteOf(byte) : unit ? fromText(byteOf(unit)) : "\\"));
 
-/** Returns `text`, which a text area keeps as it is, and the `form` that it has: "text", "crlf" or "escaped". */
-export function valueText(bytes) {
+/** Returns `text`, which a text area keeps as it is, and its `form`: "text" or "crlf". Returns null if there is none. */
+export function plainText(bytes) {
+  if (/[\0-\x08]/.test(bytes)) return null; // spares decoding most binary values
   const text = toText(bytes);
   if (!HIDDEN_IN_VALUE.test(text)) return { text, form: "text" };
   const withLf = text.replaceAll("\r\n", "\n");
-  if (!HIDDEN_IN_VALUE.test(withLf) && !/(?<!\r)\n/.test(text)) return { text: withLf, form: "crlf" };
-  return { text: escapedText(bytes), form: "escaped" };
+  return HIDDEN_IN_VALUE.test(withLf) || /(?<!\r)\n/.test(text) ? null : { text: withLf, form: "crlf" };
 }
+
+export const valueText = (bytes) => plainText(bytes) ?? { text: escapedText(bytes), form: "escaped" };
 
 /** Reverses `valueText`. */
 export const valueBytes = ({ text, form }) =>

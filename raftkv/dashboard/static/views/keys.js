@@ -9,15 +9,22 @@ import { goTo, linkTo, readPlace } from "../parts/keys/place.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
 const TYPING_PAUSE_MS = 200;
+const CHANGES_SHOWN = 50;
 
-function Changes({ place, live: { changes = [], sampled, error }, showsValues }) {
+function Changes({ place, live, showsValues }) {
+  // Showing or hiding values starts a new stream, which does not repeat the earlier changes.
+  const shown = useRef([]);
+  const earlier = useMemo(() => shown.current, [showsValues]);
+  const changes = (shown.current = [...(live.changes ?? []), ...earlier].slice(0, CHANGES_SHOWN));
+  const [error, sampled] = [live.error, live.sampled || earlier.length > 0];
+  const hasValue = (change) => showsValues && change.value !== null;
   const row = (each) => html`
     <tr key="${each.revision} ${each.kind} ${each.id}">
       <td>${number(each.revision)}</td>
       <td><span class="pill ${each.kind}">${each.kind}</span></td>
       <td class="data"><a href=${linkTo({ ...place, key: fromHex(each.id) })}>${shortName(fromHex(each.id))}</a></td>
-      <td class="muted ${showsValues ? "data" : "size"}">
-        ${each.kind === "put" && (showsValues ? html`<div class="preview">${each.value}</div>` : plural(each.bytes, "byte"))}
+      <td class="muted ${hasValue(each) ? "data" : "size"}">
+        ${each.kind === "put" && (hasValue(each) ? html`<div class="preview">${each.value}</div>` : plural(each.bytes, "byte"))}
       </td>
     </tr>
   `;
@@ -85,7 +92,7 @@ function Browser({ argument, mayWrite }) {
     onWritten: () => setWrites((count) => count + 1),
   };
   const details = key
-    ? html`<${KeyDetails} key=${key} ...${shared} />`
+    ? html`<${KeyDetails} key="key ${key}" ...${shared} />`
     : key === "" && mayWrite && html`<${NewKey} ...${shared} />`;
   const detail = mayWrite
     ? "Keys are grouped into folders at each slash."
@@ -109,7 +116,9 @@ function Browser({ argument, mayWrite }) {
       <//>
       <div class="columns ragged">
         <${Folder} live=${live} showsValues=${showsValues} onShowValues=${setShowsValues} ...${shared} />
-        <div class="stack">${details}<${Changes} place=${place} live=${live} showsValues=${showsValues} /></div>
+        <div class="stack">
+          ${details}<${Changes} key="changes ${prefix}" place=${place} live=${live} showsValues=${showsValues} />
+        </div>
       </div>
     </div>
   `;

@@ -1,6 +1,6 @@
 // One key: its value, its versions, and the buttons that change it.
 import { saveFile, useFetched } from "../../lib/api.js";
-import { keyText, toArray, toHex, valueText } from "../../lib/bytes.js";
+import { keyText, plainText, toArray, toHex } from "../../lib/bytes.js";
 import { number, plural } from "../../lib/format.js";
 import { isJson } from "../../lib/json.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../../lib/ui.js";
@@ -40,13 +40,16 @@ function History({ name, history: { versions, end }, latest }) {
       html`<option selected=${revision === current?.revision}>
         Version ${number(version)} (revision ${number(revision)})
       </option>`;
-    return html`<select aria-label=${label} onChange=${choose}>
-      ${options.map(option)}
-    </select>`;
+    return html`<label
+      ><span class="muted">${label}</span
+      ><select aria-label=${label} onChange=${choose}>
+        ${options.map(option)}
+      </select></label
+    >`;
   };
   const isLoaded = before.bytes !== undefined && after.bytes !== undefined;
   return html`
-    ${from ? html`<div class="row versions-compared">${select("From", "from", from)} → ${select("To", "to", to)}</div>` : html`<p>There is no other version to compare with.</p>`}
+    ${from ? html`<div class="row versions-compared">${select("From", "from", from)}${select("To", "to", to)}</div>` : html`<p>There is no other version to compare with.</p>`}
     <${Problem} text=${before.error || after.error} />
     ${
       from &&
@@ -90,8 +93,8 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
   const [chosenTab, setTab] = useState("formatted");
   const heading = useRef();
   useLayoutEffect(() => void (action || heading.current.focus()), [action === "edit"]);
-  const plain = useMemo(() => latest.bytes && valueText(latest.bytes), [latest]);
-  const hasJson = useMemo(() => plain && plain.form !== "escaped" && isJson(plain.text), [plain]);
+  const plain = useMemo(() => latest.bytes && plainText(latest.bytes), [latest]);
+  const hasJson = useMemo(() => plain && isJson(plain.text), [plain]);
   const tabs = [
     ["formatted", hasJson ? "Formatted" : "Value"],
     ...(hasJson ? [["raw", "Raw"]] : []),
@@ -132,7 +135,7 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
       }
       <div class="row links small">
         <${CopyButton} text=${() => new URL(linkTo(placeOf(name)), location.href).href}>Copy link<//>
-        ${plain && plain.form !== "escaped" && html`<${CopyButton} text=${copiedValue}>Copy value<//>`}
+        ${plain && html`<${CopyButton} text=${copiedValue}>Copy value<//>`}
         <button class="text" onClick=${download}>Download</button>
       </div>
     `;

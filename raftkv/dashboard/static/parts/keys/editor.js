@@ -1,6 +1,6 @@
 // The form that creates or edits a key. A save succeeds only if the key is still as the user last saw it.
 import { post, useAction } from "../../lib/api.js";
-import { escapedText, fromEscaped, toHex, valueBytes, valueText } from "../../lib/bytes.js";
+import { escapedText, fromEscaped, plainText, toHex, valueBytes, valueText } from "../../lib/bytes.js";
 import { number } from "../../lib/format.js";
 import { formatJson, isJson } from "../../lib/json.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "../../lib/ui.js";
@@ -11,19 +11,17 @@ import { Difference, FORM_NOTES, Value } from "./value.js";
 export const drafts = new Map();
 addEventListener("beforeunload", (event) => drafts.size && event.preventDefault());
 
-function Conflict({ current, mine, isNew }) {
-  if (!current.revision) {
-    return html`<${Problem} text="Not saved: the key has been deleted. Saving again creates it, without a lease." />`;
-  }
-  const cause = isNew ? "this key already exists" : "the key has changed since you opened it";
-  return html`
-    <${Problem} text="Not saved: ${cause}. Saving again replaces the stored value with yours." />
-    <h3>Stored value, revision ${number(current.revision)}</h3>
-    <${Value} bytes=${current.bytes} label="Stored value" />
-    <h3>What yours would change</h3>
-    <${Difference} before=${current.bytes} after=${mine} />
-  `;
+function conflictText(current, isNew) {
+  if (!current.revision) return "Not saved: the key has been deleted. Saving again creates it, without a lease.";
+  return `Not saved: ${isNew ? "this key already exists" : "the key has changed since you opened it"}.`;
 }
+
+const Conflict = ({ conflict: { revision, bytes, mine } }) => html`
+  <h3>Stored value, revision ${number(revision)}</h3>
+  <${Value} bytes=${bytes} label="Stored value" />
+  <h3>What yours would change</h3>
+  <${Difference} before=${bytes} after=${mine} />
+`;
 
 /** `version` is the one to edit. If `name` is "", the form asks for one, and starts with `suggestedName`. */
 export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
@@ -62,7 +60,7 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
   }, []);
   const isValidJson = useMemo(() => form !== "escaped" && isJson(text), [text, form]);
   const isBrokenJson = form !== "escaped" && !isValidJson && /^\s*(\{|\[\s*["{[])/.test(text);
-  const mayUnescape = useMemo(() => form !== "escaped" || valueText(fromEscaped(text)).form !== form, [text, form]);
+  const mayUnescape = useMemo(() => form !== "escaped" || plainText(fromEscaped(text)), [text, form]);
   const toggleEscapes = () =>
     change(
       form === "escaped" ? valueText(valueBytes(draft)) : { text: escapedText(valueBytes(draft)), form: "escaped" },
@@ -103,14 +101,14 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
         ${form === "crlf" && html`<span class="muted">${FORM_NOTES.crlf}</span>`}
         ${version.lease && html`<span class="muted">The key keeps its lease.</span>`}
       </div>
-      ${conflict && html`<${Conflict} current=${conflict} mine=${conflict.mine} isNew=${!draft.revision} />`}
-      <${Problem} text=${error} />
+      <${Problem} text=${error || (conflict && conflictText(conflict, !draft.revision))} />
       <div class="row">
         <${Button} kind=${conflict ? "danger" : "primary"} enabled=${maySave} onClick=${save}
           >${conflict?.revision ? "Overwrite" : "Save"}<//
         >
         <button onClick=${cancel}>Cancel</button>
       </div>
+      ${conflict?.revision > 0 && html`<${Conflict} conflict=${conflict} />`}
     </div>
   `;
 }

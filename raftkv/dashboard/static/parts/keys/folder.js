@@ -6,13 +6,13 @@ import { html, useLayoutEffect, useRef, useState } from "../../lib/ui.js";
 import { Button, Card, Empty, Problem, Table } from "../shell.js";
 import { DeletePrefix } from "./deletion.js";
 import { folderOf, goTo, linkTo, placeOf } from "./place.js";
+import { shorten } from "./value.js";
 
-const NAME_BYTES_SHOWN = 200;
+const NAME_END_LENGTH = 50;
 const FOLDER_ICON = "M1 3a1 1 0 0 1 1-1h4l1.5 2H14a1 1 0 0 1 1 1v8a1 1 0 0 1-1 1H2a1 1 0 0 1-1-1z";
 const KEY_ICON = "M3 1h7l3 3v11H3zm1 1v12h8V5H9V2z";
 
-export const shortName = (bytes) =>
-  keyText(bytes.slice(0, NAME_BYTES_SHOWN)) + (bytes.length > NAME_BYTES_SHOWN ? "…" : "");
+export const shortName = (bytes) => shorten(keyText(bytes), NAME_END_LENGTH);
 
 /** For the link to each later page: where the previous page starts, and how many keys a search has seen before it. */
 const earlierPages = new Map();

@@ -1,5 +1,5 @@
 // Shows a value, or the difference between two.
-import { escapedText, valueText } from "../../lib/bytes.js";
+import { escapedText, plainText, valueText } from "../../lib/bytes.js";
 import { number, plural } from "../../lib/format.js";
 import { formatJson, isJson, jsonPieces } from "../../lib/json.js";
 import { html, useMemo, useState } from "../../lib/ui.js";
@@ -20,7 +20,8 @@ export function Value({ bytes, raw, label = "Value" }) {
   const [showsAll, setShowsAll] = useState(false);
   return useMemo(() => {
     if (!bytes) return html`<p class="muted">The value is empty.</p>`;
-    const { text: rawText, form } = valueText(bytes);
+    const shownBytes = showsAll ? bytes : bytes.slice(0, CHARACTERS_SHOWN + 1);
+    const { text: rawText, form } = plainText(bytes) ?? { text: escapedText(shownBytes), form: "escaped" };
     const isFormatted = !raw && form !== "escaped" && isJson(rawText);
     const text = isFormatted ? formatJson(rawText) : rawText;
     const isLong = text.length > CHARACTERS_SHOWN;
@@ -33,7 +34,7 @@ export function Value({ bytes, raw, label = "Value" }) {
         : text;
     return html`
       <pre class="value scroll" tabindex="0" role="group" aria-label=${label}>${content}</pre>
-      ${isCut && html`<button class="text" onClick=${() => setShowsAll(true)}>Show all ${number(text.length)} characters</button>`}
+      ${isCut && html`<button class="text" onClick=${() => setShowsAll(true)}>Show all ${number(bytes.length)} bytes</button>`}
       ${FORM_NOTES[form] && html`<p class="muted small">${FORM_NOTES[form]}</p>`}
     `;
   }, [bytes, raw, showsAll]);
@@ -69,7 +70,8 @@ function diffLines(before, after) {
   });
 }
 
-const shorten = (text, length) =>
+/** Keeps `length` characters at each end. */
+export const shorten = (text, length) =>
   text.length > 2 * length ? `${text.slice(0, length)} … ${text.slice(-length)}` : text;
 
 /** Marks the part of `line` that differs from `other`, the line that it replaces or that replaces it. */
