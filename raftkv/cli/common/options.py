@@ -154,6 +154,7 @@ class Settings:
     tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
     credentials: Credentials | None = None
     is_output_default: bool = False  # whether neither a flag nor a variable chose `output`
+    is_timeout_default: bool = False
 
     @property
     def tls_and_login_arguments(self) -> dict[str, Any]:
@@ -322,6 +323,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
             tls_settings=tls_settings,
             credentials=passwords.credentials_from(options),
             is_output_default=not options["output"],
+            is_timeout_default=not options["timeout_s"],
         )
         return function(settings, *args, **kwargs)
 

@@ -79,7 +79,8 @@ class JsonStream:
             return
         yield
         while self.expect("," + brackets[1]) == ",":
-            self.peek()
+            if self.peek() == brackets[1]:
+                raise BadInput(self.line, f"not valid JSON: a trailing comma before {brackets[1]!r}")
             yield
 
     def expect(self, characters: str) -> str:
@@ -99,6 +100,8 @@ class JsonStream:
         found = self._text[error.pos : error.pos + 1]  # no more than that, because values may be secrets
         where = "" if line == self.line else f" on line {line}"
         problem = error.msg.removesuffix(" at")
+        if found in "]}" and self._text[self._position : error.pos].rstrip().endswith(","):
+            return BadInput(self.line, f"not valid JSON: a trailing comma before {found!r}{where}")
         return BadInput(self.line, f"not valid JSON: {problem[0].lower()}{problem[1:]} at {found!r}{where}")
 
     def _advance(self, position: int) -> None:

@@ -62,6 +62,8 @@ class KeyFile:
 
     def __iter__(self) -> Iterator[Entry]:
         stream = self._stream
+        if not stream.peek():
+            self.warnings.add("the input is empty")
         while start := stream.peek():
             if start == "[":
                 yield from (self._entry(default_format=None) for _ in stream.items("[]"))

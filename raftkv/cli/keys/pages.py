@@ -1,4 +1,4 @@
-"""Reads a prefix in pages at one revision, for `ls` and `export`."""
+"""Reads a prefix in pages at one revision, for `ls` and `export`. `import` shares the client's settings."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
 from raftkv.cli.common.options import Settings
-from raftkv.client import Client, RequestTooLarge
+from raftkv.client import Client, RequestTooLarge, Timeout
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.keys import FROM_KEY, prefix_end
 from raftkv.client.methods import RANGE
@@ -14,11 +14,14 @@ from raftkv.client.methods import RANGE
 FIRST_PAGE_KEYS = 8
 PAGE_KEYS_MAX = 1000
 PAGE_BYTES = 4 << 20  # a request can limit only the number of keys, so each page's size sets the next one's limit
+DEFAULT_TIMEOUT_S = 30.0  # a page's response counts all keys after it, which takes seconds if there are millions
 
 
 def connect(settings: Settings) -> Client:
     """Create a blocking client, whose connections stay alive while the command waits for a pipe."""
-    return Client(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
+    total_s = DEFAULT_TIMEOUT_S if settings.is_timeout_default else settings.timeout_s
+    timeout = Timeout(total=total_s, attempt=total_s / 10, connect=settings.timeout_s)
+    return Client(settings.endpoints, timeout=timeout, **settings.tls_and_login_arguments)
 
 
 def read_pages(

@@ -126,6 +126,8 @@ def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any
     Reads the output of `raftkv export`, `etcdctl get -w json` and `consul kv export`, and checks all of it before it
     writes. Existing keys get the file's value, and no key is deleted. An import is not atomic, but is safe to repeat.
     """
+    import sqlite3
+
     from raftkv.cli.keys.importer import Importer
     from raftkv.cli.keys.json_stream import BadInput
     from raftkv.cli.keys.key_file import KeyFile
@@ -147,6 +149,8 @@ def import_(settings: Settings, file: Path | None, dry_run: bool, **options: Any
         except (BadInput, RaftkvError) as error:
             where = f"{name}, " if isinstance(error, BadInput) else ""
             raise click.ClickException(f"{where}{error}; nothing was written") from None
+        except sqlite3.OperationalError as error:
+            raise click.ClickException(f"cannot copy {name} to $TMPDIR: {error}; nothing was written") from None
         for warning in sorted(key_file.warnings):
             click.echo(f"Warning: {warning}", err=True)
         if not dry_run and (exit_code := _write(settings, importer)):

@@ -127,6 +127,7 @@ def test_a_dry_run_counts_what_the_import_then_does(store: Store) -> None:
     store.run("import", "--prefix", "sa", "--to", "copy/na", stdin=file)
     assert store.content("copy/") == {b"copy/name": b"1"}
     store.run("import", code=2)
+    assert store.run("import", "-")[1] == "Warning: the input is empty\n"
 
 
 def test_skip_existing_keeps_a_key_that_appears_meanwhile(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -81,6 +81,8 @@ def test_any_bytes_round_trip_as_printable_ascii() -> None:
         (b'[{"key":"b","value":"YWJj"}]', "pass --format"),
         (b'{"header":{},"kvs":[{"key":"YQ=="}],"count":1}', "--keys-only"),
         (b'{"header":{},"count":1}', "--count-only"),
+        (b'{"key":"b","value":"",}', "trailing comma"),
+        (b'[{"key":"b","flags":0,"value":""},]', "trailing comma"),
         (b"key=value", "expected JSON"),
         (b'{"key":' + b"[" * 200_000, "nested too deeply"),
     ],
