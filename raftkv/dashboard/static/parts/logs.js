@@ -47,7 +47,7 @@ export function Logs({ nodes }) {
         <thead>
           <tr>
             <th>Node</th>
-            <th>Entries from ${number(first)}</th>
+            <th>Entries${nodes.some((node) => node.last != null) ? ` from ${number(first)}` : ""}</th>
             <th
               class="number"
               title="Entries that the node lacks from the leader's log, or else from the most up-to-date one"
