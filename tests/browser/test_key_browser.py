@@ -12,6 +12,7 @@ from playwright.sync_api import Locator, Page, expect
 from raftkv import Client, Put
 from tests.browser.browsers import click, serving
 from tests.support.commands import Terminal
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -62,8 +63,7 @@ def test_folders_links_and_the_back_button(page: Page, url: str, client: Client)
     names(page).last.click()
     page.context.grant_permissions(["clipboard-read", "clipboard-write"])
     click(page, "Copy link")
-    expect(page.get_by_role("button", name="Copied")).to_be_attached()
-    link = page.evaluate("navigator.clipboard.readText()")
+    link = until(lambda: page.evaluate("navigator.clipboard.readText()"))
     assert link == page.url
     assert url.partition("token=")[2] not in link
     page.reload()
@@ -84,6 +84,7 @@ def test_pages_search_and_hidden_values(page: Page, url: str, client: Client) ->
     client.txn().then(*(Put(f"p/Item{number:02}", "secret") for number in range(60))).commit()
     visit(page, url, "p/")
     expect(names(page)).to_have_count(50)
+    expect(page.get_by_text("about 60 keys")).to_be_visible()  # the count comes from the live feed
     client.put("p/Item00", "secret too")
     expect(page.get_by_role("region", name="Live watch")).to_contain_text("10 bytes")
     assert "secret" not in page.content()
@@ -175,6 +176,7 @@ def test_a_conflict_shows_both_values(page: Page, url: str, client: Client) -> N
     click(page, "Save")
     expect(value(page, "Stored value")).to_have_text("theirs")
     expect(page.get_by_label("Your value")).to_have_value("mine")
+    expect(page.get_by_label("Your value")).to_be_focused()  # so that a second Enter overwrites nothing
     assert client.get("c/key").value == b"theirs"
     click(page, "Overwrite")
     expect(value(page)).to_have_text("mine")

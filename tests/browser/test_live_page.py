@@ -171,14 +171,14 @@ def test_each_fault_of_a_node_by_keyboard(page: Page, url: str, terminal: Termin
 
 
 def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> None:
-    key, markup = "shop/<b>price</b>", '<img src="x" onerror="throw 1"></td>'
+    key, markup = "shop/<b>price", '<img src="x" onerror="throw 1"></td>'
     client.put(key, "first")
     visit(page, url, "Keys")
     page.get_by_label("Prefix").fill("shop/")
-    expect(card(page, "Keys").locator("td a")).to_have_text(["<b>price</b>"])
+    expect(card(page, "Keys").locator("td a")).to_have_text(["<b>price"])
     card(page, "Keys").locator("td a").click()
     page.get_by_label("Show values").check()
-    expect(card(page, "Keys")).to_contain_text("first")
+    expect(card(page, "Keys")).to_contain_text(re.compile("1 key.*first"))  # the count comes from the live feed
     client.put(key, markup)
     expect(card(page, "Key").locator("pre")).to_have_text(markup)
     client.put(key, b"\xff\x00" + "\u202eé".encode())

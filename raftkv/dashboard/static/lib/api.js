@@ -4,6 +4,7 @@ import { useEffect, useListener, useRef, useState } from "./ui.js";
 const RETRY_MS = 1000;
 const PATH_LENGTH_MAX = 61_000; // the server accepts 64 KiB of headers, and keys are sent in hex
 const REFRESH_PAUSE_MIN_MS = 300;
+const REFRESH_PAUSE_MAX_MS = 5000; // the pause grows to this while changes keep coming
 const REFRESH_PAUSE_FACTOR = 20; // so that refreshing takes about 5% of a node's time in the long run
 const REFRESH_CREDIT_MS = 60_000; // pauses may be owed up to this much, so that occasional changes show at once
 const NOTHING = {};
@@ -98,6 +99,7 @@ export function useFetched(path, query, { now, soon } = {}) {
   }, [soon]);
   useEffect(() => {
     if (!path) return;
+    let pause = REFRESH_PAUSE_MIN_MS;
     let paidAt = 0; // when the pauses for all earlier requests would be over
     const stop = new AbortController();
     (async () => {
@@ -109,9 +111,11 @@ export function useFetched(path, query, { now, soon } = {}) {
         setState((old) => ({ id, response: { ...(response.error && old.id === id && old.response), ...response } }));
         const endedAt = performance.now();
         paidAt = Math.max(paidAt, endedAt) + REFRESH_PAUSE_FACTOR * (endedAt - startedAt);
-        await sleep(response.error ? RETRY_MS : Math.max(REFRESH_PAUSE_MIN_MS, paidAt - endedAt - REFRESH_CREDIT_MS));
-        if (!stop.signal.aborted && !refresh.isWanted && !response.error)
+        await sleep(response.error ? RETRY_MS : Math.max(pause, paidAt - endedAt - REFRESH_CREDIT_MS));
+        pause = refresh.isWanted ? Math.min(2 * pause, REFRESH_PAUSE_MAX_MS) : REFRESH_PAUSE_MIN_MS;
+        if (!stop.signal.aborted && !refresh.isWanted && !response.error) {
           await new Promise((wake) => (refresh.wake = wake));
+        }
       }
     })();
     return () => stop.abort();

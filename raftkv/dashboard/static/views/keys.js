@@ -9,6 +9,7 @@ import { goTo, linkTo, readPlace } from "../parts/keys/place.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
 const TYPING_PAUSE_MS = 200;
+const CATCH_UP_MS = 5000;
 const CHANGES_SHOWN = 50;
 
 function Changes({ place, live, showsValues }) {
@@ -77,6 +78,19 @@ function AddressField({ label, placeholder, bytes, placeFor }) {
   />`;
 }
 
+/** Returns a number that grows at most `ms` after each change of `value`, and no more often than that. */
+function useTicks(value, ms) {
+  const [ticks, setTicks] = useState(0);
+  const timer = useRef();
+  useEffect(() => {
+    timer.current ??= setTimeout(() => {
+      timer.current = null;
+      setTicks((count) => count + 1);
+    }, ms);
+  }, [value]);
+  return ticks;
+}
+
 function Browser({ argument, mayWrite }) {
   const place = readPlace(argument);
   const { prefix, search, key } = place;
@@ -85,14 +99,16 @@ function Browser({ argument, mayWrite }) {
   const path = `keys?hex=${toHex(prefix)}&values=${Number(showsValues)}`;
   const stream = useStream(path);
   const live = stream.path === path ? stream : {};
-  const shared = {
-    place,
-    mayWrite,
-    trigger: { now: writes, soon: stream },
-    onWritten: () => setWrites((count) => count + 1),
-  };
+  // Reads are repeated soon after a change that concerns them, and later after any update, since the feed has gaps.
+  const ticks = useTicks(stream, CATCH_UP_MS);
+  const triggerOn = (matters) => ({
+    now: writes,
+    soon: `${ticks} ${live.path} ${live.changes?.find(matters)?.revision}`,
+  });
+  const keyId = key && toHex(key);
+  const shared = { place, mayWrite, onWritten: () => setWrites((count) => count + 1) };
   const details = key
-    ? html`<${KeyDetails} key="key ${key}" ...${shared} />`
+    ? html`<${KeyDetails} key="key ${key}" trigger=${triggerOn((change) => change.id === keyId)} ...${shared} />`
     : key === "" && mayWrite && html`<${NewKey} ...${shared} />`;
   const detail = mayWrite
     ? "Keys are grouped into folders at each slash."
@@ -115,7 +131,13 @@ function Browser({ argument, mayWrite }) {
         ${mayWrite && html`<button class="primary" onClick=${() => goTo({ ...place, key: "" })}>New key</button>`}
       <//>
       <div class="columns ragged">
-        <${Folder} live=${live} showsValues=${showsValues} onShowValues=${setShowsValues} ...${shared} />
+        <${Folder}
+          live=${live}
+          trigger=${triggerOn((change) => change.version <= 1)}
+          showsValues=${showsValues}
+          onShowValues=${setShowsValues}
+          ...${shared}
+        />
         <div class="stack">
           ${details}<${Changes} key="changes ${prefix}" place=${place} live=${live} showsValues=${showsValues} />
         </div>

@@ -12,7 +12,10 @@ function Confirmation({ title, button, enabled = true, remove, onConflict, onDel
   useLayoutEffect(() => dialog.current.showModal(), []);
   const { run, isBusy, error } = useAction(async () => {
     const { conflict } = await remove();
-    if (conflict) return onConflict(conflict);
+    if (conflict) {
+      dialog.current?.querySelector("button").focus(); // on Cancel, so that a second Enter deletes nothing
+      return onConflict(conflict);
+    }
     dialog.current?.close();
     onDeleted();
   });

@@ -65,7 +65,10 @@ export function Editor({ name, suggestedName, version, onSaved, onCancel }) {
     change(
       form === "escaped" ? valueText(valueBytes(draft)) : { text: escapedText(valueBytes(draft)), form: "escaped" },
     );
-  const saveOnControlEnter = (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && maySave && save();
+  // After a conflict, pressing the same keys again must not overwrite anything.
+  useLayoutEffect(() => void (conflict && element.current.querySelector("textarea").focus()), [conflict]);
+  const saveOnControlEnter = (event) =>
+    event.key === "Enter" && (event.ctrlKey || event.metaKey) && maySave && !conflict && save();
   return html`
     <div class="editor" ref=${element} onKeyDown=${saveOnControlEnter}>
       ${

@@ -60,17 +60,30 @@ function Rows({ place, rows, denied, showsValues }) {
   return html`<div onKeyDown=${moveWithArrows}><${Table} columns=${columns}>${rows.map(row)}<//></div>`;
 }
 
-/** `live` is the stream of this prefix. Its first keys are more current than the listing. */
+/** Updates a page with the stream's first keys and latest changes, which arrive sooner than a new page. */
+function updatedRows(page, { keys = [], changes = [] }, { prefix, search, start }) {
+  const rows = new Map(page.rows.map((row) => [row.id, row]));
+  const keyRow = (item) => ({ ...item, leased: Boolean(item.lease) });
+  for (const item of search ? [] : keys) {
+    if (item.id < toHex(start) || (page.next && item.id >= page.next)) continue;
+    const folderLength = fromHex(item.id).indexOf("/", prefix.length) + 1;
+    const row = folderLength ? { id: item.id.slice(0, 2 * folderLength), folder: true } : keyRow(item);
+    if (!rows.has(row.id)) rows.set(row.id, row);
+  }
+  for (const item of [...keys, ...changes]) {
+    if (item.version && item.revision > rows.get(item.id)?.revision) rows.set(item.id, keyRow(item));
+  }
+  return [...rows.values()].sort((one, other) => (one.id < other.id ? -1 : 1));
+}
+
+/** `live` is the stream of this prefix. */
 export function Folder({ place, live, mayWrite, showsValues, onShowValues, trigger, onWritten }) {
   const { prefix, search, start } = place;
   const query = { prefix: toHex(prefix), search: toHex(search), start: toHex(start), values: Number(showsValues) };
   // A search is too costly to repeat after every change, so only this page's own writes repeat it.
   const page = useFetched("folder", query, search ? { now: trigger.now } : trigger);
   const [isDeleting, setIsDeleting] = useState(false);
-  const current = (row) => {
-    const newer = !row.folder && live.keys?.find((each) => each.id === row.id && each.revision > row.revision);
-    return newer ? { ...newer, leased: Boolean(newer.lease) } : row;
-  };
+  const rows = page.rows && !page.denied && !live.error ? updatedRows(page, live, place) : page.rows;
 
   const pageLink = (from) => linkTo({ prefix, search, start: from });
   const earlier = start ? earlierPages.get(pageLink(start)) : { searched: 0 };
@@ -100,13 +113,8 @@ export function Folder({ place, live, mayWrite, showsValues, onShowValues, trigg
   }, [prefix, place.key]);
 
   const content = () => {
-    if (page.rows.length)
-      return html`<${Rows}
-        place=${place}
-        rows=${page.rows.map(current)}
-        denied=${page.denied}
-        showsValues=${showsValues}
-      />`;
+    if (rows.length)
+      return html`<${Rows} place=${place} rows=${rows} denied=${page.denied} showsValues=${showsValues} />`;
     if (page.denied) return null;
     if (search) return html`<${Empty} title=${page.next || start ? "No match in this part" : "No match"} />`;
     return html`<${Empty} title=${start ? "No more keys" : prefix ? "No key has this prefix" : "No keys yet"} />`;
