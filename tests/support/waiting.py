@@ -10,11 +10,11 @@ TIMEOUT_S = 60.0
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.002, 0.1
 
 
-def until(condition, what="", timeout_s=TIMEOUT_S):
+def until(condition, what="", timeout_s=TIMEOUT_S, *, pause_s_max=_PAUSE_S_MAX):
     """Call `condition` until its result is true, and return that result."""
     pauses = _pauses(condition, what, timeout_s)
     while not (result := condition()):
-        time.sleep(next(pauses))
+        time.sleep(min(next(pauses), pause_s_max))
     assert not inspect.iscoroutine(result), "use `await eventually(...)`"
     return result
 

@@ -392,12 +392,16 @@ def test_a_lock_excludes_others_while_leaders_die(
 ) -> None:
     """Ten commands each add one to a number in a file, not atomically, while the leader is killed twice."""
     (terminal.directory / "sum").write_text("0")
-    script = "n=$(cat sum); sleep 0.2; echo $((n + 1)) > sum"
+    # The second and the fourth command hold the lock until the leader has been killed.
+    script = "n=$(cat sum); sleep 0.2; while [ -e hold$n ]; do sleep 0.05; done; echo $((n + 1)) > sum"
+    for done in (1, 3):
+        (terminal.directory / f"hold{done}").touch()
     holders = [terminal.start("lock", "sum", "--ttl", "30", "--", "sh", "-c", script) for _ in range(10)]
     for done in (1, 3):
         until(lambda done=done: int(wait_for(terminal, "sum") or 0) >= done, "the commands are under way")
         gone = raftkv_cluster.kill("leader")[0]
         raftkv_cluster.wait_leader(other_than=gone, timeout_s=30)
+        (terminal.directory / f"hold{done}").unlink()
         raftkv_cluster.restart(gone)
     for holder in holders:
         assert ended(holder) == (0, "", "")

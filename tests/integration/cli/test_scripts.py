@@ -230,7 +230,7 @@ def test_a_write_without_an_answer_has_exit_code_3(endpoint: str, closed: bool) 
             assert error.startswith("Error: the write was sent, but its outcome is unknown: "), words
             assert error.count("\n") == 1, words
 
-    with ThreadPoolExecutor(len(WRITES)) as threads:  # so that they wait for their timeouts together
+    with ThreadPoolExecutor(4) as threads:  # they wait for their timeouts together, but more would starve
         list(threads.map(check, WRITES))
 
 

@@ -277,6 +277,12 @@ async def test_leadership_passes_on_when_its_holder_goes(client: AsyncClient, ot
         candidate = group.create_task(second.acquire())
         await first.proclaim("one, still")  # type: ignore[attr-defined]
         await eventually(lambda: b"one, still" in values)
+
+        async def has_queued():
+            return (await client.range("boss/", prefix=True)).count == 2
+
+        await eventually(has_queued)
+        await asyncio.sleep(0.1)  # time to win by mistake
         assert not candidate.done()
         await first.release()
         await candidate

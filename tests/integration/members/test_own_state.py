@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
@@ -61,7 +60,10 @@ def test_a_joining_node_serves_nothing_before_it_has_the_state(tmp_path: Path) -
         client.cluster.remove("n2")
         shutil.rmtree(tmp_path / "n2")
         nodes.start("n2", f"--join={nodes.client['n1']}")
-        while (answer := http(joining, "/v3/kv/range", STALE_READ))[0] != 200:
+
+        def first_answer():
             assert nodes.processes["n2"].poll() is None
-            time.sleep(0.001)  # `until` would pause for too long to catch the first answer
-        assert "kvs" in answer[1]
+            status, text = http(joining, "/v3/kv/range", STALE_READ)
+            return status == 200 and text
+
+        assert "kvs" in until(first_answer, pause_s_max=0.001)

@@ -7,7 +7,6 @@ import contextlib
 import os
 import random
 import threading
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -95,9 +94,12 @@ def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
             client.put(f"large{number}", random.randbytes(50_000))
         with writing(client, 2000), Nodes(tmp_path, 3) as nodes:
             nodes.start("n4", "--join", cluster.endpoints[0])
-            while not votes(client, "n4"):
+
+            def measure_until_it_votes():
                 sizes.append(disk_bytes(tmp_path / "n4"))
-                time.sleep(0.02)  # `until` would pause for too long to see the peak
+                return votes(client, "n4")
+
+            until(measure_until_it_votes, timeout_s=90, pause_s_max=0.02)  # often enough to see the peak
             with raftkv.Client(nodes.client["n4"], timeout=60) as own:
                 assert own.range("large", prefix=True, count_only=True).count == 800
     (sent,) = [fact for name in cluster.names for fact in facts(cluster, name, "snapshot_sending")]

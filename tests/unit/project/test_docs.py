@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib
 import inspect
 import re
-import tomllib
 import runpy
+import tomllib
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -186,5 +186,7 @@ def test_the_chart_and_the_ratios_agree_with_the_figures() -> None:
 def test_the_table_of_packages_is_in_the_order_of_the_checked_layers() -> None:
     contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]["contracts"]
     names = [name for layer in contracts[0]["layers"] for name in layer.split(" | ")]
-    table = re.findall(r"^\| `raftkv/(\w+)/`", (ROOT / "docs" / "internals" / "architecture.md").read_text(), re.M)
+    table = re.findall(
+        r"^\| `raftkv/(\w+)/`", (ROOT / "docs" / "internals" / "architecture.md").read_text(), re.MULTILINE
+    )
     assert table == [name for name in names if (ROOT / "raftkv" / name).is_dir()]
