@@ -90,6 +90,7 @@ def test_a_bad_file_is_refused_by_name_and_nothing_is_left(tmp_path, text):
 def test_the_file_of_a_running_etcd_is_refused(tmp_path):
     with (tmp_path / "db").open("wb") as file:
         file.write(GOOD[:-32])
+        file.flush()
         fcntl.flock(file, fcntl.LOCK_EX)
         with pytest.raises(RestoreFailed, match="in use by a running etcd"):
             restore(tmp_path / "db", config(tmp_path, skip_hash_check=True))
