@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 # Completion gives up after a second, and a busy machine may need longer.
 PATIENT = (
-    "from raftkv.cli import completers, completion, main; completers.CALL_TIMEOUT_S = completion.LIMIT_S = 50; main()"
+    "from raftkv.cli import completion, main; from raftkv.cli.common import completers; "
+    "completers.CALL_TIMEOUT_S = completion.LIMIT_S = 50; main()"
 )
 
 
