@@ -178,7 +178,7 @@ def test_a_key_changes_and_stays_text(page: Page, url: str, client: Client) -> N
     expect(card(page, "Keys").locator("td a")).to_have_text(["<b>price"])
     card(page, "Keys").locator("td a").click()
     page.get_by_label("Show values").check()
-    expect(card(page, "Keys")).to_contain_text(re.compile("1 key.*first"))  # the count comes from the live feed
+    expect(card(page, "Keys")).to_contain_text(re.compile("1 key.*first", re.DOTALL))  # the count is from the feed
     client.put(key, markup)
     expect(card(page, "Key").locator("pre")).to_have_text(markup)
     client.put(key, b"\xff\x00" + "\u202eé".encode())
