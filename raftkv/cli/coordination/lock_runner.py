@@ -140,7 +140,7 @@ def run_while_held(
         with signals.handlers_installed():
             async with create_client(settings) as client:
                 try:
-                    lock = client.lock(name, ttl_s, owner=b"", timeout=wait_s)
+                    lock = client.lock(name, ttl_s, timeout=wait_s)
                     # These variables let the child connect to the same cluster.
                     environment = settings.child_environment(client.endpoints)
                     return await _run_while_held(lock, command, grace_s, signals, environment)

@@ -39,7 +39,7 @@ class DoubleBarrier(RecipeLock):
         parties: how many processes meet, 1 to 10,000. The first process that enters stores this number in the cluster.
             A process with a different number gets a ConfigError when it enters.
         ttl: seconds after which an unresponsive party is removed.
-        owner: identifies this process. It is stored as the value of the party's key.
+        owner: identifies this process. It is stored as the value of the party's key. The default is HOST:PID.
         timeout: seconds to wait when entering. None waits forever.
 
     Entering raises LockTimeout if the others do not arrive in time, and ConditionFailed (code BARRIER_FULL) if there

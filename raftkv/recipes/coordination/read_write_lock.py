@@ -46,7 +46,7 @@ class ReadWriteLock(Named):
         """Return the lock for a writer: `async with lock.write() as held:`, or `await lock.write().acquire()`.
 
         Args:
-            owner: stored as the key's value, to show who holds the lock.
+            owner: stored as the key's value, to show who holds the lock. The default is HOST:PID.
             timeout: seconds to wait for the lock. None waits forever.
         """
         return WriteLock(self._client, self._key_prefix, self._name, self._ttl_s, owner, timeout)

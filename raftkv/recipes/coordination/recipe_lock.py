@@ -8,6 +8,8 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
+import os
+import socket
 from collections.abc import Callable, Iterator
 from typing import Self
 
@@ -220,7 +222,8 @@ class RecipeLock(BaseLock[RecipeAcquisition]):
         return self
 
     def _new_acquisition(self) -> RecipeAcquisition:
-        return RecipeAcquisition(self._client, self._ttl_s, self._owner)
+        owner = self._owner or f"{socket.gethostname()}:{os.getpid()}".encode()
+        return RecipeAcquisition(self._client, self._ttl_s, owner)
 
     async def _enter(self, acquisition: RecipeAcquisition, timeout_s: float | None) -> None:
         """Get a lease, put our key, and wait until the lock is held."""

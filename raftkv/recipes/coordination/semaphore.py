@@ -49,7 +49,7 @@ class Semaphore(Named):
         """Return one permit: `async with semaphore.permit() as permit:`, or `await semaphore.permit().acquire()`.
 
         Args:
-            owner: stored as the key's value, to show who holds the permit.
+            owner: stored as the key's value, to show who holds the permit. The default is HOST:PID.
             timeout: seconds to wait for a permit. None waits forever.
         """
         return Permit(self._client, self, self._name, self._ttl_s, owner, timeout)

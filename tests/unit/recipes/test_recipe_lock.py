@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 from collections.abc import Callable
 from typing import Any
 
@@ -617,3 +619,9 @@ async def test_a_party_that_leaves_slowly_does_not_wait_for_the_next_round(make:
     slow.gate.set()
     async with asyncio.timeout(10):
         await leaving
+
+
+@pytest.mark.parametrize("kind", ["permit", "read", "write"])
+async def test_the_default_owner_is_host_and_pid(kind: str, make: Make, store: Store) -> None:
+    async with KINDS[kind](make()) as lock:
+        assert store.items[lock.key].text == f"{socket.gethostname()}:{os.getpid()}"
