@@ -16,7 +16,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.client import AsyncClient, ConfigError, RaftkvError
-from raftkv.dashboard import load
+from raftkv.dashboard import load, locality
 from raftkv.dashboard.cluster_view import ClusterView
 from raftkv.dashboard.local_faults import LocalFaults
 from raftkv.dashboard.node_feed import NodeFeed
@@ -48,6 +48,7 @@ class LiveCluster:
         self.load_rate = load_rate  # the test load's writes per second, while a page is open
         self.open_list_count = 0  # how many of the open pages show a list of keys, locks or leases
         self._connect = connect
+        self._directory = directory
         self._frame: dict[str, Any] = {}
         self._page_events: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
         self._report_arrived = asyncio.Event()
@@ -84,6 +85,10 @@ class LiveCluster:
                 await has_frame.wait()
         finally:
             self._page_events.remove(has_frame)
+
+    async def is_local(self) -> bool:
+        """Return whether the endpoints lead only to the cluster that now runs in the directory."""
+        return await asyncio.to_thread(locality.is_local, self._directory, self.client.endpoints)
 
     def best_node_client(self) -> AsyncClient | None:
         """Return a client for the leader with the highest term, or else for any responding node, or else None."""

@@ -32,7 +32,10 @@ action is a (time in ms, action, target) tuple, such as (500, "kill", "n1").
 
 
 def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> list[Route]:
-    """Return the routes for a real cluster. `live` is the dashboard's connection to it, which logs in as `user`."""
+    """Return the routes for a real cluster. `live` is the dashboard's connection to it, which logs in as `user`.
+
+    Without `allows_writes`, each write first checks that the cluster is a local one.
+    """
 
     def read_route(path: str, read: Handler) -> Route:
         async def handle(request: Request) -> Response:
@@ -44,7 +47,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         """Return a route that changes the cluster's data."""
 
         async def handle(request: Request) -> Response:
-            if not allows_writes:
+            if not (allows_writes or await live.is_local()):
                 raise HTTPException(403, "This page is read-only. Start `raftkv dashboard` with --allow-writes.")
             if not isinstance(body := await request.json(), dict):
                 raise ValueError("the request's body must be a JSON object")

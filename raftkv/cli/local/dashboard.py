@@ -90,28 +90,11 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         async with connect(endpoints) as client:
             await client.cluster.members(linearizable=False)  # fail early on a wrong address or certificate
         # The directory lets the page's buttons find a local cluster.
-        cluster_directory = directory or default_directory()
-        live = LiveCluster(connect, endpoints, cluster_directory)
-        allows_writes = allow_writes or await asyncio.to_thread(_is_local, cluster_directory, live.client.endpoints)
+        live = LiveCluster(connect, endpoints, directory or default_directory())
         user = client_arguments.get("user") or ""
-        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allows_writes, user=user), no_open)
+        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allow_writes, user=user), no_open)
 
     run_until_signal(show())
-
-
-def _is_local(directory: Path, endpoints: Sequence[str]) -> bool:
-    """Return whether all endpoints are nodes of the cluster that runs in `directory`.
-
-    A loopback address is not enough, because it may be a tunnel to a production cluster.
-    """
-    from raftkv.local.control import ask_cluster
-    from raftkv.local.errors import LocalClusterError
-
-    try:
-        nodes = ask_cluster(directory, "overview", timeout_s=30.0)["nodes"]
-    except (LocalClusterError, OSError):
-        return False
-    return {each.replace("localhost:", "127.0.0.1:") for each in endpoints} <= {node["client"] for node in nodes}
 
 
 async def serve_until_cancelled(page_server: AbstractAsyncContextManager[Page], no_open: bool) -> None:
@@ -162,7 +145,7 @@ async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool, us
     # Avoid a task group: a failure of `live.run()` must not cancel the caller, which may be running the nodes.
     live_task = asyncio.create_task(live.run())
     try:
-        page_settings = {"endpoints": live.client.endpoints, "mayWrite": allows_writes}
+        page_settings = {"endpoints": live.client.endpoints, "mayWrite": allows_writes or await live.is_local()}
         async with serve(live_routes(live, allows_writes=allows_writes, user=user), page_settings, listener) as page:
             yield page
     finally:
