@@ -59,6 +59,8 @@ class KeyFile:
         self.warnings: set[str] = set()
         self._stream = JsonStream(source)
         self._format = file_format
+        self._first_etcd_line = 0  # of the entries that `_check_values` has not checked yet
+        self._has_etcd_values = False
 
     def __iter__(self) -> Iterator[Entry]:
         stream = self._stream
@@ -74,29 +76,36 @@ class KeyFile:
             else:
                 sources = "`raftkv export`, `etcdctl get -w json` or `consul kv export`"
                 raise BadInput(stream.line, f"begins with {start!r}, but expected JSON from {sources}")
+        self._check_values()
+
+    def _check_values(self) -> None:
+        """Reject etcd's entries if none has a value, because importing them would empty every key."""
+        line, has_values = self._first_etcd_line, self._has_etcd_values
+        self._first_etcd_line, self._has_etcd_values = 0, False
+        if line and not has_values and self._format is None:
+            raise BadInput(
+                line, "no key has a value, as with `etcdctl get --keys-only`; if they are empty, pass --format etcd"
+            )
 
     def _etcd_response(self) -> Iterator[Entry]:
         stream = self._stream
-        line, has_keys, has_values = stream.line, False, False
+        self._check_values()
+        line, has_keys = stream.line, False
         fields: dict[str, Any] = {}
         for _ in stream.items("{}"):
             name = stream.value()
             stream.expect(":")
             if name == "kvs":
                 for _ in stream.items("[]"):
-                    entry = self._entry(default_format="etcd")
-                    has_keys, has_values = True, has_values or bool(entry.value)
-                    yield entry
+                    has_keys = True
+                    yield self._entry(default_format="etcd")
             elif name in ("header", "count", "more"):
                 fields[name] = stream.value()
             else:
                 raise BadInput(stream.line, f"`etcdctl get -w json` writes no field {name!r}")
         if fields.get("count") and not has_keys:
             raise BadInput(line, "has a count but no keys; run `etcdctl get` without --count-only")
-        if has_keys and not has_values and self._format is None:
-            raise BadInput(
-                line, "no key has a value, as with `etcdctl get --keys-only`; if they are empty, pass --format etcd"
-            )
+        self._check_values()
         if fields.get("more"):
             self.warnings.add("the file has only some of the keys that matched, because `etcdctl get` had a --limit")
 
@@ -116,6 +125,8 @@ class KeyFile:
                 key, value = _text_or_base64(fields, "key"), _text_or_base64(fields, "value")
             elif file_format == "etcd":
                 key, value = _base64(fields, "key"), _base64(fields, "value") if "value" in fields else b""
+                self._first_etcd_line = self._first_etcd_line or line
+                self._has_etcd_values |= bool(value)
             else:
                 key, value = _text(fields, "key"), b"" if fields.get("value", "") is None else _base64(fields, "value")
             if not key:

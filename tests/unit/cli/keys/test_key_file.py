@@ -80,6 +80,8 @@ def test_any_bytes_round_trip_as_printable_ascii() -> None:
         (b'{"key":"b","value":"caf\xe9"}', "not UTF-8"),
         (b'[{"key":"b","value":"YWJj"}]', "pass --format"),
         (b'{"header":{},"kvs":[{"key":"YQ=="}],"count":1}', "--keys-only"),
+        (b'{"key":"YQ==","mod_revision":2}\n{"key":"Yg==","mod_revision":3}', "--keys-only"),
+        (b'[{"key":"YQ==","mod_revision":2}]', "--keys-only"),
         (b'{"header":{},"count":1}', "--count-only"),
         (b'{"key":"b","value":"",}', "trailing comma"),
         (b'[{"key":"b","flags":0,"value":""},]', "trailing comma"),
