@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -81,7 +82,7 @@ def _print(settings: Settings, pages: Iterator[list[Name]]) -> None:
         print_answer("table", simple=[], json=None, table=(("NAME", "KIND"), rows))
     elif settings.output == "json":
         for kind, name in itertools.chain.from_iterable(pages):
-            print_answer("json", simple=[], json=json_field(kind, name))
+            click.echo(json.dumps(json_field(kind, name), separators=(",", ":")))  # ASCII, and so safe on a terminal
     else:
         is_escaped = settings.hex or sys.stdout.isatty()
         for page in filter(None, pages):

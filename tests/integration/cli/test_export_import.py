@@ -225,6 +225,8 @@ def test_ls_lists_one_level_without_fetching_what_is_below(store: Store, monkeyp
 def test_a_terminal_gets_escaped_names_and_progress(store: Store, tmp_path: Path) -> None:
     store.fill({b"\x1b[2J\n\xff" + "é\u009b".encode(): b""})
     assert run_on_terminal("ls", **store.variables) == "\\x1b[2J\\x0a\\xffé\\xc2\\x9b\n"
+    store.fill({"j/\u009b2J\u202e".encode(): b""})
+    assert run_on_terminal("ls", "j", "-o", "json", **store.variables) == '{"key":"j/\\u009b2J\\u202e"}\n'
     (tmp_path / "keys").write_bytes(lines({b"a": b"1"}))
     shown = run_on_terminal("import", tmp_path / "keys", **store.variables)
     assert "writing … " in shown
