@@ -93,7 +93,10 @@ async def _apply_rules(client: AsyncClient, name: bytes, queue: Row, *, may_nest
 
 async def _setting(client: AsyncClient, key: bytes) -> int:
     item = await client.get(key, serializable=True)
-    return int(b"" if item is None else item.value)
+    number = int(b"" if item is None else item.value)
+    if not 0 < number < 2**63:  # a larger one could not be sent as JSON
+        raise ValueError(f"{as_text(key)} is out of range")
+    return number
 
 
 async def _with_nested(client: AsyncClient, name: bytes) -> Row:

@@ -99,6 +99,17 @@ def writes(key: bytes, revision: int, lease: int) -> dict[str, dict[str, Any]]:
     }
 
 
+@pytest.mark.parametrize("permits", ["9" * 30, "-1", "many"])
+def test_an_overwritten_setting_of_a_recipe_leaves_its_holders_unknown(api: Api, client: Client, permits: str) -> None:
+    with client.lease(600) as lease:
+        client.put("pool/.semaphore/permits", permits)
+        client.put(f"pool/.semaphore/place/{lease.id:x}", "me", lease=lease.id)
+        try:
+            assert [lock["kind"] for lock in api.get("locks")["locks"]] == ["unknown"]
+        finally:
+            client.delete("pool/", prefix=True)
+
+
 def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
     cluster: Cluster, api: Api, client: Client
 ) -> None:
