@@ -72,7 +72,7 @@ function createPlot(element, { lines }, shown, onHover) {
   const options = {
     width: element.clientWidth,
     height: HEIGHT,
-    padding: [18, 8, 0, 0],
+    padding: [18, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false }, points: { size: 7 } },
     scales: {
