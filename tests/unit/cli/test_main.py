@@ -47,7 +47,9 @@ def test_help_imports_nothing_heavy(arguments: list[str]) -> None:
 
 @pytest.mark.parametrize("name", ["put", "watch", "lock", "snapshot save", "lease revoke", "member list"])
 def test_a_commands_own_options_stand_before_the_shared_ones(name: str) -> None:
-    _, own, shared = re.split("^Options:|^Connection and output:", run(*name.split(), "-h").stdout, flags=re.MULTILINE)
+    # In a process of its own: click caches a command's help option, without -h if another test calls it directly.
+    shown = run_raftkv(*name.split(), "-h", code=0).stdout
+    _, own, shared = re.split("^Options:|^Connection and output:", shown, flags=re.MULTILINE)
     assert "--help" in own
     assert "--endpoints" not in own
     assert all(option in shared for option in ("--endpoints", "--output", "--timeout", "--hex", "--cacert"))
