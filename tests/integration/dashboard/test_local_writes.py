@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.local.control import ask_cluster
 from tests.browser.browsers import serving
-from tests.integration.dashboard.test_key_api import Api
+from tests.integration.dashboard.api import Api
 from tests.support.commands import Terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
