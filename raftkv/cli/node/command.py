@@ -143,15 +143,14 @@ def _check_environment(ctx: click.Context, node_config: NodeConfig) -> list[str]
     return [suspect.text for suspect in suspects]
 
 
-def _origin_hint(ctx: click.Context, setting: str) -> str:
+def _origin_hint(ctx: click.Context, setting: str, problem: str) -> str:
     """Return a remark that names the ETCD_* variable or the key of etcd's file from which a setting comes, or ""."""
     given = ctx.meta[_ETCD_SETTINGS].defaults.get(setting)
-    is_used = given is not None and (ctx.default_map or {}).get(setting) == given.value
-    return (
-        f" (set by {given.origin})"
-        if is_used and ctx.get_parameter_source(setting) is ParameterSource.DEFAULT_MAP
-        else ""
-    )
+    if given is None or (ctx.default_map or {}).get(setting) != given.value:
+        return ""
+    source = ctx.get_parameter_source(setting)  # click 8.4 does not record it for a value that it rejects
+    is_used = source is ParameterSource.DEFAULT_MAP if source else repr(given.value) in problem
+    return f" (set by {given.origin})" if is_used else ""
 
 
 class _NodeCommand(click.Command):
@@ -191,7 +190,7 @@ class _NodeCommand(click.Command):
             text = ". ".join(filter(None, [error.format_message().rstrip("."), *hints]))
             raise click.UsageError(text, ctx) from error
         except click.BadParameter as error:
-            hint = _origin_hint(ctx, (error.param and error.param.name) or "")
+            hint = _origin_hint(ctx, (error.param and error.param.name) or "", error.message)
             raise click.BadParameter(error.message + hint, ctx, error.param) from error
 
 
@@ -217,7 +216,8 @@ def _run(ctx: click.Context, /, config: Path | None, **values: Any) -> None:
         ctx.exit(node.run(node_config, warnings, etcd.notes))
     except ConfigError as error:
         flag = "--" + error.field.replace("_", "-")
-        raise click.UsageError(f"{flag}: {error.problem}{_origin_hint(ctx, error.field)}", ctx) from error
+        hint = _origin_hint(ctx, error.field, error.problem)
+        raise click.UsageError(f"{flag}: {error.problem}{hint}", ctx) from error
 
 
 def _import_structlog_without_rich() -> None:
