@@ -83,6 +83,7 @@ async def peer() -> AsyncIterator[Peer]:
     found = Peer()
     await found.start()
     yield found
+    await asyncio.sleep(0.05)  # grpcio 1.78 can crash if its server stops while a connection is closing
     await found.stop()
 
 
