@@ -1,0 +1,130 @@
+"""Runs each part in its own process, so that even a crash of the interpreter is a failure with a seed."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import multiprocessing
+import os
+import signal
+import time
+import traceback
+from collections import Counter
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection, wait
+from multiprocessing.process import BaseProcess
+
+from tests.soak.finding import Finding
+from tests.soak.parts import PARTS
+
+FAILURES_MAX = 5
+"""A job gives up after this many, which mostly have one cause."""
+
+
+@dataclass
+class Job:
+    """Consecutive seeds of one part, until `seconds` have passed or `cases` are played."""
+
+    part: str
+    seed: int
+    """Of the case that is being played."""
+    seconds: float
+    cases: int | None = None
+
+    def replay(self) -> str:
+        length = f" --minutes {self.seconds / 60:g}" if PARTS[self.part].open_ended else " --cases 1"
+        return f"scripts/soak --only {self.part} --seed {self.seed}{length}"
+
+
+@dataclass
+class Totals:
+    cases: int = 0
+    counts: Counter[str] = field(default_factory=Counter)
+    cpu_s: float = 0
+    replays: list[str] = field(default_factory=list)
+    """For each failure, the command that replays it."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    counts: Counter[str]
+    cpu_s: float
+    error: str = ""
+    replay: str = ""
+
+
+def play(job: Job, parent: Connection) -> None:
+    os.setpgrp()  # the parent alone gets Ctrl-C, and passes it on once
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    part = PARTS[job.part]
+    if part.share:
+        os.nice(19)  # the real cluster has timeouts to keep
+    run, different = part.load()
+    end = time.monotonic() + job.seconds
+    failures = 0
+    with contextlib.suppress(KeyboardInterrupt):
+        for seed in itertools.islice(itertools.count(job.seed), 1 if part.open_ended else job.cases or different):
+            began = sum(os.times()[:4])
+            counts, error, replay = Counter[str](), "", ""
+            try:
+                counts = run(seed, job.seconds if part.open_ended else end - time.monotonic())
+            except Exception as failure:  # noqa: BLE001
+                error, replay = traceback.format_exc(), failure.replay if isinstance(failure, Finding) else ""
+                failures += 1
+            parent.send(Outcome(counts, sum(os.times()[:4]) - began, error, replay))
+            if failures == FAILURES_MAX or (job.cases is None and time.monotonic() >= end):
+                break
+
+
+class Workers:
+    """Runs the jobs in order, `count` at a time, and prints each failure at once."""
+
+    def __init__(self, jobs: list[Job], count: int) -> None:
+        self.totals = {job.part: Totals() for job in jobs}
+        self._waiting = list(jobs)
+        self._count = count
+        self._running: dict[Connection, tuple[Job, BaseProcess]] = {}
+
+    def run(self) -> None:
+        try:
+            while self._waiting or self._running:
+                while (
+                    self._waiting and sum(PARTS[job.part].share > 0 for job, _ in self._running.values()) < self._count
+                ):
+                    self._start(self._waiting.pop(0))
+                for connection in wait(self._running):
+                    assert isinstance(connection, Connection)
+                    self._receive(connection)
+        finally:
+            for _, process in self._running.values():
+                process.terminate()
+            for _, process in self._running.values():
+                process.join()
+
+    def _start(self, job: Job) -> None:
+        print(f"== {job.part}, from seed {job.seed}", flush=True)
+        ours, theirs = multiprocessing.Pipe(duplex=False)
+        process = multiprocessing.get_context("spawn").Process(target=play, args=(job, theirs))
+        process.start()
+        theirs.close()
+        self._running[ours] = job, process
+
+    def _receive(self, connection: Connection) -> None:
+        job, process = self._running[connection]
+        try:
+            outcome: Outcome = connection.recv()
+        except EOFError:
+            process.join()
+            del self._running[connection]
+            connection.close()
+            if not process.exitcode:
+                return
+            outcome = Outcome(Counter(), 0, f"the process ended with exit code {process.exitcode}")
+        totals = self.totals[job.part]
+        totals.cases += 1
+        totals.counts.update(outcome.counts)
+        totals.cpu_s += outcome.cpu_s
+        if outcome.error:
+            totals.replays.append(outcome.replay or job.replay())
+            print(f"== {job.part} FAILED\n{outcome.error}\nReplay it with: {totals.replays[-1]}", flush=True)
+        job.seed += 1
