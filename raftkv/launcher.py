@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import gc
+
 from raftkv import process_title
 
 
 def main() -> None:
     """Hide the command-line arguments, which may contain secrets, from tools such as `ps`. Then run the CLI."""
+    # Garbage collections during the imports and at exit find little, and cost `raftkv get` a fifth of its time.
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
     process_title.hide_arguments()
     from raftkv import cli  # this slow import must not delay hiding the arguments
 

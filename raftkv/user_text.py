@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import os
 import re
-import tomllib
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
@@ -63,6 +62,8 @@ def read_toml(path: Path) -> dict[str, Any]:
         ValueError: the file cannot be decoded or is not valid TOML. The message gives the position, and points out the
             first typographic quote or space, if any.
     """
+    import tomllib  # would cost every command 2 %
+
     text = read_text(path)
     try:
         return tomllib.loads(text)

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import os
 import ssl
-import tempfile
 from pathlib import Path
 from typing import Final
 
@@ -68,6 +67,8 @@ def load_certificate(context: ssl.SSLContext, certificate: bytes, key: bytes) ->
             stack.callback(os.close, descriptor)
             path = _FD_DIRECTORY / str(descriptor)
         else:  # the temporary directory is accessible only to the current user
+            import tempfile  # would cost every command 2 %
+
             path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftkv-"))) / "certificate"
         path.write_bytes(certificate + b"\n" + key)
         context.load_cert_chain(path)

@@ -39,6 +39,12 @@ def test_help_of_the_command_line_does_not_pay_for_grpc() -> None:
     assert modules_loaded_by(code).isdisjoint(HEAVY)
 
 
+def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
+    loaded = modules_loaded_by("import raftkv.cli.keys.kv, raftkv.cli.common.calls")
+    assert "raftkv.client" in loaded
+    assert loaded.isdisjoint(("tempfile", "tomllib", "msgspec", "cronsim", "psutil", "raftkv.local", "raftkv.recipes"))
+
+
 def test_a_node_loads_structlog_without_rich() -> None:
     code = "from raftkv.cli.node import command\ncommand._import_structlog_without_rich()\nimport raftkv.server.node"
     assert "rich" not in modules_loaded_by(code)
