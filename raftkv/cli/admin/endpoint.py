@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.common.options import ClientCommand, Int64, Settings, client_command
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import is_read_by_person, print_answer
 
@@ -128,7 +128,7 @@ def health(settings: Settings, all_members: bool) -> int:
 @click.command("hash", cls=ClientCommand)  # runs as `raftkv hash` and as `raftkv endpoint hashkv`
 @click.option(
     "--rev",
-    type=click.IntRange(min=0),
+    type=Int64(least=0),
     default=0,
     help="The revision to hash, or 0 for each endpoint's latest revision.",
 )

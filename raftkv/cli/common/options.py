@@ -124,6 +124,19 @@ class TimeToLive(Duration):
         return seconds
 
 
+class Int64(click.ParamType[int]):
+    """A number that fits into a field of the API. Unlike `IntRange`, it keeps its long limits out of the help."""
+
+    name = "integer"
+
+    def __init__(self, least: int = -INT64_MAX - 1) -> None:
+        self._range = click.IntRange(least, INT64_MAX)
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        """Convert the option's text to a number."""
+        return self._range.convert(click.INT.convert(value, param, ctx), param, ctx)
+
+
 class LeaseId(click.ParamType[int]):
     """A lease id in hexadecimal, the form in which etcdctl shows it."""
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv.cli.common.completers import complete_keys
-from raftkv.cli.common.options import ClientCommand, LeaseId, Settings, TimeToLive, client_command
+from raftkv.cli.common.options import ClientCommand, Int64, LeaseId, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes, parse_key_range
 from raftkv.cli.common.user_input import confirm_delete_all, stdin_bytes
 from raftkv.cli.keys.guards import guard_option
@@ -165,8 +165,8 @@ def range_request(key: str, range_end: str | None, options: dict[str, Any]) -> k
 @click.argument("range_end", required=False, shell_complete=complete_keys)
 @click.option("--prefix", is_flag=True, help="All keys that begin with KEY.")
 @click.option("--from-key", is_flag=True, help="All keys greater than or equal to KEY, in byte order.")
-@click.option("--limit", type=click.IntRange(min=0), default=0, help="Read at most this many keys; 0 means no limit.")
-@click.option("--rev", type=int, default=0, help="Read the keys as of this revision; 0 means the latest.")
+@click.option("--limit", type=Int64(least=0), default=0, help="Read at most this many keys; 0 means no limit.")
+@click.option("--rev", type=Int64(), default=0, help="Read the keys as of this revision; 0 means the latest.")
 @click.option("--order", type=click.Choice(SORT_ORDERS, case_sensitive=False), help="Sort direction.")
 @click.option("--sort-by", type=click.Choice(list(SORT_TARGETS), case_sensitive=False), help="Field to sort by.")
 @click.option("--keys-only", is_flag=True, help="Show keys without values.")
@@ -288,7 +288,7 @@ def _guarded_delete(
 
 
 @click.command(cls=ClientCommand)
-@click.argument("revision", type=click.IntRange(min=1))
+@click.argument("revision", type=Int64(least=1))
 @click.option("--physical", is_flag=True, help="Wait until the space is actually freed.")
 @client_command
 def compact(settings: Settings, revision: int, physical: bool) -> None:

@@ -138,7 +138,10 @@ class _Utf8Lines:
     def readline(self) -> bytes:
         line = self._source.readline()
         if self._is_first_line and line.startswith((b"\xff\xfe", b"\xfe\xff")):
-            self._source = io.BytesIO(as_utf8(line + self._source.read()))
+            try:
+                self._source = io.BytesIO(as_utf8(line + self._source.read()))
+            except ValueError as error:
+                raise click.UsageError(f"malformed transaction: {error}") from None
             line = self._source.readline()
         elif self._is_first_line:
             line = as_utf8(line)  # strips a UTF-8 byte-order mark
@@ -192,7 +195,8 @@ def operation(line: str) -> kv_pb2.RequestOp:
     if command is None:
         raise click.UsageError(f"malformed request: {line}; unknown command {name!r} (choose from put, get, del)")
     try:
-        params = command.make_context(name, arguments).params  # parses the arguments without running the command
+        # This parses the arguments without running the command. --help would end the program with the exit code 0.
+        params = command.make_context(name, arguments, help_option_names=[]).params
     except click.UsageError as error:
         raise click.UsageError(f"malformed request: {line}; {error.format_message()}") from None
     if params.get("guards"):

@@ -84,6 +84,8 @@ def test_every_command_of_the_overview_is_there_and_has_help() -> None:
         (["get", "a", "--endpoints", ","], "must list at least one endpoint"),
         (["get", "a", "--endpoints", "h:port"], "port 'port' is not a number from 1 to 65535"),
         (["compact", "0"], "0 is not in the range"),
+        (["compact", str(1 << 63)], "is not in the range"),
+        (["hash", "--rev", str(1 << 63)], "is not in the range"),
         (["cluster", "up", "-n", "0"], "0 is not in the range"),
         (["cluster", "kill"], "Missing argument 'TARGET'"),
     ],

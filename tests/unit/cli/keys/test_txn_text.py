@@ -100,3 +100,17 @@ def test_bytes_that_are_no_text_pass_through() -> None:
 def test_a_malformed_escape_is_a_usage_error(escape: str) -> None:
     with pytest.raises(click.UsageError, match="malformed escape"):
         operation(f'put key "{escape}"')
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (b"\nput k --help", "No such option"),  # not the help and the exit code 0, with nothing committed
+        (b"\nget k --limit %d" % (1 << 63), "--limit"),
+        (b"\nget k --rev %d" % (1 << 63), "--rev"),
+        ("\nput k v".encode("utf-16")[:-1], "line 2 is not UTF-16"),
+    ],
+)
+def test_other_malformed_text_is_a_usage_error(text: bytes, reason: str) -> None:
+    with pytest.raises(click.UsageError, match=reason):
+        read_txn(io.BytesIO(text))
