@@ -318,6 +318,7 @@ class Connection(asyncio.Protocol):
             *metadata,
         ]
         call = self._calls[stream_id] = Call(self, stream_id, dict(headers), self._limits.call_window_bytes)
+        call.bypasses_h2 = False  # until the response headers have come, so that h2 rejects data before them
         self._h2.send_headers(stream_id, headers)
         self._request_flush()
         return call

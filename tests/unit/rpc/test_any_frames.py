@@ -297,3 +297,12 @@ async def test_no_frame_causes_an_exception(peer_of: Callable[[int], Peer], capl
         except BaseException as fault:
             fault.add_note(f"seed {seed}")
             raise
+
+
+async def test_a_client_takes_no_message_before_the_response_headers() -> None:
+    peer, received = Peer(random.Random(1), is_client=False), list[bytes]()
+    number = peer.begin()
+    peer.calls[0].set_message_handler(received.append)
+    peer.receive(DataFrame(number, message(5)).serialize())
+    assert (received, peer.calls[0].final_status is None) == ([], False)
+    peer.connection.connection_lost(None)
