@@ -118,7 +118,7 @@ def _note_size(found: Converted) -> None:
 def _reading() -> Iterator[None]:
     try:
         yield
-    except (DecodeError, struct.error) as error:
+    except (DecodeError, struct.error, ValueError) as error:  # protobuf raises the last for a number out of range
         raise StateDamaged(f"is damaged: an entry cannot be decoded ({error})") from error
 
 
@@ -140,6 +140,7 @@ def _read_meta(read: ReadBucket) -> Converted:
 
 def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyValue, bool]]:
     """Yield (change id, key and value, whether it is a deletion) for each change, and advance `found.revision`."""
+    last_change = (0, 0)
     for entry_key, value in read(b"key"):
         revision, separator, position = _REVISION.unpack_from(entry_key)
         kv, mark = KeyValue.FromString(value), entry_key[_REVISION.size :]
@@ -147,11 +148,13 @@ def _changes(read: ReadBucket, found: Converted) -> Iterator[tuple[bytes, KeyVal
         if (
             (separator + mark not in (b"_", b"_t"))
             or not 0 < revision <= _REVISION_MAX
+            or (kv.key and (revision, position) == last_change)  # a put and a deletion would share one record
             or (is_put and not (0 < kv.create_revision <= kv.mod_revision == revision and kv.version > 0))
         ):
             raise StateDamaged(f"is damaged: change {position} of revision {revision} is invalid")
         found.revision = max(found.revision, revision)
         if kv.key:  # `etcdutl snapshot restore --bump-revision` leaves an entry without a key
+            last_change = revision, position
             yield CHANGE_ID.pack(revision, position), kv, not is_put
 
 
@@ -270,13 +273,14 @@ def _write_in_batches(store: KeyValueStore, entries: Iterable[Entry]) -> None:
     store.write(batch, ())
 
 
+@_reading()
 def export_etcd(state: Iterable[Entry], add_bucket: Callable[[bytes, Iterable[Entry]], None]) -> Converted:
     """Call `add_bucket` for each of etcd's buckets, with its entries in key order.
 
     Args:
         state: all entries of a state's store, in key order.
     Raises:
-        StateDamaged: the state has no header that this code can read.
+        StateDamaged: the state has no header that this code can read, or an entry is damaged.
     """
     found, entries = Converted(), iter(state)
     small: dict[bytes, bytes] = {}  # leases, and everything under `m/`

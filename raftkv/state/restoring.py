@@ -32,6 +32,7 @@ and compacted revisions, and a rolling hash of all changes.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -109,7 +110,7 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
     Returns:
         The new header. The new cluster's log begins after this header's applied index.
     Raises:
-        StateDamaged: see `read_state_header`.
+        StateDamaged: the header (see `read_state_header`) or an entry is damaged.
         BumpOverflow: the numbers are too high. Nothing has changed.
     """
     old = read_state_header(store)
@@ -128,15 +129,18 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
     # The *sweep* deletes compacted revisions in the background. SWEEP_KEY holds the position at which it continues.
     sweep_position = sweep_start(store.get(SWEEP_KEY), old.compact_revision)
     puts = [(STATE_KEY, new.encode()), (SWEEP_KEY, sweep_position)]
-    for key, value in store.iterate(LEASE_PREFIX, LEASE_END):
-        ttl_ms, _ = LEASE_RECORD.unpack(value)
-        puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
-    if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
-        # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off. Auth tokens from
-        # before that revision are refused, so advancing `enabled_at` invalidates the old tokens.
-        auth_revision, enabled_at = AUTH_REVISIONS.unpack(encoded_auth_revisions)
-        auth_revision += bump
-        puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
+    try:
+        for key, value in store.iterate(LEASE_PREFIX, LEASE_END):
+            ttl_ms, _ = LEASE_RECORD.unpack(value)
+            puts.append((key, LEASE_RECORD.pack(ttl_ms, 0)))  # a remaining time of 0 means the full TTL
+        if (encoded_auth_revisions := store.get(AUTH_REVISIONS_KEY)) is not None:
+            # `enabled_at` is the auth revision at which authentication was enabled, or 0 if it is off. Auth tokens
+            # from before that revision are refused, so advancing `enabled_at` invalidates the old tokens.
+            auth_revision, enabled_at = AUTH_REVISIONS.unpack(encoded_auth_revisions)
+            auth_revision += bump
+            puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
+    except struct.error as error:
+        raise StateDamaged(f"is damaged: a lease or the auth revision cannot be decoded ({error})") from error
     deletes = [CONF_KEY]  # the old membership; the new cluster reads its membership from its log
     # Also delete the sessions, and the information that each old member has published about itself.
     for start, stop in ((SESSION_DATA_PREFIX, SESSION_DATA_END), (MEMBER_PREFIX, MEMBER_END)):

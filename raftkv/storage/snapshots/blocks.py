@@ -85,8 +85,8 @@ def list_blocks(file: Readable) -> bytes:
     _read_exactly(file, meta_length + _U32.size)  # skip the snapshot's metadata and its checksum
     parts = [_FIRST_BLOCK_OFFSET.pack(len(header) + meta_length + _U32.size)]
     while length := _U32.unpack(_read_exactly(file, _U32.size))[0]:  # a length of 0 follows the last block
-        if length > READ_BLOCK_BYTES_MAX:
-            raise SnapshotFailed(f"the snapshot is damaged: a block of {length} bytes exceeds the limit")
+        if not RECORD_HEADER.size <= length <= READ_BLOCK_BYTES_MAX:
+            raise SnapshotFailed(f"the snapshot is damaged: no block can have {length} bytes")
         payload = _read_exactly(file, _U32.size + length)[_U32.size :]  # skip the checksum
         (key_length, _) = RECORD_HEADER.unpack_from(payload)
         parts += (

@@ -170,6 +170,7 @@ def test_no_permission_gains_or_loses_its_effect():
         ({b"key": [(at(2), b"\xff")]}, "cannot be decoded"),
         ({b"key": [(at(2, mark=b"x"), put(2, b"a")[1])]}, "change 0 of revision 2 is invalid"),
         ({b"key": [(at(3), put(2, b"a")[1])]}, "change 0 of revision 3 is invalid"),
+        ({b"key": [put(2, b"a"), deletion(2, b"b")]}, "change 0 of revision 2 is invalid"),
         ({b"lease": [(bytes(8), b"")]}, "the id 0"),
         ({b"authRoles": [(b"\xff", Role(name=b"\xff").SerializeToString())]}, "not UTF-8"),
         ({b"auth": [(b"authEnabled", b"\1")]}, "no user root"),
@@ -196,3 +197,12 @@ def test_the_export_names_what_etcd_cannot_hold():
     for note, text in zip(found.notes, ("rounded up", "'team/'", "sessions", "alarms"), strict=True):
         assert text in note
     assert imported(buckets)[0].machine.leases[-2].ttl_ms == 3000
+
+
+@pytest.mark.parametrize("key", [b"l/i" + bytes(8), b"m/auth/head", b"m/auth/ra", b"m/auth/ua", b"r" + bytes(12)])
+def test_an_entry_that_cannot_be_decoded_is_not_exported(key):
+    driver = Driver()
+    driver.put(b"k")
+    driver.store.write([(key, b"\xff")], ())
+    with pytest.raises(StateDamaged, match="cannot be decoded"):
+        exported(driver)

@@ -286,3 +286,11 @@ def test_nothing_is_given_out_twice(before: int, lost: int, after: int) -> None:
     # Every key is still readable, whatever was under way at the time of the backup.
     assert isinstance(new.txn([], [op(PutRequest(key=b"z"))]).header.revision, int)
     assert new.values().keys() >= {b"z"}
+
+
+@pytest.mark.parametrize("key", [b"l/i" + bytes(8), b"m/auth/head"])
+def test_an_entry_that_cannot_be_decoded_is_refused(key: bytes) -> None:
+    store = MemoryStore()
+    store.write([(STATE_KEY, StateHeader(1, 1, 1, -1, 0).encode()), (key, b"\xff")], ())
+    with pytest.raises(StateDamaged, match="cannot be decoded"):
+        convert_for_new_cluster(store, BUMP_MIN)

@@ -3,6 +3,7 @@ data."""
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
@@ -22,7 +23,7 @@ from raftkv.storage.errors import ChunkRefused, SnapshotFailed
 from raftkv.storage.snapshots import format as snapshot_format
 from raftkv.storage.snapshots import received_file
 from raftkv.storage.snapshots.assembly import AssembledSnapshot
-from raftkv.storage.snapshots.blocks import Pieces, decode_block_list, make_recipe
+from raftkv.storage.snapshots.blocks import Pieces, decode_block_list, list_blocks, make_recipe
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.format import Records
 from raftkv.storage.state_store import StateStore
@@ -296,3 +297,11 @@ def test_a_recipe_gives_the_block(wanted: Content, other: Content) -> None:
     pieces = Pieces(present)
     recipe, data = make_recipe(payload, pieces.digests)
     assert pieces.build(recipe, data, len(payload)) == payload
+
+
+def test_a_block_whose_length_was_damaged_is_not_listed(file: SnapshotFile) -> None:
+    content = bytearray(file.path.read_bytes())
+    start, _ = decode_block_list(file.blocks(), file.size)
+    content[start : start + 4] = (3).to_bytes(4)
+    with pytest.raises(SnapshotFailed, match="damaged"):
+        list_blocks(io.BytesIO(content))
