@@ -142,9 +142,11 @@ def _read(path: Path) -> _Saved | None:
         if fields.keys() != _OLD_FIELDS and fields.pop("crc32c") != _checksum(fields):
             return None
         store = Store(int(fields["store"], 16), tuple([int(origin, 16) for origin in fields["origins"]]))
-        born, watermark_born = map(int, fields["born"])
-        return _Saved(store, [born, watermark_born, *fields.get("inodes", (0, 0))])
-    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        if not all(0 <= store_id < 1 << 64 for store_id in (store.id, *store.origins)):
+            return None
+        (born, watermark_born), (inode, watermark_inode) = fields["born"], fields.get("inodes", (0, 0))
+        return _Saved(store, [*map(int, (born, watermark_born, inode, watermark_inode))])
+    except (FileNotFoundError, ValueError, KeyError, TypeError, OverflowError, RecursionError):
         return None
 
 

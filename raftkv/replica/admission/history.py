@@ -16,6 +16,7 @@ import struct
 from dataclasses import astuple, dataclass
 
 from raftkv.raft.types import Index, LogReader
+from raftkv.state.store import StateDamaged
 
 LEGACY_ID = 1
 """The id of every history that a version without ids began. Such histories cannot be told from each other."""
@@ -45,6 +46,8 @@ class History:
 
     @classmethod
     def decode(cls, data: bytes) -> History:
+        if len(data) < _LAYOUT.size:
+            raise StateDamaged(f"the log's record of its history has {len(data)} bytes, expected {_LAYOUT.size}")
         return cls(*_LAYOUT.unpack_from(data))
 
     def excludes(self, other: History) -> bool:

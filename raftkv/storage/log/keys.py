@@ -286,7 +286,14 @@ def decode_identity(value: bytes) -> Identity:
     if len(body) < _IDENTITY.size:
         raise BadRecord("the record is too short for its header")
     version, cluster_id, node_id, created_unix_s = _IDENTITY.unpack_from(body)
-    return Identity(cluster_id, node_id, body[_IDENTITY.size :].decode(), created_unix_s, version)
+    return Identity(cluster_id, node_id, decode_name(body[_IDENTITY.size :]), created_unix_s, version)
+
+
+def decode_name(name: bytes) -> str:
+    try:
+        return name.decode()
+    except UnicodeDecodeError:
+        raise BadRecord(f"the name {name[:80]!r} is not UTF-8") from None
 
 
 def encode_term_starts(starts: Sequence[TermStart]) -> bytes:
@@ -294,7 +301,10 @@ def encode_term_starts(starts: Sequence[TermStart]) -> bytes:
 
 
 def decode_term_starts(value: bytes) -> list[TermStart]:
-    return [TermStart(*start) for start in _TERM_START.iter_unpack(verify_checksum(KEY_TERM_STARTS, value))]
+    body = verify_checksum(KEY_TERM_STARTS, value)
+    if len(body) % _TERM_START.size:
+        raise BadRecord(f"the record has {len(body)} bytes, expected a multiple of {_TERM_START.size}")
+    return [TermStart(*start) for start in _TERM_START.iter_unpack(body)]
 
 
 def encode_number(key: bytes, number: int) -> bytes:

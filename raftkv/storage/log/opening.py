@@ -31,7 +31,7 @@ from raftkv.storage.errors import (
     StoreUnusable,
 )
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.engine import Engine, EngineOptions, error_text, is_locked  # `Engine` wraps one LevelDB
+from raftkv.storage.leveldb.engine import Engine, EngineOptions, explain_open_failure, has_database, is_locked
 from raftkv.storage.leveldb.files import TornWrite, find_torn_write, link_or_copy, repair_manifest
 from raftkv.storage.log import keys
 from raftkv.storage.log.index import LogIndex
@@ -73,6 +73,8 @@ def log_has_members(path: Path) -> bool:
     Raises:
         StoreUnusable: see `LogStore.open`.
     """
+    if not has_database(path):
+        return False
     try:
         torn_write = None
         if not is_locked(path):  # no process has the database open
@@ -87,7 +89,7 @@ def log_has_members(path: Path) -> bool:
             value = engine.get(keys.KEY_SNAPSHOT_META, verify_checksums=True)  # the compacted prefix and its conf state
         return value is not None and bool(keys.decode_meta(value).conf.members())
     except (leveldb.Error, BadRecord, OSError) as error:
-        raise StoreDamaged(path, error_text(error), DAMAGED_STORE_ADVICE) from error
+        raise explain_open_failure(path, error) from error
 
 
 def append_verified_entry(result: list[Entry], path: Path, key: bytes, value: bytes, index: int, prev_term: int) -> int:
@@ -129,7 +131,7 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
 
     Return a description of the repair, or None if nothing was discarded.
     """
-    if not (path / "CURRENT").exists() or is_locked(path):  # every LevelDB database has a file named CURRENT
+    if not has_database(path) or is_locked(path):
         return None
     try:
         repair_manifest(path)
@@ -137,7 +139,7 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
         # `cut` truncates the file, and returns the description.
         return torn_write.cut() if torn_write is not None and _is_complete_without(torn_write, path, identity) else None
     except OSError as error:
-        raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
+        raise explain_open_failure(path, error) from error
 
 
 def _is_complete_without(torn_write: TornWrite, path: Path, identity: Identity) -> bool:
@@ -244,6 +246,7 @@ def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     # Start with the previous format, which older versions of raftkv can open. The format is upgraded when the log first
     # needs a newer field of the conf state, such as the ids of the members' data directories.
     stored = replace(identity, format_version=keys.PREVIOUS_FORMAT_VERSION)
+    sync_directory(engine.path.parent)  # first, because a log with records is refused without its watermark
     batch = engine.batch(sync=True)
     batch.put(keys.KEY_IDENTITY, keys.encode_identity(stored))
     batch.put(keys.KEY_BOOT_COUNT, keys.encode_number(keys.KEY_BOOT_COUNT, 0))
@@ -251,7 +254,6 @@ def write_empty_log(engine: Engine, identity: Identity) -> Identity:
     batch.put(keys.KEY_SNAPSHOT_META, keys.encode_meta(SnapshotMeta(index=0, term=0, conf=ConfState(voters=()))))
     batch.put(keys.KEY_STATE_NAME, keys.append_checksum(keys.KEY_STATE_NAME, FIRST_STATE_NAME.encode()))
     engine.write(batch, sync=True)
-    sync_directory(engine.path.parent)
     return stored
 
 
@@ -295,7 +297,7 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
         tail,
         meta,
         boot_count,
-        state_name.decode(),
+        keys.decode_name(state_name),
         log_index,
         keys.verify_checksum(keys.KEY_HISTORY, history) if history else b"",
         keys.decode_term_starts(term_starts) if term_starts else [],

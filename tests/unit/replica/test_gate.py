@@ -31,6 +31,7 @@ from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
+from raftkv.state.store import StateDamaged
 from tests.unit.raft.harness import recorded
 
 FORMED = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
@@ -209,3 +210,8 @@ def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again()
     host.renew_store = lambda witness: raft.store.renewed(11)
     gate.admit(2, hello(yours=Promise(10, last=5)))
     assert (raft.store.id, raft.is_barred) == (11, True)
+
+
+def test_a_saved_history_that_is_too_short_is_damage() -> None:
+    with pytest.raises(StateDamaged, match="history"):
+        history_at_start(OURS.encode()[:-1], log_at(0, FORMED), state_hash=0)

@@ -64,7 +64,16 @@ def test_a_copied_log_gives_the_store_a_new_id(directory: Path) -> None:
     assert claimed(directory).store.origins == (first.store.id,)
 
 
-@pytest.mark.parametrize("content", [None, b"", b"{", b"[]", b"1", b'{"store": "x"}', b'{"store": "1"}'])
+@pytest.mark.parametrize(
+    "content",
+    [
+        *(None, b"", b"{", b"[]", b"1", b'{"store": "x"}', b'{"store": "1"}', pytest.param(b"[" * 100_000, id="deep")),
+        # The file of an older version has no checksum.
+        b'{"store": "-1", "origins": [], "born": [0, 0]}',
+        b'{"store": "1", "origins": ["10000000000000000"], "born": [0, 0]}',
+        b'{"store": "1", "origins": [], "born": [1e999, 0]}',
+    ],
+)
 def test_an_unreadable_identity_is_rebuilt_from_its_spare(directory: Path, content: bytes | None) -> None:
     first = claimed(directory, new=True)
     path = directory / store_identity.FILE_NAME

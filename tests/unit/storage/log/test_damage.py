@@ -435,3 +435,12 @@ def test_any_prefix_of_a_log_file_reads_as_a_prefix(tmp_path: Path) -> None:
         part = read_log(file)
         assert part.fault is None
         assert len(part.records) == sum(end <= length for end in ends[1:])
+
+
+@pytest.mark.parametrize("key", [keys.KEY_IDENTITY, keys.KEY_STATE_NAME, keys.KEY_TERM_STARTS])
+def test_a_malformed_record_with_a_right_checksum(tmp_path: Path, key: bytes) -> None:
+    log = new_log(tmp_path)
+    body = (log._engine.get(key) or b"")[: -keys.CHECKSUM_BYTES]
+    log._engine.handle.put(key, keys.append_checksum(key, body + b"\xff"))
+    log.close()
+    refused(tmp_path)
