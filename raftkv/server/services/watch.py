@@ -240,6 +240,8 @@ class _Watches:
         elif kind == "cancel_request":
             self._cancel(request.cancel_request.watch_id)
         elif kind == "progress_request" and all(map(self._hub.is_up_to_date, self._by_id.values())):
+            # Newer events must not overtake the report. A client would resume at the report, and get them twice.
+            self._buffer.close_open_responses()
             self._buffer.respond(self._revision(), watch_id=INVALID_ID)
 
     def close(self) -> None:

@@ -222,6 +222,10 @@ class StreamBuffer:
         self._add_bytes(len(raw))
         self._changed.set()
 
+    def close_open_responses(self) -> None:
+        """Make later changes go behind everything that is queued now."""
+        self._open_responses.clear()
+
     def forget(self, watch: Watcher) -> int:
         """Stop tracking a cancelled watch, and return its id. Its queued responses are still sent."""
         self._open_responses.pop(watch, None)

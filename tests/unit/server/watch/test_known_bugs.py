@@ -240,6 +240,18 @@ def progress_is_never_ahead_of_changes() -> None:
         assert reported == node.machine.revision, "no report at all"
 
 
+def test_progress_never_falls_behind_changes() -> None:
+    """etcd's client resumes after the revision of the last report, so a late report would repeat events (W2, W5)."""
+    node = Node()
+    client = Client(node)
+    watches = _Watches(node.hub, client.buffer)
+    watches.handle(create(b"k", 0))
+    node.put(b"k")
+    watches.handle(progress())
+    node.put(b"k")
+    assert [(each.header.revision, len(each.events)) for each in responses(client)] == [(1, 0), (2, 1), (2, 0), (3, 1)]
+
+
 def create(key: bytes, start_revision: int) -> WatchRequest:
     return WatchRequest(create_request=WatchCreateRequest(key=key, start_revision=start_revision))
 
