@@ -7,7 +7,7 @@ An entry holds *commands*, such as puts. A *group* holds those commands of an en
 each command, `overlay.close_revision` increments the revision if the command has changed keys.
 
 `apply_steps` does the same, but can pause anywhere, also within a command. During a pause, the machine shows readers
-the keys and the permissions from before the batch. Leases, sessions, alarms and members may already be newer.
+the keys, permissions and quotas from before the batch. Leases, sessions, alarms and members may already be newer.
 
 Reads go through a `Reader`. The *sweep* deletes compacted data from the store in the background. The *rolling hash* is
 chained over all applied changes, and replicas compare it to detect divergence.
@@ -721,6 +721,11 @@ class StateMachine:
     def visible(self) -> ReadableStore:
         """The store as of the applied index. It is valid only until the next step of an apply, or the next sweep."""
         return self.store if self._before_spill is None else self._before_spill
+
+    @property
+    def visible_quotas(self) -> PrefixQuotas:
+        """The quotas as of the applied index. During a pause, `quotas` may have counted a part of a command."""
+        return PrefixQuotas(self.visible) if self.is_applying else self.quotas
 
     def view(self) -> KeyValueView:
         """Return a view of the store as of the applied index."""

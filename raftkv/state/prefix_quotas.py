@@ -50,12 +50,11 @@ from raftkv.state.keys import (
     live_key_bound,
     prefix_end,
 )
-from raftkv.state.mvcc import Reader
+from raftkv.state.mvcc import ReadableStore, Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import KeyRanges, Span
 from raftkv.state.steps import BYTES_PER_COST, Steps
-from raftkv.state.store import KeyValueStore
 
 QUOTAS_MAX = 1_000
 STEP_KEYS = 256
@@ -67,7 +66,7 @@ must never change."""
 class PrefixQuotas:
     """All quotas of one replica."""
 
-    def __init__(self, store: KeyValueStore) -> None:
+    def __init__(self, store: ReadableStore) -> None:
         self.by_prefix = {
             key[len(QUOTA_PREFIX) :]: StoredQuota.FromString(value)
             for key, value in store.iterate(QUOTA_PREFIX, QUOTA_END)

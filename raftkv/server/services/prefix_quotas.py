@@ -53,7 +53,9 @@ class PrefixQuotaService:
             # Whenever the state machine applies a log entry, it also counts a few more of the existing keys. To keep
             # the count going, propose QUOTA_COUNT entries, which have no other effect. `uncounted` is the next key to
             # count, or empty when the count is done.
-            while (stored := node.machine.quotas.by_prefix.get(request.prefix)) is not None and stored.uncounted:
+            while (
+                stored := node.machine.visible_quotas.by_prefix.get(request.prefix)
+            ) is not None and stored.uncounted:
                 await node.propose(CommandKind.QUOTA_COUNT, b"", deadline)
         except RequestError as error:
             # The error may say `executed="no"`, meaning that the request had no effect. That would be wrong here: the
@@ -76,7 +78,7 @@ class PrefixQuotaService:
         pb.QuotaListRequest.FromString(raw)
         caller = self._access.caller(context)
         await self._node.read_barrier(deadline_of(context))
-        rights, quotas = caller.rights(), self._node.machine.quotas
+        rights, quotas = caller.rights(), self._node.machine.visible_quotas
         visible_quotas = [
             quotas.by_prefix[prefix].quota
             for prefix in quotas.prefixes

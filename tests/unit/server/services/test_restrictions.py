@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import session_pb2
-from raftkv._pb.kv_pb2 import PutRequest
+from raftkv._pb.kv_pb2 import PutRequest, TxnRequest
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.connection import dial
@@ -20,6 +20,7 @@ from raftkv.server.load.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.services import restrictions
 from raftkv.state import prefix_quotas
+from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone
 from raftkv.state.store import MemoryStore
@@ -162,6 +163,19 @@ async def test_quotas(root: Login, app: Login, monkeypatch: pytest.MonkeyPatch) 
     assert "must be positive" in await root.outcome("QuotaSet", prefix=b"app/")
     assert [(await root("QuotaDelete", prefix=b"app/")).deleted for _ in range(2)] == [True, False]
     await app("Put", key=b"app/3")
+
+
+async def test_quotas_show_no_part_of_a_command(served: Served) -> None:
+    anybody, machine = Login(served.channel), served.node.machine
+    await anybody("QuotaSet", prefix=b"app/", max_keys=9)
+    txn = TxnRequest(success=[{"request_put": {"key": b"app/%d" % number}} for number in range(3)])
+    group = Group(1, 1, (Command(1, CommandKind.TXN, txn.SerializeToString()),))
+    machine.step_cost = 1
+    during_pauses = set()
+    for _ in machine.apply_steps([(machine.applied_index + 1, 3, [group])], None, must_pause=lambda: True):
+        during_pauses.add((await anybody("QuotaList")).quotas[0].used_keys)
+    assert during_pauses == {0}
+    assert (await anybody("QuotaList")).quotas[0].used_keys == 3
 
 
 @pytest.mark.parametrize("served", [{"client_bytes_per_s": 10_000}], indirect=True)
