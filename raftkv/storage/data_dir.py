@@ -13,9 +13,11 @@ import re
 import shutil
 from pathlib import Path
 
+from raftkv.file_sync import sync_directory
 from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
 from raftkv.storage.errors import StoreMissing
+from raftkv.storage.watermark import Watermark
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -63,9 +65,20 @@ def make_private(data_dir: Path) -> None:
     """
     check_reachable(data_dir)
     data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if not (data_dir / "log").exists():
+        _make_path_durable(data_dir.resolve())
     for path in node_files(data_dir):
         with contextlib.suppress(FileNotFoundError):  # a node that still runs here has renamed its marker
             restrict_permissions(path, umask_for(data_dir))
+
+
+def _make_path_durable(path: Path) -> None:
+    """Sync the directories above `path` on its file system. An interrupted start may have created any of them."""
+    for directory in (path, *path.parents):
+        if directory.is_mount():
+            return
+        if os.access(directory.parent, os.R_OK | os.W_OK):  # not, for instance, in a container's read-only image
+            sync_directory(directory.parent)
 
 
 def node_files(data_dir: Path) -> list[Path]:
@@ -74,12 +87,28 @@ def node_files(data_dir: Path) -> list[Path]:
 
 
 def remove_node(data_dir: Path) -> None:
-    """Remove all of a node's files, so that another node can use the directory. Unrelated files are kept."""
+    """Remove all of a node's files, so that another node can use the directory. Unrelated files are kept.
+
+    The log must have no entries. If the removal is interrupted, a node can start on what is left.
+    """
+    # First remove all that would make a missing log look like damage.
+    log_marker.remove_markers(data_dir)
+    watermark, trash = data_dir / "log.watermark", data_dir / COPY_NAME
+    if owner := Watermark.owner(watermark):
+        Watermark.create(watermark, *owner).close()
     for path in node_files(data_dir):
-        if path.is_dir():
-            shutil.rmtree(path)
-        else:
+        if path != watermark and not path.is_dir():
             path.unlink()
+    sync_directory(data_dir)
+    # A database must go as a whole.
+    shutil.rmtree(trash, ignore_errors=True)
+    directories = [path for path in node_files(data_dir) if path.is_dir()]
+    trash.mkdir()
+    for path in directories:
+        path.rename(trash / path.name)
+    sync_directory(data_dir)
+    watermark.unlink(missing_ok=True)
+    shutil.rmtree(trash)
 
 
 def next_state_name(data_dir: Path) -> str:

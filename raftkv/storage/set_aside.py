@@ -27,12 +27,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raftkv.file_sync import sync_descriptor
+from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.storage.data_dir import node_files
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.state_store import StateStore
-from raftkv.storage.watermark import sync_directory
 
 EVIDENCE_MAX = 2  # each evidence directory is as large as the node's data
 LOST_WRITES = "lost-writes"  # a cause: the node had committed entries that its cluster lacks
@@ -143,10 +142,11 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
         for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
             shutil.rmtree(old_dir)
     target.mkdir(mode=0o700, exist_ok=True)
+    sync_directory(data_dir)  # or a power cut could keep the moves and lose the directory
     for path in node_files(data_dir):
         path.rename(target / path.name)
     (data_dir / REJOINING_FILE).touch()
-    sync_directory(target)
+    sync_directory(target)  # POSIX does not say which of its two directories makes a rename durable
     sync_directory(data_dir)
     # Move the marker last, so that an interrupted move is resumed on the next start.
     (data_dir / _MARKER_FILE).rename(target / _MARKER_FILE)

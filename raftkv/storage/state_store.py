@@ -37,13 +37,15 @@ from pathlib import Path
 from google_crc32c import value as crc32c
 
 from raftkv.file_sync import sync_descriptor, sync_directory
-from raftkv.storage.errors import DAMAGED_STORE_ADVICE, CorruptRecord, StoreDamaged
+from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import (
     AFTER_EVERY_KEY,
     Engine,
     EngineOptions,
     error_text,
+    explain_open_failure,
+    has_database,
     is_locked,
     verified_records,
 )
@@ -190,18 +192,18 @@ class StateStore:
         """
         repaired = None
         try:
-            if (path / "CURRENT").exists() and not is_locked(path):
+            if has_database(path) and not is_locked(path):
                 repair_manifest(path)
                 repaired = repair_unsynced_tail(path)
         except OSError as error:
-            raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
+            raise explain_open_failure(path, error) from error
         engine = Engine.open(path, options or STATE_OPTIONS, create=create)
         try:
             sync_directory(path)
             sync_directory(path.parent)
         except OSError as error:
             engine.close()
-            raise StoreDamaged(path, str(error), DAMAGED_STORE_ADVICE) from error
+            raise explain_open_failure(path, error) from error
         store = cls(engine, engine.handle, filter_prefix)
         store.repaired = repaired
         try:

@@ -25,7 +25,6 @@ from pathlib import Path
 from google_crc32c import value as crc32c
 
 from raftkv.file_sync import sync_descriptor
-from raftkv.file_sync import sync_directory as sync_directory
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 
 _SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows
@@ -48,14 +47,15 @@ class Watermark:
 
     @classmethod
     def create(cls, path: Path, cluster_id: int, node_id: int) -> Watermark:
-        """Durably create a watermark file with batch number 0."""
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        """Atomically create or replace the file, with batch number 0. The caller syncs the directory."""
+        temp_path = path.with_name(f"{path.name}.tmp")
+        descriptor = os.open(temp_path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
         try:
             os.pwrite(descriptor, bytes(_FILE_BYTES), 0)
             watermark = cls(path, descriptor, cluster_id, node_id, batch=0)
             watermark._write(batch=0)
             sync_descriptor(descriptor)
-            sync_directory(path.parent)
+            temp_path.replace(path)
         except BaseException:
             os.close(descriptor)
             raise

@@ -86,11 +86,8 @@ def must_join(config: NodeConfig) -> bool:
         StoreUnusable: the node's data directory cannot be opened.
     """
     check_reachable(config.data_dir)  # before the node asks the cluster to add it
-    path = config.data_dir / "log"
-    # Every LevelDB database has a file named CURRENT. A node has joined once its log records a membership.
-    return bool(config.join or config.initial_cluster_state == "existing") and not (
-        (path / "CURRENT").exists() and log_has_members(path)
-    )
+    is_joiner = bool(config.join or config.initial_cluster_state == "existing")
+    return is_joiner and not log_has_members(config.data_dir / "log")
 
 
 class NodeStorage:

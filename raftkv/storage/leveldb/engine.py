@@ -95,15 +95,18 @@ class Engine:
         if path.resolve() in _open_paths:
             raise StoreLocked(path, "already open in this process", "close it first")
         # LevelDB creates the directory and a lock file even if told not to create a database, so check first.
-        if not (path / "CURRENT").exists():
+        is_new = not has_database(path)
+        if is_new:
             if any(_database_files(path)):
-                fault = "the file is missing, but other database files exist"
+                fault = "the file is missing or outdated, but other database files exist"
                 raise StoreDamaged(path / "CURRENT", fault, DAMAGED_STORE_ADVICE)
             if not create:
                 advice = "check --data-dir; to start a new node, use --initial-cluster-state new"
                 raise StoreMissing(path, "no store here", advice)
         try:
             path.mkdir(parents=True, exist_ok=True)
+            if is_new and not is_locked(path):
+                (path / "CURRENT").unlink(missing_ok=True)  # so that LevelDB repeats an interrupted creation
             handle = leveldb.DB(
                 str(path),
                 create_if_missing=create,
@@ -116,7 +119,7 @@ class Engine:
                 bloom_filter_bits=options.bloom_filter_bits,
             )
         except (leveldb.Error, OSError) as error:
-            raise _explain_open_failure(path, error) from error
+            raise explain_open_failure(path, error) from error
         return cls(path, handle)
 
     def iterate(self, start: bytes, stop: bytes | None, *, fill_cache: bool = True) -> Iterator[tuple[bytes, bytes]]:
@@ -271,6 +274,17 @@ def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) ->
         cursor.prev()
 
 
+def has_database(path: Path) -> bool:
+    """Return whether LevelDB has finished creating a database in `path`.
+
+    LevelDB begins with a manifest that it never syncs, and replaces it before it accepts the first write.
+    """
+    try:
+        return (path / "CURRENT").read_bytes() != b"MANIFEST-000001\n"
+    except OSError:
+        return (path / "CURRENT").exists()
+
+
 def is_locked(path: Path) -> bool:
     """Return whether the LevelDB in `path` is open in any process. If so, its files must not be changed."""
     # Check this process first: opening and closing the lock file would release this process's lock.
@@ -294,14 +308,17 @@ def error_text(error: BaseException) -> str:
 
 
 def _database_files(path: Path) -> Iterator[Path]:
-    """Yield the files that show that `path` has held a database: tables, manifests, and logs that are not empty."""
+    """Yield the files that show that `path` has held data: tables, later manifests, and logs that are not empty."""
     for file in path.iterdir() if path.is_dir() else ():
+        if file.name in ("MANIFEST-000001", "MANIFEST-000002"):  # an interrupted creation leaves these
+            continue
         is_log = re.fullmatch(r"\d+\.log", file.name)
         if re.fullmatch(r"\d+\.(ldb|sst)|MANIFEST-\d+", file.name) or (is_log and file.stat().st_size > 0):
             yield file
 
 
-def _explain_open_failure(path: Path, error: Exception) -> Exception:
+def explain_open_failure(path: Path, error: Exception) -> Exception:
+    """Return the `StoreUnusable` with the right advice for an error in opening the database in `path`."""
     text = error_text(error)
     if "LOCK" in text and ("already held" in text or "temporarily unavailable" in text):
         return StoreLocked(path, "open in another process", "stop that process, or give this node its own --data-dir")

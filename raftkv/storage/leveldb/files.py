@@ -298,6 +298,8 @@ def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
 def repair_manifest(path: Path) -> None:
     """Cut off a torn last edit of the manifest, so that LevelDB can open the database after a power loss.
 
+    An edit also counts as torn if it adds a missing table: LevelDB writes the edit before it syncs the table's name.
+
     The earlier edits list the files that the database needs. If all these files still exist, dropping the last edit
     loses no data.
 
@@ -306,21 +308,26 @@ def repair_manifest(path: Path) -> None:
     LevelDB to reject.
     """
     tables, log_number = set[int](), 0
+    existing_file_numbers = {
+        int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
+    }
     try:
         manifest = path / (path / "CURRENT").read_text().strip()
         content = read_log(manifest)
-        if content.fault is None or content.has_later_record or not content.records:
+        records, fault = content.records, content.fault
+        if fault is None and any(
+            is_new and number not in existing_file_numbers for number, is_new in _edited_tables(records[-1].payload)
+        ):
+            records, fault = records[:-1], "a new table is missing"
+        if fault is None or content.has_later_record or not records:
             return
-        for record in content.records:
+        for record in records:
             _apply_edit(tables, record.payload)
             log_number = _log_number(record.payload) or log_number
     except (OSError, ValueError, IndexError):
         return
-    existing_file_numbers = {
-        int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
-    }
-    if tables | {log_number} <= existing_file_numbers | {0}:  # log number 0 means that there is no log yet
-        _truncate(manifest, content.end, content.fault)
+    if log_number and tables | {log_number} <= existing_file_numbers:  # a manifest is in use once it names a log
+        _truncate(manifest, records[-1].end, fault)
 
 
 def repair_unsynced_tail(path: Path) -> str | None:

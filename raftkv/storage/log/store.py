@@ -114,11 +114,11 @@ class LogStore:
         engine = Engine.open(path, LOG_OPTIONS, create=create)
         watermark: Watermark | None = None
         try:
+            sync_directory(path)  # LevelDB does not sync its rename to CURRENT
             stored_identity = log_opening.check_identity(engine, identity, create=create)
             watermark = log_opening.open_watermark(path, identity, new=stored_identity is None)
             if stored_identity is None:
                 stored_identity = log_opening.write_empty_log(engine, identity)
-            sync_directory(path)
             store = cls(engine, watermark, stored_identity, log_opening.load(engine, watermark), repaired)
             store._save_boot_count()
         except (leveldb.Error, BadRecord) as error:
