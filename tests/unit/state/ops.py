@@ -57,6 +57,8 @@ class Ops:
     def __init__(self, choose: Chooser, leases: Sequence[int] = (0, 0, 0, 0, 0, 0, 0, 0, 12345)) -> None:
         self.choose = choose
         self.leases = leases
+        self.keys: Sequence[bytes] = KEYS
+        self.first_revision = 0  # no key is older
         self.revision = 1
         self.compact_revision = -1
 
@@ -72,7 +74,7 @@ class Ops:
         kinds = ("plain", "plain", "leased", "leased", "guarded", "lease", "leader", "session", "call", "call")
         kind = choose.pick(kinds)
         if kind == "leased":
-            return PutRequest(key=choose.pick(KEYS), value=choose.pick(VALUES), lease=choose.pick((0, *LEASES)))
+            return PutRequest(key=choose.pick(self.keys), value=choose.pick(VALUES), lease=choose.pick((0, *LEASES)))
         if kind == "guarded":
             return self.guarded()
         if kind == "lease":
@@ -140,7 +142,7 @@ class Ops:
 
     def put(self) -> PutRequest:
         choose = self.choose
-        request = PutRequest(key=choose.pick(KEYS), value=choose.pick(VALUES))
+        request = PutRequest(key=choose.pick(self.keys), value=choose.pick(VALUES))
         if choose.chance(25):
             request.prev_kv = choose.chance(50)
             request.lease = choose.pick(self.leases)
@@ -154,7 +156,7 @@ class Ops:
 
     def delete(self) -> DeleteRangeRequest:
         choose = self.choose
-        return DeleteRangeRequest(key=choose.pick(KEYS), range_end=self.end(), prev_kv=choose.chance(30))
+        return DeleteRangeRequest(key=choose.pick(self.keys), range_end=self.end(), prev_kv=choose.chance(30))
 
     def end(self) -> bytes:
         return self.choose.pick(ENDS) if self.choose.chance(60) else b""
@@ -164,12 +166,11 @@ class Ops:
         if choose.chance(50):
             return 0
         near = choose.pick((1, self.revision, self.compact_revision, self.revision // 2))
-        # Below zero etcd is inconsistent: a range reads the latest revision, but in a transaction it is refused.
         return max(0, near + choose.number(-2, 2))
 
     def range(self) -> RangeRequest:
         choose = self.choose
-        request = RangeRequest(key=choose.pick(KEYS), range_end=choose.pick(ENDS), revision=self.some_revision())
+        request = RangeRequest(key=choose.pick(self.keys), range_end=choose.pick(ENDS), revision=self.some_revision())
         if choose.chance(50):
             request.limit = choose.number(-1, 5)
         if choose.chance(50):
@@ -178,23 +179,23 @@ class Ops:
         request.keys_only = choose.chance(15)
         request.count_only = choose.chance(10)
         if choose.chance(20):
-            request.min_mod_revision = choose.number(0, self.revision + 1)
-            request.max_mod_revision = choose.pick((0, choose.number(0, self.revision + 1)))
+            request.min_mod_revision = choose.number(self.first_revision, self.revision + 1)
+            request.max_mod_revision = choose.pick((0, choose.number(self.first_revision, self.revision + 1)))
         if choose.chance(20):
-            request.min_create_revision = choose.pick((0, choose.number(0, self.revision + 1)))
-            request.max_create_revision = choose.number(0, self.revision + 1)
+            request.min_create_revision = choose.pick((0, choose.number(self.first_revision, self.revision + 1)))
+            request.max_create_revision = choose.number(self.first_revision, self.revision + 1)
         return request
 
     def compare(self) -> Compare:
         choose = self.choose
         compare = Compare(
-            key=choose.pick(KEYS),
+            key=choose.pick(self.keys),
             result=choose.pick(tuple(Compare.CompareResult.values())),
             target=choose.pick(tuple(Compare.CompareTarget.values())),
         )
         if choose.chance(30):
             compare.range_end = choose.pick(ENDS)
-        number = choose.pick((0, 1, 2, self.revision, choose.number(0, self.revision)))
+        number = choose.pick((0, 1, 2, self.revision, choose.number(self.first_revision, self.revision)))
         field = choose.pick(
             ("version", "create_revision", "mod_revision", "lease", "value", "none", "own", "own", "own")
         )

@@ -1,0 +1,27 @@
+"""`python -P mutants.py MUTANT node ...` runs a node with a deliberate bug."""
+
+from __future__ import annotations
+
+import runpy
+import sys
+
+from raftkv.server.watch.hub import Watcher
+from raftkv.state import txn
+from raftkv.state.rights import Rights
+
+
+def ignores_watch_filters() -> None:
+    Watcher.wants = lambda *_: True  # type: ignore[method-assign]
+
+
+def forgets_prev_kv_needs_read() -> None:
+    Rights._allow_write = lambda self, request, range_end: self.write.covers(request.key, range_end)  # type: ignore[method-assign]
+
+
+def compares_missing_key_as_version_one() -> None:
+    txn._MISSING_KEY = (0, 0, 0, 1, 0)
+
+
+if __name__ == "__main__":
+    globals()[sys.argv.pop(1)]()
+    runpy.run_module("raftkv", run_name="__main__")
