@@ -181,7 +181,7 @@ class Pair:
         return found
 
     def _compare_revoked_watches(self) -> None:
-        """ "Keeps a watch after revocation": raftkv must cancel exactly those whose range etcd now refuses to read."""
+        """Expect raftkv to cancel the watches whose range etcd refuses to read ("Keeps a watch after revocation")."""
         for caller, streams in self.streams.items():
             expected = {}
             for watch_id, watch in list(streams.watches.items()) if self.auth_enabled else ():

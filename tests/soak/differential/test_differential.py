@@ -33,7 +33,9 @@ def test_every_difference_is_in_the_manual() -> None:
 @with_servers
 def test_same_answers_as_etcd() -> None:
     covered = compare(seed=0, sequences=16)
-    assert covered["watch events"] and covered["watch fragments"] and 0 < covered["errors"] < covered["requests"] / 2
+    assert covered["watch events"]
+    assert covered["watch fragments"]
+    assert 0 < covered["errors"] < covered["requests"] / 2
 
 
 def mismatch_of(mutant: Callable[[], None], seed: int, shrink_attempts: int = 0) -> Mismatch:
