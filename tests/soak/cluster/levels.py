@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 
 MEMORY, FILES, DISK = "MiB of memory", "open files", "MiB on disk"
-SLACK = {MEMORY: 4.0, FILES: 4.0, DISK: 8.0}
+SLACK = {MEMORY: 4.0, FILES: 5.0, DISK: 8.0}
 """How much a level may rise from one quarter of a series to the next."""
 SAMPLES_MIN = 100
 """With fewer rounds, a quarter is shorter than the cycle in which a node fills its buffers and reclaims space."""

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from raftkv import Compacted, FutureRevision, Key, KeyValue, LockLost, PermissionDenied, Put
+from raftkv import Compacted, Delete, FutureRevision, Key, KeyValue, LockLost, PermissionDenied, Put
 from raftkv.testing.checkers import check
 from tests.soak.cluster.levels import SAMPLES_MIN, Levels
 from tests.soak.cluster.site import MEMBERS_MAX, MEMBERS_MIN, PATIENCE_S, Site, insist
@@ -36,7 +36,7 @@ FAULTS: dict[str, tuple[int, Callable[[Site], Awaitable[None]]]] = {  # with the
     "power cuts of all nodes": (2, Site.cut_all_power),
     "partitions": (6, Site.partition),
     "leader transfers": (2, Site.transfer_leadership),
-    "member removals": (2, Site.remove_member),
+    "member removals": (3, Site.remove_member),
     "member additions": (1, Site.add_member),
     "disk replacements": (2, Site.replace_disk),
 }
@@ -199,7 +199,9 @@ class Soak:
 
     async def _tidy_up(self) -> None:
         root = self.site.root
-        deleted = await insist("a deletion", lambda: root.delete(PREFIX, prefix=True))
+        is_this_round = Key("rounds").version == len(self.journal)  # a late attempt must not reach the next round
+        deletion = Delete(PREFIX, prefix=True)
+        deleted = await insist("a deletion", lambda: root.txn().when(is_this_round).then(deletion).commit())
         with contextlib.suppress(Compacted):  # by an attempt whose answer was lost
             await insist("a compaction", lambda: root.compact(deleted.revision))
         self.site.check_files()

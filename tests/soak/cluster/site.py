@@ -32,6 +32,7 @@ SETTINGS = (
     f"--quota-backend-bytes={128 << 20}",  # a node reclaims space relative to this
     *QUICK_HASHES,
 )
+DURATIONS_S = (0.2, 1.5, 1.5, 4.5)  # of a fault: shorter than an election, longer, and longer than leases and calls
 NUISANCES = (("delay", "20ms"), ("reset", "1%"), ("slow-disk", "20ms"))
 
 
@@ -153,6 +154,8 @@ class Site:
 
     async def upgrade(self) -> None:
         await self.cluster.upgrade((*NODE_COMMAND, "--initial-cluster-state=existing"), gate_s=PATIENCE_S)
+        for name in self.members:
+            self._new_log_lines(name)  # what the released version has logged cannot be fixed
 
     async def kill(self) -> None:
         async with self._nuisance():
@@ -182,13 +185,13 @@ class Site:
 
     async def partition(self) -> None:
         async with self._nuisance():
-            victims = await self._victims(self.spared[:1], leave=1)
+            victims = await self._victims(self.spared[:1], most=(len(self.members) - 1) // 2)
             others = [name for name in self.members if name not in victims.split(",")]
             rest = ",".join(others)
             kind, target = self.rng.choice(
                 [
                     *[("partition", f"{victims}/{rest}")] * 3,
-                    ("partition", f"{victims}/{','.join(others[1:] or others)}"),  # one node may reach both sides
+                    ("partition", f"{victims}/{','.join(others[1:])}"),  # one node may reach both sides
                     ("cut", f"{victims}:{rest}"),
                     ("cut", f"{rest}:{victims}"),
                 ]
@@ -253,11 +256,11 @@ class Site:
         self.members = list(self.cluster.names)
         await self._start("all")
 
-    async def _victims(self, exempt: Sequence[str], most: int = MEMBERS_MAX, leave: int = 0) -> str:
+    async def _victims(self, exempt: Sequence[str], most: int = MEMBERS_MAX) -> str:
         """Choose nodes: usually one, sometimes a majority, and often the leader."""
         names = sorted(set(self.members) - set(exempt))
         self.rng.shuffle(names)
-        count = min(self.rng.choice((1, 1, 1, 2, 2, 3)), most, len(self.members) - leave)
+        count = min(self.rng.choice((1, 1, 1, 2, 2, 3)), most)
         leader = await self.cluster.leader()
         if self.rng.random() < 0.6:
             names.sort(key=lambda name: name != leader)
@@ -277,8 +280,7 @@ class Site:
         await self.cluster.heal()
 
     async def _linger(self) -> None:
-        """Let a fault last: less than an election, or longer than one, or longer than leases and calls."""
-        seconds = self.rng.choice((0.2, 1.5, 1.5, 4.5))
+        seconds = self.rng.choice(DURATIONS_S)
         self.notes.append(f"for {seconds} s")
         await asyncio.sleep(seconds)
 

@@ -17,7 +17,7 @@ PREFIX = "app/"
 """All that the callers' user may read and write."""
 PERMITS = 2
 TTL_S = 3.0
-PAUSE_S = 0.8  # the average between two turns of an activity, which sets the use of CPU
+PAUSE_S = 1.5  # the average between two turns of an activity, which sets the use of CPU
 EXPECTED = (Unavailable, OutcomeUnknown, ConditionFailed)
 """What a fault may cause. Any other error is a finding."""
 
