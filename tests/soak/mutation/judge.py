@@ -1,0 +1,142 @@
+"""Finds the tests that run a mutant's statement, and tries them against it, cheapest first."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from tests.soak.mutation.mutants import Mutant, files
+from tests.support import ROOT
+
+# These use no clock, thread or disk, so that a busy machine cannot make them fail.
+DETERMINISTIC = ("tests/unit/raft/", "tests/unit/replica/", "tests/sim/", "tests/soak/")
+UNIT_TESTS = (
+    *(f"tests/unit/{folder}/**/test_*.py" for folder in ("raft", "replica", "state", "storage")),
+    *(f"tests/unit/server/{folder}/test_*.py" for folder in ("disk", "recovery", "runtime", "services")),
+    "tests/unit/test_file_sync.py",
+)
+SIMULATIONS = ("tests/soak/mutation/seeds.py", "tests/sim/test_replica_property.py", "tests/sim/test_transcripts.py")
+UNIT_SECONDS = 2.0
+SIMULATION_SECONDS = 3.0
+"""CPU time for one mutant. One that only a longer run would kill counts as a survivor."""
+CACHE = ROOT / ".pytest_cache" / "mutation"
+
+
+@dataclass(frozen=True)
+class Measured:
+    """A test that passes without mutants."""
+
+    test: str
+    seconds: float
+    ran: tuple[str, ...]
+    """The files in scope that it runs, and their statements, as PATH:LINE."""
+
+
+def _trial(**orders: object) -> list[dict[str, Any]]:
+    with tempfile.TemporaryDirectory(prefix="raftkv-mutation-") as folder:
+        report, file = Path(folder, "report"), Path(folder, "orders")
+        file.write_text(
+            json.dumps({"probed": [], "mutated": {}, "report": str(report), "scratch": f"{folder}/tmp", **orders})
+        )
+        environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "RAFTKV_"))}
+        command = [sys.executable, "-m", "tests.soak.mutation.trial", str(file)]
+        done = subprocess.run(
+            command, cwd=ROOT, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True
+        )
+        lines = [json.loads(line) for line in report.read_text().splitlines()] if report.exists() else []
+    if not lines or lines[-1].keys() == {"test"}:
+        raise RuntimeError(
+            f"the tests ended with status {done.returncode} at {lines[-1:]}:\n{done.stdout}{done.stderr}"
+        )
+    return lines
+
+
+@cache
+def _shared_digest() -> str:
+    """Hash all that a test depends on, apart from its own file."""
+    folders = ("raftkv", "tests/support", "tests/unit", "tests/sim")
+    shared = sorted(file for folder in folders for file in (ROOT / folder).rglob("*.py") if file.name[:5] != "test_")
+    return hashlib.sha256(b"".join([sys.version.encode(), *map(Path.read_bytes, shared)])).hexdigest()
+
+
+def _cached(file: str) -> Path:
+    digest = hashlib.sha256(_shared_digest().encode() + (ROOT / file).read_bytes()).hexdigest()[:16]
+    return CACHE / file / f"{digest}.json"
+
+
+def _store(file: str, lines: list[dict[str, Any]]) -> None:
+    target = _cached(file)
+    target.parent.mkdir(parents=True, exist_ok=True)
+    for outdated in set(target.parent.glob("*.json")) - {target}:
+        outdated.unlink(missing_ok=True)
+    draft = target.with_suffix(f".{os.getpid()}")
+    draft.write_text(json.dumps([line for line in lines if "ran" in line and line["test"].startswith(f"{file}::")]))
+    draft.replace(target)
+
+
+@cache
+def measure(globs: tuple[str, ...]) -> list[Measured]:
+    """Run these tests without a mutant, unless that was done for the same code."""
+    wanted = [file.relative_to(ROOT).as_posix() for glob in globs for file in sorted(ROOT.glob(glob))]
+    if missing := [file for file in wanted if not _cached(file).exists()]:
+        lines: list[dict[str, Any]] = []
+        while not lines or "finished" not in lines[-1]:  # a test that takes too long ends the process
+            lines += _trial(files=missing, tried=[line["test"] for line in lines], probed=list(files()))
+        for file in missing:
+            _store(file, lines)
+    return [
+        Measured(line["test"], line["seconds"], _with_files(line["ran"]))
+        for file in wanted
+        for line in json.loads(_cached(file).read_text())
+    ]
+
+
+def _with_files(statements: list[str]) -> tuple[str, ...]:
+    return tuple(map(sys.intern, [*statements, *{statement.partition(":")[0] for statement in statements}]))
+
+
+def candidates(mutant: Mutant, globs: tuple[str, ...], seconds: float) -> list[Measured]:
+    """Return the cheapest tests that run the mutant's statement. Those of its own package come first."""
+    own = f"tests/unit/{mutant.area}/"
+    if statement := mutant.statement:
+        place = f"{mutant.path}:{statement}"
+        tests = [each for each in measure(globs) if place in each.ran]
+    else:  # a constant or a default, which any test of the package may depend on
+        tests = [each for each in measure(globs) if mutant.path in each.ran or each.test.startswith(own)]
+    chosen = []
+    for each in sorted(tests, key=lambda each: each.seconds):
+        if (seconds := seconds - each.seconds) < 0:
+            break
+        chosen.append(each)
+    return sorted(chosen, key=lambda each: not each.test.startswith(own))
+
+
+def first_failure(tests: Sequence[Measured], mutant: Mutant | None) -> str | None:
+    mutated = {mutant.path: mutant.source} if mutant else {}
+    last = _trial(tests=[(each.test, each.seconds) for each in tests], mutated=mutated)[-1]
+    return last["test"] if "failure" in last else None
+
+
+def killer_among(tests: list[Measured], mutant: Mutant) -> str | None:
+    """Return a test that fails because of the mutant. One that could have other reasons is run again both ways."""
+    while tests and (failed := first_failure(tests, mutant)):
+        suspect, *tests = tests[[each.test for each in tests].index(failed) :]
+        if failed.startswith(DETERMINISTIC) or (
+            not first_failure([suspect], None) and first_failure([suspect], mutant)
+        ):
+            return failed
+    return None
+
+
+def killer_of(mutant: Mutant) -> str | None:
+    unit_test = killer_among(candidates(mutant, UNIT_TESTS, UNIT_SECONDS), mutant)
+    return unit_test or killer_among(candidates(mutant, SIMULATIONS, SIMULATION_SECONDS), mutant)

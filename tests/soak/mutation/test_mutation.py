@@ -1,0 +1,75 @@
+"""The tool tells a killed mutant from a survivor, and its explanations match the source."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+
+from tests.soak import mutation
+from tests.soak.finding import Finding
+from tests.soak.mutation import explained, judge, mutants
+from tests.soak.mutation.judge import Measured
+from tests.soak.mutation.mutants import Mutant
+
+READS = "raftkv/replica/reads.py"
+RETRY = "if self.in_round and tick - self._round_tick > self._retry_ticks:"
+
+
+def mutants_of(path: str, function: str, was: str) -> Iterator[Mutant]:
+    for place in mutants.places_in(path).values():
+        yield from (mutant for mutant in place if (mutant.function, mutant.was) == (function, was))
+
+
+@pytest.fixture
+def early_retry(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> Mutant:
+    """Every seed picks this mutant, and one file has all the tests."""
+    mutant = next(each for each in mutants_of(READS, "PendingReads.start_round", RETRY) if ">=" in each.becomes)
+    monkeypatch.setattr(mutants, "pick", lambda seed: mutant)
+    monkeypatch.setattr(judge, "UNIT_TESTS", ("tests/unit/replica/test_waiting_reads.py",))
+    monkeypatch.setattr(judge, "SIMULATIONS", ())
+    monkeypatch.setattr(judge, "CACHE", tmp_path_factory.mktemp("cache"))
+    return mutant
+
+
+def test_a_mutant_is_killed_by_the_test_of_its_boundary(early_retry: Mutant) -> None:
+    assert judge.killer_of(early_retry).endswith("::test_a_round_without_an_answer_is_repeated")
+
+
+def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
+    others = [each for each in judge.measure(judge.UNIT_TESTS) if "is_repeated" not in each.test]
+    monkeypatch.setattr(judge, "measure", lambda globs: others if globs else [])
+    with pytest.raises(Finding, match=r"\n\+ +if self.in_round and tick - self._round_tick >= "):
+        mutation.run(0, 0)
+    monkeypatch.setattr(explained, "explanations", lambda: {explained.key_of(early_retry): "a tick sooner"})
+    assert mutation.run(0, 0) == {"mutants": 1, "explained survivors": 1}
+
+
+def test_a_mutant_that_loops_forever_is_killed(early_retry: Mutant) -> None:
+    endless = SimpleNamespace(path=READS, source=mutants.source_of(READS).replace(RETRY, "while True:"))
+    assert judge.killer_among(judge.candidates(early_retry, judge.UNIT_TESTS, 1), endless)
+
+
+@pytest.mark.parametrize(("failures", "is_kill"), [("x-x", True), ("xx", False), ("x--", False)])
+def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failures, is_kill, monkeypatch) -> None:
+    """It runs with the mutant, without it, and with it again."""
+    test, outcomes = Measured("tests/unit/storage/test_a.py::test_a", 0, ()), iter(failures)
+    monkeypatch.setattr(judge, "first_failure", lambda tests, mutant: test.test if next(outcomes) == "x" else None)
+    assert bool(judge.killer_among([test], object())) == is_kill
+
+
+@pytest.mark.slow
+def test_seeds_pick_mutants_that_compile_and_differ() -> None:
+    picked = {mutants.pick(seed) for seed in range(8)}
+    assert len(picked) == 8
+    assert all(any(mutants.ROOT.glob(glob)) for glob in (*mutants.SCOPE, *judge.UNIT_TESTS, *judge.SIMULATIONS))
+    for mutant in picked:
+        assert ast.dump(ast.parse(mutant.source)) != ast.dump(ast.parse(mutants.source_of(mutant.path))), mutant
+
+
+def test_each_explanation_is_about_a_mutant_that_exists() -> None:
+    for key, why in explained.explanations().items():
+        assert why, key
+        assert key in map(explained.key_of, mutants_of(key.path, key.function, key.was)), "remove or update the entry"
