@@ -65,7 +65,6 @@ def create_log(staging_dir: Path, identity: Identity, conf: ConfState, convert_s
     """
     with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=False)) as state:
         index, term = convert_state(state)
-        state.sync()  # the state must be durable before the log refers to it
     with closing(LogStore.open(staging_dir / "log", identity, create=True)) as log:
         # `vote=0` means that the node has not voted in this term.
         log.install(SnapshotMeta(index, term, conf), HardState(term, vote=0, commit=index), FIRST_STATE_NAME)

@@ -303,7 +303,6 @@ class StateStore:
             with self._maintenance_lock:
                 if self._retired:
                     return
-                self._sync()
                 self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
 
     def compact_prefixes(self, prefixes: Iterable[bytes]) -> None:
@@ -312,7 +311,6 @@ class StateStore:
             with self._maintenance_lock:
                 if self._retired:
                     return
-                self._sync()
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
     def retire(self) -> threading.Thread:

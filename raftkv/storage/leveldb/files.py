@@ -184,7 +184,8 @@ def _has_record_start(data: bytes, offset: int) -> bool:
 def oldest_needed_log(path: Path) -> int | None:
     """Return the number of the oldest log file that LevelDB would replay, or 0 if the manifest does not name a log.
 
-    Return None if CURRENT or the manifest cannot be read, or the manifest is damaged.
+    Return None if CURRENT or the manifest is missing or damaged. A read error is raised, because it may pass: LevelDB
+    would then open a database that has not been repaired.
     """
     try:
         manifest = path / (path / "CURRENT").read_text().strip()
@@ -194,7 +195,7 @@ def oldest_needed_log(path: Path) -> int | None:
         number = 0
         for record in content.records:
             number = _log_number(record.payload) or number
-    except (OSError, ValueError, IndexError):
+    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return None  # LevelDB will report the error
     return number
 
@@ -324,7 +325,7 @@ def repair_manifest(path: Path) -> None:
         for record in records:
             _apply_edit(tables, record.payload)
             log_number = _log_number(record.payload) or log_number
-    except (OSError, ValueError, IndexError):
+    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return
     if log_number and tables | {log_number} <= existing_file_numbers:  # a manifest is in use once it names a log
         _truncate(manifest, records[-1].end, fault)
