@@ -1,0 +1,147 @@
+"""Fixed seeds of the simulation, its determinism, and a deliberate bug for each feature that it must find."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.server.auth.access import Access, Caller
+from raftkv.server.freshness import Freshness
+from raftkv.server.runtime.runtime import Runtime
+from raftkv.server.services import lock_queue
+from raftkv.server.watch.buffers import Listener
+from raftkv.server.watch.hub import WatchHub
+from raftkv.state import machine
+from raftkv.state.machine import StateMachine
+from raftkv.state.prefix_quotas import PrefixQuotas
+from tests.soak.services import run
+from tests.soak.services.world import World
+from tests.support.mutants import Patch, find_by_seed
+
+pytestmark = pytest.mark.timeout(600)
+
+COVERED = (
+    *("installed snapshots", "leader changes", "requests on session streams", "checked reads", "checked writes"),
+    *("watch events", "watch fragments", "progress notices", "resumed watches", "watches ended by compaction"),
+    *("locks granted after a wait", "withdrawn waiters", "guarded writes", "observed leaders", "expired leases"),
+    *("writes refused for a permission", "reads refused for a permission", "watches ended by a revocation"),
+    *("writes refused for a quota", "space alarms", "key compactions", "bounded reads without the leader"),
+    *("calls while a batch is half applied", "batches written in parts"),
+)
+
+
+@pytest.mark.slow
+def test_seeds_pass_and_exercise_every_feature() -> None:
+    counts = Counter[str]()
+    for seed in range(200):  # a change to raftkv turns each seed into another run, which may miss a rare case
+        if seed < 40 or not all(counts[name] for name in COVERED):
+            counts += run(seed, 0)
+    assert [name for name in COVERED if not counts[name]] == []
+
+
+def events_of(seed: int) -> str:
+    world = World(seed)
+    world.run()
+    return "\n".join(world.events())
+
+
+@pytest.mark.slow
+def test_a_seed_determines_the_run_in_any_process() -> None:
+    seed = next(seed for seed in range(1000) if len(World(seed).features) >= 7 and len(World(seed).faults) >= 5)
+    events = events_of(seed)
+    assert events_of(seed) == events
+    script = f"from tests.soak.services.test_services import events_of; print(events_of({seed}), end='')"
+    other = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=Path(__file__).parents[3],
+        env={**os.environ, "PYTHONHASHSEED": "12345"},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert other.stdout == events
+
+
+def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
+    async def read_barrier(self: Runtime, deadline: float | None) -> None:
+        pass
+
+    patch.setattr(Runtime, "read_barrier", read_barrier)
+
+
+def watches_skip_what_a_snapshot_brings(patch: pytest.MonkeyPatch) -> None:
+    def switch(self: WatchHub, new: StateMachine) -> None:
+        self._machine, self.revision = new, new.revision
+
+    patch.setattr(WatchHub, "_switch_machine", switch)
+
+
+def waiters_overtake_their_predecessors(patch: pytest.MonkeyPatch) -> None:
+    original = lock_queue._own_and_predecessor_txn
+    patch.setattr(lock_queue, "_own_and_predecessor_txn", lambda name, key, revision: original(b"no", key, revision))
+
+
+def waiters_sleep_through_a_release(patch: pytest.MonkeyPatch) -> None:
+    original = Listener.add
+
+    def add(self: Listener, key: bytes, stop: bytes, start_revision: int, **options: Any) -> None:
+        original(self, key, stop, start_revision + bool(options), **options)  # only waiters give options
+
+    patch.setattr(Listener, "add", add)
+
+
+def watches_outlive_their_permission(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Access, "on_applied", lambda self: None)
+
+
+def reads_need_no_permission(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Caller, "check_txn", lambda self, request: None)
+
+
+def quotas_refuse_nothing(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(PrefixQuotas, "check_writes", lambda self, reader, writes: iter(()))
+
+
+def the_sweep_frees_no_space(patch: pytest.MonkeyPatch) -> None:
+    original = machine.sweep_step
+    patch.setattr(machine, "sweep_step", lambda *arguments: original(*arguments)._replace(bytes=0))
+
+
+def the_sweep_goes_too_far(patch: pytest.MonkeyPatch) -> None:
+    original = machine.sweep_step
+    patch.setattr(machine, "sweep_step", lambda store, at, revision, most: original(store, at, revision + 1, most))
+
+
+def a_refresh_counts_before_it_is_confirmed(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Freshness, "refresh", lambda self: setattr(self, "_last_refresh_started_at", self._clock()))
+
+
+def readers_see_half_a_batch(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(StateMachine, "visible", property(lambda self: self.store))
+
+
+MUTANTS = (
+    (reads_skip_the_quorum, 0),
+    (watches_skip_what_a_snapshot_brings, 8),
+    (waiters_overtake_their_predecessors, 0),
+    (waiters_sleep_through_a_release, 3),
+    (watches_outlive_their_permission, 4),
+    (reads_need_no_permission, 0),
+    (quotas_refuse_nothing, 0),
+    (the_sweep_frees_no_space, 2),
+    (the_sweep_goes_too_far, 4),
+    (a_refresh_counts_before_it_is_confirmed, 4),
+    (readers_see_half_a_batch, 11),
+)
+
+
+@pytest.mark.parametrize(("mutant", "seed"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
+def test_a_seed_finds_the_mutant(mutant: Patch, seed: int) -> None:
+    _, failure = find_by_seed(mutant, lambda seed: run(seed, 0), seed, seeds_max=200)
+    assert not isinstance(failure.__cause__, TypeError | AttributeError), "the mutant itself is broken"

@@ -1,0 +1,234 @@
+"""One run: a cluster with features chosen by the seed, its clients, faults, and the checks after they have ended."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from google.protobuf.message import Message
+from google.protobuf.text_format import MessageToString
+
+from raftkv.sim.run import SeedFailed
+from tests.soak.services import patches
+from tests.soak.services.keys import USERS, KeyClient, Operator
+from tests.soak.services.ledger import Ledger
+from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
+from tests.soak.services.loop import Loop, Scheduler
+from tests.soak.services.network import Network
+from tests.soak.services.node import Node
+from tests.soak.services.watches import Watcher
+
+FEATURES = ("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices")
+FAULTS = ("crash", "stop", "isolate", "cut", "break", "freeze", "move leader")
+BUSY_S = 3
+DRAIN_S = 40
+"""How long after the last fault everything must have finished."""
+EVENTS_SHOWN = 60
+
+
+class World:
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+        self.scheduler = Scheduler(seed)
+        self.random = draw = self.scheduler.random
+        self.counts = Counter({"simulator seeds": 1})
+        self.network = Network(self.scheduler)
+        self.ledger = Ledger(self.scheduler, self.counts)
+        self.features = [feature for feature in FEATURES if draw.random() < (0.25 if "space" in feature else 0.55)]
+        self.faults = [fault for fault in FAULTS if draw.random() < 0.6]
+        self.settings: dict[str, Any] = {"features": self.features, "faults": self.faults}
+        self.think_s = draw.choice((0.15, 0.3, 0.6))  # the longest pause of a reader or writer
+        self.slice_s = draw.choice((0.002, 0.01))  # the longest that one step of a sliced batch takes
+        self.is_busy = True
+        self.promised: dict[int, float] = {}  # by lease: until when it must live
+        self.held: set[tuple[bytes, int]] = set()  # each key and token with which a lock was granted
+        self.nodes: list[Node] = []
+        self.operator = Operator(self, "root")
+        self._members = {f"n{n}": f"127.0.0.1:{n}" for n in range(1, draw.choice((1, 5, *[3] * 10)) + 1)}
+        self._watchers: list[Watcher] = []
+        self._waits_for = "the cluster to form"
+
+    def name_at(self, address: str) -> str:
+        return "n" + address.rpartition(":")[2]
+
+    def run(self) -> Counter[str]:
+        self._loop = Loop(self.scheduler, "clients")
+        with pytest.MonkeyPatch.context() as patch:
+            patches.isolate(patch, self)
+            patches.shrink(patch, self)
+            try:
+                self._set_deadline()
+                self.scheduler.run(self._loop.create_task(self._play()))
+            except Exception as error:
+                raise SeedFailed(self._describe(error)) from error
+            finally:
+                self._loop.kill()
+                for node in self.nodes:
+                    node.crash(keeps_state=True)
+                asyncio._set_running_loop(None)
+        return +self.counts
+
+    def _set_deadline(self) -> None:
+        def expire() -> None:
+            raise AssertionError(f"long after the last fault, the run still waits for {self._waits_for}")
+
+        self.scheduler.at(BUSY_S + DRAIN_S, expire)
+
+    def events(self, count: int = 0) -> list[str]:
+        """Return the last events, or all."""
+        return [f"{time:8.4f} {' '.join(map(_show, what))}" for time, *what in self.scheduler.trace[-count:]]
+
+    def _describe(self, error: Exception) -> str:
+        problem = f"seed {self.seed}: {type(error).__name__}: {' '.join(str(error).split())}"
+        return "\n".join((problem, str(self.settings), *self.events(EVENTS_SHOWN), problem))
+
+    async def _play(self) -> None:
+        draw, features, operator = self.random, self.features, self.operator
+        self._start_nodes()
+        while not self._leaders():  # noqa: ASYNC110 - in virtual time
+            await asyncio.sleep(0.1)
+        if "users" in features:
+            await operator.add_users()
+
+        def user() -> str:
+            return draw.choice(("root", *USERS, *USERS))
+
+        work = [KeyClient(self, user()).writer() for _ in range(draw.randint(1, 3))]
+        work += [KeyClient(self, user()).reader() for _ in range(2)]
+        chores = {
+            "users": operator.change_users,
+            "prefix quotas": operator.change_quotas,
+            "space quota": operator.clear_alarms,
+            "compaction": operator.compact,
+        }
+        work += [chore() for feature, chore in chores.items() if feature in features]
+        if "watches" in features:
+            self._watchers = [Watcher(self, user()) for _ in range(draw.randint(1, 3))]
+        endless = [self._loop.spawn(watcher.run()) for watcher in self._watchers]
+        if "locks" in features:
+            work += [Contender(self, user()).run() for _ in range(draw.randint(2, 4))]
+            endless.append(self._loop.spawn(Observer(self, user()).run()))
+        tasks = [self._loop.spawn(each) for each in work]
+        end = self.scheduler.now + BUSY_S
+        while self.faults and self.scheduler.now < end - 0.8:
+            await asyncio.sleep(draw.uniform(0, 1))
+            tasks.append(self._loop.spawn(self._inject(draw.choice(self.faults))))
+        await asyncio.sleep(end - self.scheduler.now)
+        self.is_busy, self._waits_for = False, "a client's call (L9)"
+        await asyncio.wait(tasks)
+        await self._settle(lambda: [watcher.unfinished() for watcher in self._watchers])
+        for task in endless:
+            task.cancel()
+        await self._settle(self._leftovers)
+        self._check_end()
+
+    def _start_nodes(self) -> None:
+        draw = self.random
+        settings = {
+            "quota_bytes": draw.choice((2000, 5000)) if "space quota" in self.features else 1 << 31,
+            "snapshot_entries": draw.choice((2, 8, 10_000)),
+            "snapshot_catchup_entries": draw.choice((0, 5)),
+            "auto_compaction_retention": "1s" if "compaction" in self.features and draw.random() < 0.3 else "",
+            "watch_progress_notify_interval": draw.choice((0.1, 0.5)),
+        }
+        self.settings |= settings
+        timing = {"tick_ms": 25, "heartbeat_ms": 75, "election_ms": 400, "request_timeout_s": 2.0}
+        for name, address in self._members.items():
+            node = Node(self, name, self._members, listen_peer=address, **settings, **timing)
+            node.start()
+            self.nodes.append(node)
+
+    def _leaders(self) -> list[Node]:
+        return [node for node in self.nodes if not node.loop.is_dead and node.runtime.leader == node.runtime.node_id]
+
+    async def _inject(self, fault: str) -> None:
+        draw, network = self.random, self.network
+        node = draw.choice((draw.random() < 0.5 and self._leaders()) or self.nodes)
+        others, seconds, loop = (
+            [other.name for other in self.nodes if other is not node],
+            draw.uniform(0.05, 1.5),
+            node.loop,
+        )
+        if loop.is_dead:
+            return
+        self.scheduler.note("FAULT", fault, node.name, f"{seconds:.3f} s")
+        self.counts["faults"] += 1
+        if fault == "move leader":
+            await self.operator.move_leader(node)
+        elif fault == "freeze":
+            loop.stall(seconds)
+        elif fault == "break":
+            for call in [call for call in network.calls if call.loop is loop and draw.random() < 0.5]:
+                call.sever()
+        elif fault in ("isolate", "cut"):
+            links = [link for other in others for link in ((node.name, other), (other, node.name))]
+            for link in links:
+                if fault == "isolate" or draw.random() < 0.5:
+                    network.cut(*link, seconds)
+        else:
+            if fault == "stop":
+                loop.post(lambda: loop.spawn(self._drain(node)))
+                await asyncio.sleep(0.3)
+            if not loop.is_dead:
+                loop.is_dead = True
+                self.scheduler.at(self.scheduler.now, node.crash, fault == "stop" or draw.random() < 0.5)
+                await asyncio.sleep(seconds)
+                self.scheduler.note("START", node.name)
+                node.start()
+        await asyncio.sleep(seconds if fault in ("freeze", "isolate", "cut") else 0)
+
+    async def _drain(self, node: Node) -> None:
+        await node.runtime.drain()
+        node.services.end_streams()
+
+    async def _settle(self, also: Callable[[], list[str]]) -> None:
+        while problems := [problem for problem in (*self._lag(), *also()) if problem]:
+            self._waits_for = problems[0]
+            await asyncio.sleep(0.2)
+
+    def _lag(self) -> list[str]:
+        has_short_lease = any(ttl_ms == SHORT_TTL_S * 1000 for ttl_ms, _ in self.ledger.model.leases.values())
+        return [
+            "a lease to expire (L4)" * has_short_lease,
+            "a leader" * (not self._leaders()),
+            *(
+                f"{node.name} to catch up"
+                for node in self.nodes
+                if node.runtime.machine.applied_index < self.ledger.index
+            ),
+            *(f"{node.name} to sweep" for node in self.nodes if node.runtime.machine.sweeping),
+        ]
+
+    def _leftovers(self) -> list[str]:
+        problems = []
+        for node in self.nodes:
+            services = node.services
+            held = {
+                "requests": services.inflight.requests + services.inflight.bytes + (not node.runtime.requests.idle),
+                "watches": len(services.watches) + sum(services.watch_service.watches.calls.held.values()),
+                "buffered events": services.watches.buffered_bytes,
+                "waiters": sum(services.waiters.calls.held.values()) + len(services._lock_queue._calls_by_key),
+                "reserved memory": services.buffers.outgoing.bytes,
+            }
+            problems += [f"{node.name} to release its {what}" for what, amount in held.items() if amount]
+        return problems
+
+    def _check_end(self) -> None:
+        ledger = self.ledger
+        for node in self.nodes:
+            ledger.check_store(node.runtime.machine)
+        for lease, expired_at in ledger.expired_at.items():
+            assert expired_at >= self.promised.get(lease, 0), f"L2: lease {lease} has expired early, at {expired_at}"
+        assert not self.held & ledger.withdrawn, f"held keys were withdrawn: {sorted(self.held & ledger.withdrawn)}"
+        self.counts["expired leases"] = len(ledger.expired_at)
+        self.counts["withdrawn waiters"] = len(ledger.withdrawn)
+        self.counts["leader changes"] = len({state.term for state in ledger.states[1:]}) - 1
+
+
+def _show(value: object) -> str:
+    if isinstance(value, Message):
+        return f"{type(value).__name__}({MessageToString(value, as_one_line=True)})"
+    return getattr(value, "name", None) or str(value)
