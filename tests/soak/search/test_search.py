@@ -1,0 +1,129 @@
+"""The quick searches pass on the real core, and each classic bug of Raft breaks the invariant that it should."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.raft import membership, quorum, reads, ready_builder, replication, stores
+from raftkv.raft.core import Raft
+from raftkv.raft.log import Log
+from raftkv.raft.reads import ReadIndexQueue
+from raftkv.raft.types import HardState, Promise
+from raftkv.replica.admission.gate import Gate
+from tests.soak.search.explorer import Explorer, Violation
+from tests.soak.search.searches import QUICK
+from tests.support.mutants import named
+
+BY_NAME = {search.name: search for search in QUICK}
+
+
+@pytest.mark.parametrize("name", BY_NAME)
+def test_no_state_breaks_an_invariant(name):
+    assert Explorer(BY_NAME[name]).run()[f"states of {name}"] > 100
+
+
+def without(patch, owner, function, *fields):
+    """Make `function` see 0 in these fields of its `Raft`."""
+    original = getattr(owner, function)
+
+    def mutated(first, *arguments):
+        raft = first if isinstance(first, Raft) else first._raft
+        saved = {field: getattr(raft, field) for field in fields}
+        vars(raft).update(dict.fromkeys(fields, 0))
+        try:
+            return original(first, *arguments)
+        finally:
+            vars(raft).update({field: getattr(raft, field) or value for field, value in saved.items()})
+
+    patch.setattr(owner, function, mutated)
+
+
+def commits_an_older_term_by_counting(patch):
+    def maybe_commit(raft):
+        matches = {peer: progress.match for peer, progress in raft.progress.items()}
+        return raft.log.commit_to(stores.value_reached_by_quorum(raft, raft.log.stable, matches))
+
+    patch.setattr(replication, "maybe_commit", maybe_commit)
+
+
+def does_not_persist_its_vote(patch):
+    patch.setattr(ready_builder, "HardState", lambda term, vote, commit: HardState(term, 0, commit))
+
+
+def votes_for_any_log(patch):
+    patch.setattr(Log, "up_to_date", lambda self, last_index, last_term: True)
+
+
+def acknowledges_before_the_sync(patch):
+    patch.setattr(Raft, "send_when_durable", Raft.send)
+
+
+def reads_before_its_term_has_committed(patch):
+    without(patch, ReadIndexQueue, "begin_round", "term_start_index")
+    patch.setattr(ReadIndexQueue, "needs_round", property(lambda self: bool(self._waiting)))
+
+
+def reads_without_a_quorum(patch):
+    patch.setattr(reads, "stores", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
+
+
+def changes_before_its_term_has_committed(patch):
+    without(patch, membership, "propose", "term_start_index")
+
+
+def allows_two_changes_at_once(patch):
+    without(patch, membership, "propose", "pending_conf_index")
+
+
+def ignores_the_old_voters(patch):
+    original = quorum.value_reached_by_quorum
+    patch.setattr(quorum, "value_reached_by_quorum", lambda conf, values: original(replace(conf, outgoing=()), values))
+
+
+def counts_the_vote_of_an_emptied_disk(patch):
+    patch.setattr(stores, "vote_result", lambda raft: (quorum.vote_result(raft.conf, raft.candidacy.votes), False))
+
+
+def believes_no_witness_of_a_rollback(patch):
+    patch.setattr(Promise, "is_broken_by", lambda self, store, term, last: False)
+    patch.setattr(Gate, "_set_commit_floor", lambda self: None)
+
+
+def votes_before_its_peers_have_connected(patch):
+    patch.setattr(Gate, "_is_waiting_for_greetings", lambda self: False)
+
+
+MUTANTS = [
+    (commits_an_older_term_by_counting, "the end of Figure 8", "leader completeness"),
+    (does_not_persist_its_vote, "two candidates", "election safety"),
+    (votes_for_any_log, "a lost disk without gates", "leader completeness"),
+    (acknowledges_before_the_sync, "unsynced writes", "durability"),
+    (reads_before_its_term_has_committed, "a read across an election", "stale read"),
+    (reads_without_a_quorum, "a read across an election", "stale read"),
+    (changes_before_its_term_has_committed, "a new leader's change", "the term's first commit"),
+    (allows_two_changes_at_once, "two removals", "two changes"),
+    (ignores_the_old_voters, "a joint change", "durability"),
+    (counts_the_vote_of_an_emptied_disk, "a lost disk without gates", "leader completeness"),
+    (believes_no_witness_of_a_rollback, "a rolled-back disk", "leader completeness"),
+    (votes_before_its_peers_have_connected, "a rolled-back disk", "leader completeness"),
+]
+
+
+@pytest.mark.parametrize(("mutant", "name", "invariant"), MUTANTS, ids=[named(row[0]) for row in MUTANTS])
+def test_mutant_is_found(mutant, name, invariant, monkeypatch):
+    mutant(monkeypatch)
+    with pytest.raises(Violation) as raised:
+        Explorer(BY_NAME[name]).run()
+    assert invariant in str(raised.value).splitlines()[0], raised.value
+
+
+def test_the_trace_of_a_mutant_is_a_shortest_one(monkeypatch):
+    does_not_persist_its_vote(monkeypatch)
+    with pytest.raises(Violation) as raised:
+        Explorer(BY_NAME["two candidates"]).run()
+    # Two timeouts, two votes with a restart between them, and the two replies.
+    assert "Then, in 7 steps" in str(raised.value)
+    assert "1: restart\n       -> follower in term 2" in str(raised.value)
