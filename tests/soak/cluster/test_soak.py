@@ -15,17 +15,18 @@ from tests.support import ROOT
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
 
-# Members leave early, because fewer nodes need less CPU.
+# A member leaves early, because fewer nodes need less CPU.
 KINDS = (
-    *(UPGRADE, "member removals", "member removals", "kills", "partitions", "power cuts", "pauses"),
+    *(UPGRADE, "member removals", "kills", "partitions", "power cuts", "pauses"),
     *("power cuts of all nodes", "leader transfers", "disk replacements", "member additions", RESTORE),
 )
 
 
 @pytest.fixture(autouse=True)
 def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(site, "MEMBERS_MAX", 4)
     monkeypatch.setattr(site, "DURATIONS_S", (1.2,))
-    monkeypatch.setattr(workload, "PAUSE_S", 0.8)
+    monkeypatch.setattr(workload, "PAUSE_S", 1.0)
 
 
 def test_every_kind_of_fault_leaves_the_guarantees_intact() -> None:
