@@ -7,6 +7,7 @@ import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,13 +28,13 @@ from tests.unit.storage.test_state_store import history, numbers, two_logs, writ
 
 def before_each(patch: pytest.MonkeyPatch, names: str, action: Callable[..., object]) -> None:
     """Call `action` with the name and the arguments of each call of these functions in `os`."""
+
+    def spy(name: str, real: Any, *args: Any, **kwargs: Any) -> Any:
+        action(name, *args)
+        return real(*args, **kwargs)
+
     for name in names.split():
-
-        def spy(*args: Any, name: str = name, real: Any = getattr(os, name), **kwargs: Any) -> Any:
-            action(name, *args)
-            return real(*args, **kwargs)
-
-        patch.setattr(os, name, spy)
+        patch.setattr(os, name, partial(spy, name, getattr(os, name)))
 
 
 @pytest.mark.parametrize("database", ["log", "state-1"])

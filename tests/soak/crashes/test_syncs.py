@@ -1,0 +1,128 @@
+"""Every sync in raftkv, with the scenario that fails without it, or else the reason to keep it.
+
+Only the last test needs a compiler. Without one, the others still fail if a sync is removed or no longer takes place.
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from tests.soak.crashes import Player, case, recorder, syncs
+from tests.soak.crashes.node import Node
+from tests.soak.crashes.scenarios import SCENARIOS
+from tests.soak.finding import Finding
+
+# A sync is named by its module, its function and what it calls.
+NEEDED = {
+    "first_start": (
+        "file_sync.py sync_descriptor fsync",
+        "file_sync.py sync_directory sync_descriptor",
+        "storage/data_dir.py _make_path_durable sync_directory",
+        "storage/log/opening.py write_empty_log sync_directory",
+        "storage/log/store.py open sync_directory",
+        "storage/log/store.py bootstrap batch",
+        "storage/log/store.py _save_boot_count batch",
+        "storage/state_store.py open sync_directory",
+        "storage/state_store.py open sync_directory 2",
+        "storage/store_identity.py _write sync_descriptor",
+        "storage/store_identity.py _write sync_directory",
+        "storage/watermark.py create sync_descriptor",
+    ),
+    "joining": ("storage/log/store.py use_format_for batch",),
+    "starting_anew": (
+        "storage/data_dir.py remove_node sync_directory",
+        "storage/data_dir.py remove_node sync_directory 2",
+    ),
+    "appending": (
+        "storage/log/store.py append batch",
+        "storage/log/store.py save_history batch",
+        "storage/log/store.py save_term_starts batch",
+    ),
+    "compacting": (
+        "server/disk/log_compaction.py _sync_state sync",
+        "storage/log/store.py compact batch",
+        "storage/log/store.py _write_batch sync_if_changed",
+        "storage/log/store.py sync_if_changed sync_directory",
+        "storage/state_store.py sync _sync",
+        "storage/state_store.py _sync _sync_file",
+        "storage/state_store.py _sync sync_directory",
+        "storage/state_store.py _sync_file sync_descriptor",
+    ),
+    "taking_a_snapshot": ("client/new_file.py finish sync_descriptor", "client/new_file.py finish sync_directory"),
+    "installing_a_snapshot": (
+        "storage/log/store.py install batch",
+        "storage/snapshots/files.py _sync sync_descriptor",
+        "storage/snapshots/received_file.py build_state sync",
+        "storage/snapshots/received_file.py build_state_dir sync_directory",
+    ),
+    "setting_aside": (
+        "storage/set_aside.py mark sync_descriptor",
+        "storage/set_aside.py mark sync_directory",
+        "storage/set_aside.py set_aside sync_directory",
+        "storage/set_aside.py set_aside sync_directory 3",
+        "storage/set_aside.py set_aside sync_directory 4",
+        "storage/set_aside.py mark_reported sync_directory",
+    ),
+    "restore": (
+        "storage/restoring.py new_data_dir _sync_all",
+        "storage/restoring.py new_data_dir sync_directory",
+        "storage/restoring.py _sync_all _sync_all",
+        "storage/restoring.py _sync_all sync_descriptor",
+    ),
+}
+_ONE_TORN_WRITE = "a start repairs only a torn last write, so no two writes of the log may be unsynced together"
+_RESUMING = "without it, an interrupted transfer starts again from an earlier offset"
+REASONS = {
+    "file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
+    "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
+    "server/disk/log_compaction.py _compact _sync_state": "runs `_sync_state`, which is needed, in a thread",
+    "storage/leveldb/engine.py batch write_batch": "passes on the sync of each batch above",
+    "storage/leveldb/files.py _truncate_logs sync_directory": "a discarded log must not return behind an emptied one",
+    "storage/leveldb/files.py _truncate sync_descriptor": "a repair holds whatever LevelDB does next",
+    "storage/log/opening.py write_empty_log batch": _ONE_TORN_WRITE,
+    "storage/log/opening.py _verify_entries batch": _ONE_TORN_WRITE,
+    "storage/log/store.py _purge batch": _ONE_TORN_WRITE,
+    "storage/log_marker.py remove_markers sync_directory": "a marker of another log would make this one seem a copy",
+    "storage/restoring.py _sync_all sync_directory": "keeps the owner and mode of directories, which the model lacks",
+    "storage/set_aside.py set_aside sync_directory 2": "a file system may need both directories of a rename synced",
+    "storage/snapshots/files.py write _sync": _RESUMING,
+    "storage/snapshots/files.py close _sync": _RESUMING,
+}
+PAIRS = [(name, scenario) for scenario, names in NEEDED.items() for name in names]
+
+
+def test_the_list_is_complete() -> None:
+    assert sorted(syncs.sites()) == sorted([*dict(PAIRS), *REASONS])
+
+
+@pytest.mark.parametrize("scenario", NEEDED)
+def test_the_needed_syncs_take_place(scenario: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    case.adapt_storage(monkeypatch)
+    monkeypatch.setattr(recorder, "count", lambda _: 0)
+    monkeypatch.setattr(recorder, "hold_tables", lambda _: None)
+    missing = {name: syncs.sites()[name] for name in NEEDED[scenario]}
+
+    def note() -> bool:
+        for name in [name for name, site in missing.items() if syncs.is_running(site)]:
+            del missing[name]
+        return False  # which saves time
+
+    node = Node(random.Random(2))
+    node.root = tmp_path / "root"
+    try:
+        action = SCENARIOS[scenario](node, tmp_path)
+        syncs.intercept(monkeypatch, note)
+        action(node)
+    finally:
+        case.close_all()
+    assert not missing
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "scenario"), PAIRS)
+def test_the_mutant_without_a_sync_is_found(player: Player, name: str, scenario: str) -> None:
+    with pytest.raises(Finding, match="a power cut:"):
+        player.hunt(name, scenario)
