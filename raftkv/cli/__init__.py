@@ -44,6 +44,7 @@ _COMMANDS = {
     "status": ("Cluster", "admin.endpoint:status", "Show the state of each endpoint."),
     "health": ("Cluster", "admin.endpoint:health", "Check the health of each endpoint."),
     "trace": ("Cluster", "admin.trace:trace", "Show where one put or get spends its time."),
+    "bench": ("Cluster", "admin.bench:bench", "Measure throughput and latency: put, get, txn, lock, watch."),
     "hash": ("Cluster", "admin.endpoint:hashkv", "Compare the content hash of each endpoint."),
     "endpoint": ("Cluster", "admin.endpoint:endpoint", "Run status, health or hashkv with etcdctl's syntax."),
     "member": ("Cluster", "admin.member:member", "Show the members."),

@@ -1,0 +1,1 @@
+"""The load generator behind `raftkv bench`. It needs only the SDK, and works with raftkv and etcd."""
