@@ -19,11 +19,9 @@ from bench.kit.clusters import (
     kinds,
     make_cluster,
 )
-from bench.kit.load import (
-    share_out,
-)
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report
+from raftkv.bench.callers import share_out
 from raftkv.local import AsyncLocalCluster
 
 PAGE_KEYS = 500  # as Kubernetes asks for

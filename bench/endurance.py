@@ -12,7 +12,6 @@ import math
 import os
 import subprocess
 import sys
-import time
 from collections import Counter
 from collections.abc import Iterator
 
@@ -22,11 +21,11 @@ from bench.kit.clusters import (
 )
 from bench.kit.load import (
     CALLERS,
-    turns_until,
 )
 from bench.kit.options import Option, Options
 from bench.kit.report import Report
 from raftkv import AsyncClient, RaftkvError
+from raftkv.bench.callers import Measurement
 
 KEYS_PER_CALLER = 100
 SPIN_UNTIL_ORPHANED = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100_000))"
@@ -48,24 +47,17 @@ def busy_cores() -> Iterator[None]:
 class Writers:
     """Callers that put without a pause, and what they were told."""
 
-    def __init__(self, client: AsyncClient, deadline: float) -> None:
+    def __init__(self, client: AsyncClient) -> None:
         self._client = client
-        self._deadline = deadline
-        self.puts = 0
-        self.errors: Counter[str] = Counter()
+        self._numbers: Counter[int] = Counter()  # by caller
         self.acknowledged: dict[str, int] = {}  # key -> the last number that was acknowledged for it
 
     async def write(self, caller: int) -> None:
-        """Put rising numbers until the deadline."""
-        for number, _ in enumerate(turns_until(self._deadline), 1):
-            key = f"endurance/{caller}/{number % KEYS_PER_CALLER}"
-            try:
-                await self._client.put(key, b"%0256d" % number)
-            except RaftkvError as error:
-                self.errors[type(error).__name__] += 1
-            else:
-                self.puts += 1
-                self.acknowledged[key] = number
+        """Put the caller's next number."""
+        number = self._numbers[caller] = self._numbers[caller] + 1
+        key = f"endurance/{caller}/{number % KEYS_PER_CALLER}"
+        await self._client.put(key, b"%0256d" % number)
+        self.acknowledged[key] = number
 
     async def count_lost(self) -> int:
         """Return how many keys lack their last acknowledged write."""
@@ -78,17 +70,16 @@ async def run(options: Options, report: Report) -> None:
     async with make_cluster("raftkv", options) as cluster, AsyncClient(cluster.endpoints) as client:
         await client.put("endurance/start", "0")
         first_term = term = await highest_term(cluster)
-        writers = Writers(client, time.monotonic() + options.minutes * 60)
+        writers, puts = Writers(client), Measurement(RaftkvError)
         with busy_cores():
             async with asyncio.TaskGroup() as tasks:
-                for caller in range(options.callers):
-                    tasks.create_task(writers.write(caller))
+                tasks.create_task(puts.closed_loop(writers.write, options.callers, options.minutes * 60))
                 for minute in range(1, math.ceil(options.minutes) + 1):
                     await asyncio.sleep(60 * min(1, options.minutes - minute + 1))
                     term = await highest_term(cluster)
                     report.line(
-                        f"minute {minute}: term {term}, {writers.puts} puts, errors {dict(writers.errors)}, "
+                        f"minute {minute}: term {term}, {puts.succeeded} puts, errors {dict(puts.errors)}, "
                         f"load average {os.getloadavg()[0]:.1f}"
                     )
-        report.add("raftkv", {"puts": writers.puts, "errors": dict(writers.errors), "lost": await writers.count_lost()})
+        report.add("raftkv", {"puts": puts.succeeded, "errors": dict(puts.errors), "lost": await writers.count_lost()})
     report.goal(f"no election: {term - first_term}", term == first_term)

@@ -23,13 +23,11 @@ from bench.kit.clusters import (
     make_cluster,
     rss_mb,
 )
-from bench.kit.load import (
-    share_out,
-)
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient, LeaseNotFound
 from raftkv._pb import lease_pb2
+from raftkv.bench.callers import share_out
 from raftkv.local import AsyncLocalCluster
 
 KEEP_ALIVE = "/etcdserverpb.Lease/LeaseKeepAlive"

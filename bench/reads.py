@@ -7,8 +7,8 @@ affects both alike.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import itertools
 import statistics
 import time
 from collections.abc import Awaitable, Callable
@@ -20,11 +20,12 @@ from bench.kit.clusters import (
 from bench.kit.load import (
     CALLERS,
     alternating,
-    turns_until,
 )
 from bench.kit.options import Option, Options
-from bench.kit.report import Report, median_ratio, summary
+from bench.kit.report import Report, latency_summary, median_ratio
 from raftkv import AsyncClient
+from raftkv.bench.callers import Measurement
+from raftkv.bench.histogram import Histogram
 
 KEYS = [b"reads/%04d" % number for number in range(1_000)]
 READS_GOAL = 4.0
@@ -41,19 +42,15 @@ OPTIONS = [
 ]
 
 
-async def read(get: Get, keys: list[bytes], callers: int, seconds: float) -> list[float]:
-    """Read for some seconds; returns the latencies in ms."""
-    latencies: list[float] = []
-    until = time.monotonic() + seconds
+async def read(get: Get, keys: list[bytes], callers: int, seconds: float) -> Histogram:
+    """Read for some seconds; returns the latencies."""
+    reads, numbers = Measurement(), [itertools.count(caller + 7, 7) for caller in range(callers)]
 
-    async def call(number: int) -> None:
-        for sent in turns_until(until):
-            number = (number + 7) % len(keys)
-            assert await get(keys[number]) is not None
-            latencies.append((time.monotonic() - sent) * 1000)
+    async def call(caller: int) -> None:
+        assert await get(keys[next(numbers[caller]) % len(keys)]) is not None
 
-    await asyncio.gather(*(call(number) for number in range(callers)))
-    return latencies
+    await reads.closed_loop(call, callers, seconds)
+    return reads.latency
 
 
 async def one_by_one(get: Get, put: Put, count: int) -> tuple[list[float], list[float]]:
@@ -85,11 +82,11 @@ async def run(options: Options, report: Report) -> None:
         for number in range(options.rounds):
             for kind, client in alternating(clients.items(), number):
                 latencies = await read(client.get, keys, options.callers, options.seconds)
-                rates[kind].append(len(latencies) / options.seconds)
+                rates[kind].append(latencies.count / options.seconds)
                 read_ms, put_ms = map(statistics.median, await one_by_one(client.get, client.put, options.scaled(300)))
                 singles[kind].append(read_ms + put_ms)
                 report.line(
-                    f"round {number + 1} {kind:>6}: {rates[kind][-1]:8.0f} reads/s, {summary(latencies)}; "
+                    f"round {number + 1} {kind:>6}: {rates[kind][-1]:8.0f} reads/s, {latency_summary(latencies)}; "
                     f"one caller: read {read_ms:.2f} ms, put {put_ms:.2f} ms"
                 )
     report.add("reads_per_s", {kind: round(statistics.median(each)) for kind, each in rates.items()})

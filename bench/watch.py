@@ -30,12 +30,12 @@ from bench.kit.clusters import (
 )
 from bench.kit.load import (
     child_command,
-    share_out,
 )
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient
 from raftkv._pb import watch_pb2
+from raftkv.bench.callers import share_out
 from raftkv.local import AsyncLocalCluster
 
 WATCH = "/etcdserverpb.Watch/Watch"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import itertools
 import random
@@ -10,12 +9,14 @@ import statistics
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from bench.kit.clusters import cpu_s
 from bench.kit.options import Option, Options
-from bench.kit.report import summary
+from bench.kit.report import latency_summary, summary
 from raftkv import AsyncClient, Put
+from raftkv.bench.callers import Measurement, share_out
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.load import Load
 
@@ -48,17 +49,6 @@ def child_command(function: Callable[..., Awaitable[None]], *arguments: object) 
     return [sys.executable, "-c", f"import asyncio, {module}; asyncio.run({module}.{name}(*{arguments!r}))"]
 
 
-async def share_out(call: Callable[[T], Awaitable[object]], items: Iterable[T], callers: int) -> None:
-    """Call `call` once for each item, from concurrent callers."""
-    shared = iter(items)
-
-    async def caller() -> None:
-        for item in shared:
-            await call(item)
-
-    await asyncio.gather(*(caller() for _ in range(callers)))
-
-
 async def fill(client: AsyncClient, options: Options) -> None:
     """Put `options.keys` keys, with large and concurrent transactions."""
     values = random.Random(1)
@@ -73,16 +63,11 @@ async def fill(client: AsyncClient, options: Options) -> None:
 
 async def put_rate(client: AsyncClient, prefix: bytes, value_bytes: int, callers: int, seconds: float) -> float:
     """Put new keys without a pause, and return the puts per second."""
-    began, count = time.monotonic(), 0
 
-    async def caller() -> None:
-        nonlocal count
-        for _ in turns_until(began + seconds):
-            await client.put(b"%s%09d" % (prefix, next(NUMBERS)), bytes(value_bytes))
-            count += 1
+    def put(_: int) -> Awaitable[object]:
+        return client.put(b"%s%09d" % (prefix, next(NUMBERS)), bytes(value_bytes))
 
-    await asyncio.gather(*(caller() for _ in range(callers)))
-    return count / (time.monotonic() - began)
+    return await Measurement().closed_loop(put, callers, seconds)
 
 
 class PutRounds:
@@ -92,47 +77,36 @@ class PutRounds:
         self, cluster: AsyncLocalCluster, options: Options, prefix: str, connect: Connect, *failures: type[Exception]
     ) -> None:
         self._cluster, self._options, self._prefix = cluster, options, prefix.encode()
-        self._connect, self._failures = connect, failures
+        self._connect = connect
+        self._counted, self._warmup = Measurement(*failures, times_failures=False), Measurement(*failures)
         self.rates: list[float] = []
         self._acknowledged: dict[bytes, tuple[bytes, int]] = {}  # value and revision of each key
-        self._latencies_ms: list[float] = []
         self._cpu_us: dict[str, list[float]] = {}  # for each put, by process
-        self._errors = 0
         self._numbers = itertools.count(1)
 
     async def round(self, seconds: float, *, count: bool = True) -> float:
         """Put for some seconds; returns the puts per second. `count` is false for a warm-up."""
         cluster, leader = self._cluster, await self._cluster.wait_leader()
+        calls = self._counted if count else self._warmup
         async with self._connect(cluster, leader) as puts:
             nodes = {name: cpu_s(cluster, name) for name in cluster.names}
-            own, began = time.process_time(), time.monotonic()
-            callers = (self._call(puts[n % len(puts)], began + seconds) for n in range(self._options.callers))
-            latencies_ms = [*itertools.chain(*await asyncio.gather(*callers))]
-            rate, own = len(latencies_ms) / (time.monotonic() - began), time.process_time() - own
+            own, done = calls.cpu_s, calls.succeeded
+            rate = await calls.closed_loop(partial(self._put, puts), self._options.callers, seconds)
+            own, done = calls.cpu_s - own, calls.succeeded - done
             nodes = {name: cpu_s(cluster, name) - before for name, before in nodes.items()}
         if count:
             self.rates.append(rate)
-            self._latencies_ms += latencies_ms
             costs = {"client": own, "all": own + sum(nodes.values()), "leader": nodes.pop(leader)}
             if nodes:
                 costs |= {"follower": statistics.mean(nodes.values()), "busiest follower": max(nodes.values())}
-            for process, spent_s in costs.items() if latencies_ms else ():
-                self._cpu_us.setdefault(process, []).append(spent_s * 1e6 / len(latencies_ms))
+            for process, spent_s in costs.items() if done else ():
+                self._cpu_us.setdefault(process, []).append(spent_s * 1e6 / done)
         return rate
 
-    async def _call(self, put: PutCall, until: float) -> list[float]:
-        latencies_ms = []
-        for sent in turns_until(until):
-            number = next(self._numbers)
-            key, value = b"%s%08d" % (self._prefix, number), (b"%d." % number).ljust(self._options.value_bytes, b"v")
-            try:
-                revision = await put(key, value)
-            except self._failures:
-                self._errors += 1
-                continue
-            latencies_ms.append((time.monotonic() - sent) * 1000)
-            self._acknowledged[key] = (value, revision)
-        return latencies_ms
+    async def _put(self, puts: Sequence[PutCall], caller: int) -> None:
+        number = next(self._numbers)
+        key, value = b"%s%08d" % (self._prefix, number), (b"%d." % number).ljust(self._options.value_bytes, b"v")
+        self._acknowledged[key] = (value, await puts[caller % len(puts)](key, value))
 
     async def figures(self) -> dict[str, Any]:
         """The results. `lost` is the number of acknowledged puts that are not found now."""
@@ -141,9 +115,9 @@ class PutRounds:
         return {
             "puts_per_s": round(statistics.median(self.rates)),
             "rounds": [round(rate) for rate in self.rates],
-            "latency_ms": summary(self._latencies_ms),
+            "latency_ms": latency_summary(self._counted.latency),
             "cpu_us_per_put": {name: round(statistics.median(costs)) for name, costs in self._cpu_us.items()},
-            "errors": self._errors,
+            "errors": self._warmup.failed + self._counted.failed,
             "acknowledged": len(self._acknowledged),
             "lost": sum(found.get(key) != put for key, put in self._acknowledged.items()),
         }
