@@ -52,6 +52,7 @@ CLEANUP_THRESHOLD_MIN: Final = 100
 _RESPONSE_HEADERS_BLOCK: Final = encode_block(RESPONSE_HEADERS)
 _OK_TRAILERS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
 _STREAM_ID_MAX: Final = (1 << 31) - 1
+_NORMAL_ENDS: Final = (StreamClosedBy.SEND_END_STREAM, StreamClosedBy.RECV_END_STREAM)
 
 
 class Http2(H2Connection):
@@ -202,6 +203,11 @@ class Http2(H2Connection):
         because `Connection` enforces the limit. `remainder` selects odd (1) or even (0) stream ids.
         """
         if len(self.streams) > self._cleanup_threshold:
+            if self.config.client_side:
+                # h2 would remember how each stream was closed, which takes megabytes. A client needs that only to
+                # ignore frames that were in flight when a stream was reset.
+                for stream_id in [key for key, stream in self.streams.items() if stream.closed_by in _NORMAL_ENDS]:
+                    del self.streams[stream_id]
             super()._open_streams(remainder)  # scans all streams and removes the closed streams
             self._cleanup_threshold = 2 * len(self.streams) + CLEANUP_THRESHOLD_MIN
         return 0
@@ -211,6 +217,7 @@ class Http2(H2Connection):
         self.state_machine.process_input(ConnectionInputs.SEND_HEADERS)
         stream = self._h2_stream(stream_id)
         if stream is None:
+            self._open_streams(remainder=1)  # removes closed streams
             stream = self._begin_new_stream(stream_id, AllowedStreamIDs(self.config.client_side))
         stream.state_machine.process_input(StreamInputs.SEND_HEADERS)
         if end_stream:

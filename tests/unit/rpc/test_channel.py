@@ -14,7 +14,8 @@ import pytest
 from raftkv.rpc import channel as module
 from raftkv.rpc import dialing
 from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel
-from raftkv.rpc.connection import Connection
+from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.http2 import CLEANUP_THRESHOLD_MIN
 from raftkv.rpc.limits import Limits
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
@@ -323,3 +324,20 @@ def test_an_event_loop_may_end_with_an_open_channel(recwarn: pytest.WarningsReco
 
 async def wait_for(call: Awaitable[bytes]) -> bytes:
     return await call
+
+
+async def test_a_connection_forgets_finished_calls_but_not_cancelled_ones(peer: Peer) -> None:
+    """A response may still arrive for a cancelled call, and must not break the connection."""
+    connection = await dial(peer.address, 20, LIMITS)
+    try:
+        cancelled = connection.open("/T/Echo", ())
+        cancelled.cancel()
+        for _ in range(300):
+            call = connection.open("/T/Count", ())
+            call.send(b"0")
+            call.half_close()
+            assert (await call.wait_end()).code is grpc.StatusCode.OK
+        assert len(connection._h2.streams) <= CLEANUP_THRESHOLD_MIN + 2
+        assert list(connection._h2._closed_streams) == [cancelled.stream_id]
+    finally:
+        connection.abort("the test is over")
