@@ -8,6 +8,8 @@ import os
 import subprocess
 import sys
 import tempfile
+from array import array
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache
@@ -37,8 +39,8 @@ class Measured:
 
     test: str
     seconds: float
-    ran: tuple[str, ...]
-    """The files in scope that it runs, and their statements, as PATH:LINE."""
+    ran: dict[str, array[int]]
+    """The first lines of the statements that it runs, by file."""
 
 
 def _trial(**orders: object) -> list[dict[str, Any]]:
@@ -94,30 +96,39 @@ def measure(globs: tuple[str, ...]) -> list[Measured]:
         for file in missing:
             _store(file, lines)
     return [
-        Measured(line["test"], line["seconds"], _with_files(line["ran"]))
+        Measured(line["test"], line["seconds"], _by_file(line["ran"]))
         for file in wanted
         for line in json.loads(_cached(file).read_text())
     ]
 
 
-def _with_files(statements: list[str]) -> tuple[str, ...]:
-    return tuple(map(sys.intern, [*statements, *{statement.partition(":")[0] for statement in statements}]))
+def _by_file(statements: list[str]) -> dict[str, array[int]]:
+    lines: dict[str, array[int]] = defaultdict(lambda: array("H"))
+    for statement in statements:
+        path, _, line = statement.partition(":")
+        lines[path].append(int(line))
+    return dict(lines)
 
 
 def candidates(mutant: Mutant, globs: tuple[str, ...], seconds: float) -> list[Measured]:
-    """Return the cheapest tests that run the mutant's statement. Those of its own package come first."""
-    own = f"tests/unit/{mutant.area}/"
+    """Choose among the tests that run the mutant's statement, and order them: its own package first, then by cost."""
+    path, own = mutant.path, f"tests/unit/{mutant.area}/"
     if statement := mutant.statement:
-        place = f"{mutant.path}:{statement}"
-        tests = [each for each in measure(globs) if place in each.ran]
+        tests = [each for each in measure(globs) if statement in each.ran.get(path, ())]
     else:  # a constant or a default, which any test of the package may depend on
-        tests = [each for each in measure(globs) if mutant.path in each.ran or each.test.startswith(own)]
-    chosen = []
+        tests = [each for each in measure(globs) if path in each.ran or each.test.startswith(own)]
+    # The damage often shows elsewhere in the file, so a test that alone gets there is worth more than its cost says.
+    reached: set[int] = set()
+    distinct, alike = [], []
     for each in sorted(tests, key=lambda each: each.seconds):
-        if (seconds := seconds - each.seconds) < 0:
-            break
-        chosen.append(each)
-    return sorted(chosen, key=lambda each: not each.test.startswith(own))
+        (alike if reached.issuperset(each.ran.get(path, ())) else distinct).append(each)
+        reached.update(each.ran.get(path, ()))
+    chosen = []
+    for each in distinct + alike:
+        if each.seconds <= seconds:
+            seconds -= each.seconds
+            chosen.append(each)
+    return sorted(chosen, key=lambda each: (not each.test.startswith(own), each.seconds))
 
 
 def first_failure(tests: Sequence[Measured], mutant: Mutant | None) -> str | None:

@@ -55,7 +55,7 @@ def test_a_mutant_that_loops_forever_is_killed(early_retry: Mutant) -> None:
 @pytest.mark.parametrize(("failures", "is_kill"), [("x-x", True), ("xx", False), ("x--", False)])
 def test_a_test_with_a_disk_kills_only_if_the_mutant_decides_its_outcome(failures, is_kill, monkeypatch) -> None:
     """It runs with the mutant, without it, and with it again."""
-    test, outcomes = Measured("tests/unit/storage/test_a.py::test_a", 0, ()), iter(failures)
+    test, outcomes = Measured("tests/unit/storage/test_a.py::test_a", 0, {}), iter(failures)
     monkeypatch.setattr(judge, "first_failure", lambda tests, mutant: test.test if next(outcomes) == "x" else None)
     assert bool(judge.killer_among([test], object())) == is_kill
 

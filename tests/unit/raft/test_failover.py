@@ -149,3 +149,17 @@ def test_a_candidate_that_cannot_win_does_not_keep_the_other_from_campaigning(se
     cluster[2].restart()
     cluster.heal()
     assert cluster.wait_leader(ticks=10 * FAST.election_ticks).id == 2
+
+
+@pytest.mark.parametrize("pre_vote", [True, False])
+@pytest.mark.parametrize("follower", [2, 3])
+def test_a_campaign_takes_the_place_of_the_one_that_was_scheduled(follower: int, pre_vote: bool) -> None:
+    cluster = Cluster(3, config=replace(FAST, pre_vote=pre_vote, campaign_jitter_ticks=0))
+    cluster.elect(1)
+    cluster.cut()
+    node = cluster[follower]
+    node.raft.leader_unreachable(1)
+    if node.role is Role.FOLLOWER:  # it waits for its turn
+        node.raft.campaign()
+    cluster.tick(2, only=follower)
+    assert sum(event.kind in ("pre_campaign", "campaign") for event in node.events) == 1

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.raft.conf_changes import conf_after
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, NotLeader
-from raftkv.raft.messages import Append
+from raftkv.raft.messages import Append, AppendReply, TimeoutNow
 from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Role
 from tests.unit.raft.harness import FAST, Cluster, Node
 
@@ -307,3 +307,18 @@ def test_encoding() -> None:
     for data in (b"", b"\0\1", b"\0\1\7" + bytes(8), b"\xff\xff" + bytes(1000)):
         with pytest.raises(ValueError):
             ConfChange.decode(data)
+
+
+@pytest.mark.parametrize("obstacle", ["an unapplied change", "no commit in this term", "a transfer"])
+def test_a_leader_makes_no_change_of_its_own_accord_when_a_caller_could_not(obstacle: str) -> None:
+    """Here, the change that records the members' stores."""
+    cluster = Cluster(3, stores=True)
+    cluster.drop = lambda envelope: obstacle == "no commit in this term" and isinstance(envelope.message, AppendReply)
+    leader = cluster.elect(1)
+    leader.slow_apply = obstacle == "an unapplied change"
+    if obstacle == "a transfer":
+        cluster.drop = lambda envelope: isinstance(envelope.message, TimeoutNow)
+        leader.raft.transfer_leadership(2)
+    cluster.tick(5)
+    assert leader.role is Role.LEADER
+    assert sum(entry.kind is EntryKind.CONF_CHANGE for entry in leader.log()) == leader.slow_apply

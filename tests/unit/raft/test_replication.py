@@ -376,3 +376,14 @@ def test_heartbeat_replies_of_other_nodes_are_ignored() -> None:
     cluster[2].raft.step(1, HeartbeatReply(1, 5))
     cluster[2].raft.step(1, AppendReply(1, 1))
     assert leader.role is Role.LEADER
+
+
+@pytest.mark.parametrize("was_candidate", [False, True])
+def test_a_heartbeat_commits_nothing_that_its_leader_has_not_verified(was_candidate: bool) -> None:
+    """Not even the first entry, in which the logs may differ too."""
+    node = Cluster(3, config=replace(FAST, pre_vote=False))[1]
+    with_log(node, [1])
+    if was_candidate:
+        node.raft.campaign()
+    node.raft.step(2, Heartbeat(2, 1, 1))
+    assert (node.raft.leader, node.raft.commit) == (2, 0)

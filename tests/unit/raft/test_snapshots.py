@@ -256,3 +256,14 @@ def test_a_leader_that_steps_down_requests_no_snapshot() -> None:
     assert leader.raft.status().progress[3].state == "snapshot"
     leader.raft.step(2, Append(9, 0, 0, (), 0))
     assert leader.raft.ready().send_snapshots == ()
+
+
+def test_a_snapshot_from_a_deposed_leader_is_installed_all_the_same() -> None:
+    """It holds only committed entries, and may have taken long to send."""
+    cluster = Cluster(3)
+    node = cluster[3]
+    node.disk.hard_state = HardState(5, 0, 0)
+    node.restart()
+    meta = SnapshotMeta(9, 2, cluster.conf)
+    node.raft.step(1, InstallSnapshot(2, meta))
+    assert (node.raft.ready().snapshot_to_install, node.raft.term, node.raft.leader) == (meta, 5, 0)

@@ -10,7 +10,8 @@ import pytest
 
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
-from raftkv.raft.messages import Heartbeat, Vote
+from raftkv.raft.messages import Heartbeat, InstallSnapshot, PreVote, Vote
+from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import (
     ConfState,
     Entry,
@@ -25,12 +26,13 @@ from raftkv.raft.types import (
 )
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.evidence import Evidence, mark_of
-from raftkv.replica.admission.gate import Caller, Gate
+from raftkv.replica.admission.gate import PATIENCE_ELECTIONS, RIVAL_REDIALS, Caller, Gate
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
+from raftkv.state.commands import JUMP_CONTEXT
 from raftkv.state.store import StateDamaged
 from tests.unit.raft.harness import recorded
 
@@ -215,3 +217,281 @@ def test_a_founder_that_was_set_back_to_before_the_forming_does_not_form_again()
 def test_a_saved_history_that_is_too_short_is_damage() -> None:
     with pytest.raises(StateDamaged, match="history"):
         history_at_start(OURS.encode()[:-1], log_at(0, FORMED), state_hash=0)
+
+
+def follow(gate: Gate, raft: Raft, leader: int = 2) -> None:
+    raft.step(leader, Heartbeat(raft.term, 0, 1), Store(10 * leader))
+    gate.update()
+
+
+def standing_at(gate: Gate, raft: Raft, tick: int) -> standing.Standing:
+    raft.now = tick
+    gate.update()
+    return gate.standing
+
+
+def leading(levels: dict[int, int]):
+    """The leader of three nodes, whose peers have stated these feature levels."""
+    cluster, host = recorded(), Host()
+    raft = cluster[1].raft
+    gate = Gate(
+        raft, OURS, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=False, reunion_wait_ticks=50
+    )
+    for peer, level in levels.items():
+        gate.admit(peer, hello(cluster[peer].store.id, level=level, last=raft.log.last, yours=Promise()))
+    return gate, raft, host
+
+
+def test_a_greeting_names_a_leader_only_of_a_formed_cluster_that_serves() -> None:
+    gate, raft, _ = node()
+    assert gate.greeting(3).leader == 0
+    follow(gate, raft)
+    assert gate.greeting(3).leader == 2
+    gate.admit(3, hello(30, replace(OURS, is_superseded=True)))
+    assert (raft.leader, gate.greeting(3).leader) == (2, 0)
+    forming, raft, _ = node(conf=FORMING, index=0)
+    follow(forming, raft)
+    assert (raft.leader, forming.greeting(3).leader) == (2, 0)
+
+
+def test_a_greeting_says_what_the_node_holds() -> None:
+    greeting = node()[0].greeting(2)
+    assert (greeting.term, greeting.last, greeting.applied, greeting.yours.store) == (1, 10, 10, 20)
+    assert (greeting.blank, greeting.has_data, greeting.is_formed, greeting.invited) == (False, True, True, 0)
+    greeting = node(History(), ConfState(()), index=0)[0].greeting(2)
+    assert (greeting.blank, greeting.has_data, greeting.is_formed) == (True, False, False)
+
+
+def test_an_open_stream_ends_when_its_store_turns_out_to_have_forked() -> None:
+    gate, _, host = node()
+    forked, other = gate.admit(2, hello()), gate.admit(3, hello(30))
+    gate.refused_by(2, Refusal("", Verdict.FORKED, hello()))
+    assert (list(gate.callers), host.calls.count("close")) == ([other], 1)
+    assert not gate.screen(forked, Heartbeat(1, 0, 1))
+    assert gate.admit(2, hello()).verdict is Verdict.FORKED
+
+
+def test_an_open_stream_ends_when_this_node_is_bound_to_another_history() -> None:
+    gate, _, _ = node(History(), FORMING, index=0)
+    ours, other = (gate.admit(peer, hello(10 * peer, each, yours=Promise())) for peer, each in ((2, OURS), (3, OTHER)))
+    assert list(gate.callers) == [ours, other]
+    assert gate.screen(ours, Heartbeat(1, 0, 1))
+    assert (gate.history.id, list(gate.callers)) == (OURS.id, [ours])
+
+
+def test_all_streams_end_when_the_history_is_superseded() -> None:
+    gate, raft, _ = node()
+    gate.admit(2, hello())
+    assert "out of service" in gate.admit(3, hello(30, replace(OURS, is_superseded=True))).reason
+    assert (gate.callers, raft.is_barred, gate.standing) == ({}, True, standing.BESIDE_RUNNING_CLUSTER)
+
+
+def test_a_removed_peer_keeps_its_stream_for_two_election_timeouts() -> None:
+    """It may have to hand over its leadership."""
+    gate, raft, _ = node()
+    caller = gate.admit(4, hello(40, applied=11))
+    standing_at(gate, raft, 1000)
+    caller.greeting = hello(40, applied=10)  # as if this node had caught up with it
+    for tick in (5000, 5000 + 2 * raft.config.election_ticks - 1):
+        standing_at(gate, raft, tick)
+        assert caller in gate.callers
+    standing_at(gate, raft, raft.now + 1)
+    assert caller not in gate.callers
+
+
+def test_a_peer_that_is_no_longer_known_to_be_removed_gets_its_time_anew() -> None:
+    gate, raft, _ = node()
+    caller = gate.admit(4, hello(40, applied=11))
+    for tick, applied in ((1000, 10), (1001, 11), (5000, 10)):
+        caller.greeting = hello(40, applied=applied)
+        standing_at(gate, raft, tick)
+    assert caller in gate.callers
+
+
+@pytest.mark.parametrize(
+    ("sender", "cluster_id", "yours", "is_related"),
+    [(4, 5, 0, True), (4, 6, 99, True), (2, 6, 0, True), (4, 6, 0, False)],
+    ids=["same cluster id", "it has this node on record", "this node has it on record", "nothing in common"],
+)
+def test_a_rival_with_a_leader_stops_this_node_only_if_they_are_related(sender, cluster_id, yours, is_related) -> None:
+    gate, _, _ = node()
+    gate.admit(sender, hello(41, OTHER, cluster_id=cluster_id, leader=4, yours=Promise(yours)))
+    assert gate.standing == (standing.BESIDE_RUNNING_CLUSTER if is_related else standing.GOOD)
+
+
+def test_a_node_without_a_leader_minds_a_rival_without_one_after_a_while_and_as_long_as_it_dials() -> None:
+    gate, raft, _ = node()
+    patience = PATIENCE_ELECTIONS * raft.config.election_ticks
+    raft.now = 1000
+    follow(gate, raft)
+    raft.leader_unreachable(2)
+    raft.now = heard_at = 1000 + patience - 1
+    gate.admit(3, hello(31, OTHER, yours=Promise()))
+    assert (gate.standing, gate.reason_votes_ignored(3)) == (standing.GOOD, standing.OTHER_HISTORY)
+    assert standing_at(gate, raft, heard_at + 1) == standing.BESIDE_OTHER_DATA
+    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
+    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
+
+
+def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> None:
+    gate, raft, _ = node()
+    raft.now = heard_at = PATIENCE_ELECTIONS * raft.config.election_ticks - 1
+    gate.refused_by(2, Refusal("", Verdict.FORKED, hello()))
+    assert gate.standing == standing.GOOD
+    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.FORKED
+    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
+
+
+def test_a_node_that_lacks_committed_entries_says_after_a_while_why_it_elects_nobody() -> None:
+    gate, raft, _ = node()
+    gate.admit(2, hello(committed=EntryMark(10, 1)))
+    assert standing_at(gate, raft, 10_000) == standing.GOOD
+    gate.admit(3, hello(30, last=11, committed=EntryMark(11, 1)))
+    assert standing_at(gate, raft, 10_001) == standing.WITHHOLDS_VOTE
+    follow(gate, raft)
+    assert gate.standing == standing.GOOD
+
+
+def test_a_node_is_removed_while_a_peer_says_so_and_no_leader_says_otherwise() -> None:
+    gate, raft, _ = node()
+    gate.refused_by(2, Refusal("", Verdict.REMOVED, hello()))
+    assert gate.standing == standing.REMOVED
+    gate.accepted_by(2)
+    assert standing_at(gate, raft, 1) == standing.GOOD
+    gate.refused_by(3, Refusal("", Verdict.REMOVED, hello(30)))
+    follow(gate, raft)
+    assert gate.standing == standing.GOOD
+
+
+def test_what_a_node_knows_of_its_peers() -> None:
+    gate, _, _ = node()
+    assert [gate.has_started(member) for member in (1, 2, 3)] == [True, False, False]
+    gate.admit(2, hello(level=2))
+    assert (gate.feature_level, gate.reason_votes_ignored(2), gate.reason_votes_ignored(3)) == (0, "", "")
+    gate.admit(3, hello(31))
+    assert (gate.feature_level, gate.reason_votes_ignored(3)) == (2, standing.NOT_ON_RECORD)
+    gate.admit(4, hello(40, OTHER, yours=Promise()))
+    assert [gate.has_started(member) for member in (2, 4, 5)] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("levels", "has_had_rollback", "waited", "context"),
+    [
+        ({2: ROLLBACK_LEVEL, 3: ROLLBACK_LEVEL}, False, 0, JUMP_CONTEXT),
+        ({2: ROLLBACK_LEVEL}, True, 0, JUMP_CONTEXT),
+        ({2: ROLLBACK_LEVEL}, False, 49, None),
+        ({2: ROLLBACK_LEVEL}, False, 50, b""),
+        ({2: ROLLBACK_LEVEL, 3: ROLLBACK_LEVEL - 1}, False, 0, b""),
+    ],
+    ids=["all understand", "all must understand", "one may be starting", "one stays away", "one is too old"],
+)
+def test_the_revision_jumps_after_a_reunion_if_all_members_understand_it(levels, has_had_rollback, waited, context):
+    _, raft, host = leading(levels)
+    host.machine.has_had_rollback = has_had_rollback
+    raft.leader_since, raft.now = 700, 700 + waited
+    assert raft.reunion_context() == context
+    assert ("report_revision_not_raised" in host.calls) == (context == b"")
+
+
+def unbound_hello(store: int = 21, origin: int = 0) -> Greeting:
+    return hello(store, History(origin=origin), last=0, applied=0, has_data=False, is_formed=False, yours=Promise())
+
+
+@pytest.mark.parametrize(
+    ("own", "greeting", "is_heard"),
+    [
+        (History(), unbound_hello(), True),
+        (History(origin=43), unbound_hello(origin=43), True),
+        (History(), unbound_hello(origin=43), True),
+        (History(origin=43), unbound_hello(), False),
+        (OURS, unbound_hello(), False),
+        (History(), hello(yours=Promise()), False),
+    ],
+    ids=["both new", "both restored", "it is restored", "it lacks the backup", "it is unbound", "it is formed"],
+)
+def test_a_candidate_is_heard_only_if_it_can_win_with_this_vote(own, greeting, is_heard) -> None:
+    gate, raft, _ = node(own, FORMING, index=0)
+    standing_at(gate, raft, 30)
+    caller = gate.admit(2, greeting)
+    assert gate.screen(caller, Vote(2, 10, 1, transfer=False)) == gate.screen(caller, PreVote(2, 10, 1)) == is_heard
+
+
+def test_only_a_leader_of_this_term_or_a_later_one_binds_a_node() -> None:
+    gate, raft, host = node(History(), FORMING)
+    caller = gate.admit(2, hello(yours=Promise()))
+    assert (gate.screen(caller, Heartbeat(raft.term - 1, 0, 1)), gate.history.id) == (True, 0)
+    host.calls.clear()
+    assert (gate.screen(caller, Heartbeat(raft.term, 0, 1)), gate.history.id) == (True, OURS.id)
+    assert host.calls == ["save_history", "greet_again"]
+
+
+def test_the_term_starts_of_a_snapshot_are_kept_once_it_is_accepted_and_as_far_as_it_reaches() -> None:
+    gate, raft, host = node()
+    saved, starts = [], (TermStart(3, 1, 1, 0), TermStart(20, 2, 1, 1), TermStart(21, 3, 1, 2))
+    host.save_term_starts = saved.append
+    gate.on_event(RaftEvent("snapshot_accepted", 1, 2, 2, ""))  # from an older version, which names none
+    assert gate.check_call(2, hello(term=3, term_starts=starts), is_snapshot=True) is None
+    gate.on_event(RaftEvent("leader_changed", 1, 2, 0, ""))
+    assert saved == []
+    raft.step(2, InstallSnapshot(3, SnapshotMeta(20, 2, FORMED)), Store(20))
+    for event in raft.ready().events:
+        gate.on_event(event)
+    assert saved == [list(starts[:2])]
+    assert gate.greeting(2, with_snapshot=True).term_starts == starts[:2]
+    assert gate.greeting(2).term_starts == starts[1:2]
+
+
+def test_a_conflict_with_a_follower_ends_its_stream_and_one_with_the_leader_this_node() -> None:
+    gate, _, host = node()
+    leader, _ = gate.admit(2, hello()), gate.admit(3, hello(30))
+    gate.on_event(RaftEvent("commit_conflict", 1, leader=2, peer=3, detail=""))
+    assert (list(gate.callers), gate.standing) == ([leader], standing.GOOD)
+    for _ in range(2):
+        gate.on_event(RaftEvent("commit_conflict", 1, leader=2, peer=2, detail=""))
+    assert (gate.callers, gate.standing, host.calls.count("start_over")) == ({}, standing.AHEAD_OF_CLUSTER, 1)
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "excludes"),
+    [
+        (OURS, OURS, False),
+        (OURS, OTHER, True),
+        (History(), History(7, origin=43), False),
+        (History(origin=43), History(origin=43), False),
+        (History(origin=43), History(7, origin=43), False),
+        (History(origin=43), History(origin=45), True),
+        (History(origin=43), History(7, origin=45), True),
+        (History(origin=43), OURS, True),
+    ],
+)
+def test_an_unbound_node_can_share_a_log_only_if_it_is_empty_or_has_the_same_backup(one, other, excludes) -> None:
+    assert one.excludes(other) == other.excludes(one) == excludes
+
+
+@pytest.mark.parametrize("has_met_the_cluster", [False, True])
+def test_a_bound_node_stores_that_the_cluster_was_formed_without_it_only_if_it_was(has_met_the_cluster: bool) -> None:
+    gate, raft, _ = node(OURS, FORMING, index=0)
+    gate.admit(2, hello(yours=Promise(11)) if has_met_the_cluster else unbound_hello())
+    assert gate.history.is_latecomer == raft.is_barred == has_met_the_cluster
+
+
+def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() -> None:
+    cluster, readmitted = recorded(), []
+    view = RaftView(cluster[1].raft)
+    view.on_readmitted = readmitted.append
+    view.readmit(2)
+    view.readmit(3)  # only one change may be pending
+    cluster.settle()
+    assert (readmitted, list(view.joining_learners()), list(view.voters())) == ([2], [2], [1, 3])
+    assert [RaftView(each.raft).can_rebuild() for each in cluster] == [True, False, True]
+    assert [RaftView(each.raft).is_leader for each in cluster] == [True, False, False]
+
+
+def test_a_member_counts_as_active_for_one_election_timeout() -> None:
+    cluster = recorded()
+    view = RaftView(cluster[1].raft)
+    cluster[3].crash()
+    cluster.tick(cluster.config.election_ticks - 1)
+    assert list(view.active_members()) == [1, 2, 3]
+    cluster.tick()
+    assert list(view.active_members()) == [1, 2]

@@ -490,3 +490,29 @@ def test_a_follower_with_a_watch_is_told_of_a_commit_at_once(three: Table) -> No
     three[1].propose(b"b")
     three.settle()
     assert three[2].raft.commit == before
+
+
+def test_a_read_that_a_change_of_leader_has_dropped_goes_to_the_new_leader_at_once(three: Table) -> None:
+    three[2].replica.read("r")
+    three[2].turn()
+    three[2].out.clear()
+    three[1].raft.transfer_leadership(3)
+    three.settle()
+    assert (three[2].raft.leader, three[2].reads) == (3, ["r"])
+
+
+def test_a_deposed_leader_forgets_its_own_entries_when_a_snapshot_replaces_them(three: Table) -> None:
+    leader = three[1]
+    leader.propose(b"a")
+    leader.work()
+    term = leader.raft.term + 1
+    leader.replica.receive(2, InstallSnapshot(term, SnapshotMeta(leader.raft.log.last, term, ConfState((1, 2, 3)))))
+    leader.work()
+    assert (leader.unknown, leader.replica._proposed) == ([b"a"], {})
+
+
+def test_a_forwarded_command_may_be_of_any_kind_that_fits_into_a_byte(three: Table) -> None:
+    """A later version may know it. The state machine then refuses it, so that its caller gets an answer."""
+    three[2].replica.propose(255, b"a", "caller")
+    three.settle()
+    assert three[2].answered() == ["caller"]

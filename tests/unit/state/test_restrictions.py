@@ -222,3 +222,22 @@ def test_replicas_agree_however_they_apply(kv: Driver, seed: int, monkeypatch: p
     with patch.object(machines, "apply_plain_puts", lambda commands, *_: next(commands, None)):
         assert [StateMachine(store).apply(*entry) for entry in kv.entries] == results
     assert list(kv.machine.dump()) == list(at_once.dump()) == list(StateMachine(store).dump())
+
+
+@pytest.mark.parametrize("holder", ["a", "b"])
+def test_a_user_may_use_a_lease_only_if_it_may_write_all_of_its_keys(kv: Driver, holder: str) -> None:
+    a, put = log_in(kv, "a"), PutRequest(key=b"a/2", lease=1)
+    held = PutRequest(key=holder.encode() + b"/1", lease=1)
+    kv.apply(AsUser(a, LeaseGrantRequest(ID=1, TTL=9)), AsUser(log_in(kv, holder), held))
+    requests = [put, TxnRequest(success=[op(put)]), TxnRequest(failure=[op(put)]), LeaseRevokeRequest(ID=1)]
+    results = kv.apply(*[AsUser(a, request) for request in requests])
+    assert list(map(code, results)) == [None if holder == "a" else RefusalCode.PERMISSION_DENIED] * 4
+    assert list(kv.values()) == ([] if holder == "a" else [b"b/1"])
+
+
+def test_the_sessions_of_each_user_are_counted_until_they_end(kv: Driver) -> None:
+    a, user = log_in(kv, "a"), kv.machine.auth.users["a"].id
+    first, _ = kv.apply(AsUser(a, SessionOpen()), AsUser(a, SessionOpen()))
+    assert kv.machine.session_counts[user] == 2
+    kv.apply(AsUser(a, SessionExpire(sessions=[first.session])))
+    assert kv.machine.session_counts[user] == StateMachine(kv.store).session_counts[user] == 1

@@ -572,3 +572,9 @@ def test_the_groups_of_an_entry_share_the_numbering_of_sessions() -> None:
     results = machine.apply(1, 1, [Group(1, 1, (opening,)), Group(2, 1, (opening, opening))])
     ids = [result.session for group in results for result in group if isinstance(result, SessionOpened)]
     assert ids == [1 << 20, 1 << 20 | 1, 1 << 20 | 2]
+
+
+def test_all_versions_grant_the_same_time_to_live() -> None:
+    """It is part of the state, so replicas of two versions would differ otherwise."""
+    opened = Driver().apply(SessionOpen(), SessionOpen(ttl_ms=1), SessionOpen(ttl_ms=2**62))
+    assert [each.ttl_ms for each in opened] == [3_600_000, 10_000, 86_400_000]

@@ -324,3 +324,12 @@ def test_operations_that_find_nothing_pause_too(operation) -> None:
         kv.machine, [(1000, 1, [group(TxnRequest(success=[op(operation)] * 2000))])], lambda: pauses.append(1)
     )
     assert len(pauses) > 10
+
+
+def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 25_000)
+    kv = Driver()
+    kv.put(b"k", bytes(10_000))
+    read = TxnRequest(success=[op(RangeRequest(key=b"k")), op(PutRequest(key=b"other"))])
+    (results,) = kv.machine.apply(kv.machine.applied_index + 1, 1, [group(*[read] * 5)])
+    assert [isinstance(result, Outline) for result in results] == [False] * 3 + [True] * 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import threading
@@ -13,7 +14,14 @@ import pytest
 
 from raftkv.storage import state_store
 from raftkv.storage.data_dir import next_state_name, remove_leftovers
-from raftkv.storage.errors import CorruptRecord, StoreDamaged, StoreMissing, SyncFailed, WriteFailed
+from raftkv.storage.errors import (
+    CorruptRecord,
+    StoreDamaged,
+    StoreMissing,
+    StoreUnusable,
+    SyncFailed,
+    WriteFailed,
+)
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import EngineOptions
 from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
@@ -436,3 +444,29 @@ def test_a_replaced_state_is_removed_once_no_view_is_open(tmp_path: Path) -> Non
     store.sync()  # another thread was about to sync: there is nothing left to make durable
     store.compact()
     assert not (tmp_path / "state-1").exists()
+
+
+@pytest.mark.parametrize("is_followed_by_an_empty_one", [False, True])
+def test_nothing_is_cut_if_no_write_follows_a_log_file_that_is_gone(
+    tmp_path: Path, is_followed_by_an_empty_one: bool
+) -> None:
+    path = tmp_path / "state-1"
+    two_logs(path, numbers(0, 10), [])
+    for file in log_files(path)[: 1 if is_followed_by_an_empty_one else 2]:
+        file.unlink()
+    store = StateStore.open(path, create=False)
+    assert (store.repaired, store.get(b"last")) == (None, None)
+    store.close()
+
+
+def test_a_state_whose_directory_cannot_be_synced_is_refused_and_left_closed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(descriptor: int) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fsync", fail)
+        with pytest.raises(StoreUnusable, match="Input/output error") as refusal:
+            StateStore.open(tmp_path / "state-1", create=True)
+    assert history(tmp_path / "state-1") == 0, refusal  # the traceback keeps an unclosed database alive, and locked

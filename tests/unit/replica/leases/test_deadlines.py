@@ -74,3 +74,15 @@ def test_a_call_takes_no_more_steps_than_it_may() -> None:
     deadlines.clear()
     assert deadlines.pop_due(100.0, 100) == []
     assert len(deadlines) == 0
+
+
+def test_the_heap_is_rebuilt_so_seldom_that_forgetting_costs_a_few_steps_on_average() -> None:
+    deadlines, rebuilt = Deadlines(), 0
+    for each in range(3_000):
+        deadlines.set(each, float(each))
+    for each in range(2_990):
+        heap = deadlines._heap
+        deadlines.discard(each)
+        rebuilt += len(deadlines._heap) * (deadlines._heap is not heap)
+    assert 0 < rebuilt < 3_000
+    assert deadlines.pop_due(1e9, 10_000) == list(range(2_990, 3_000))

@@ -464,3 +464,11 @@ def test_leases_and_sessions_expire_even_if_every_poll_is_late(bench: Bench) -> 
     bench.grant(1, 5)
     assert bench.pass_time(8, step_s=2).expired_leases == [1]
     assert bench.pass_time(26, step_s=2).expired_sessions == [2]
+
+
+def test_the_time_of_expiry_is_shown_without_the_grace_and_only_by_the_leader(bench: Bench) -> None:
+    bench.lead()
+    bench.grant(1, 5)
+    assert bench.lessor.expiry_times([1, 2]) == {1: pytest.approx(bench.now + 5, abs=0.001)}
+    bench.follow(2)
+    assert bench.lessor.expiry_times([1, 2]) == {}

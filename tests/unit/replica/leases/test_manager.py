@@ -10,6 +10,7 @@ import pytest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.raft.types import Entry, EntryKind
+from raftkv.replica.leases import revocations, unwanted_sessions
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import BATCH_INTERVAL_TICKS, FORGET_TICKS, RETRY_TICKS, LeaseManager
 from raftkv.replica.leases.requests import REQUEST_LEASES_MAX, LeaseReply, LeaseRequest, PendingLeaseRequests
@@ -18,6 +19,7 @@ from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, e
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import MemoryStore
+from tests.unit.raft.harness import Cluster
 
 
 class Node:
@@ -551,3 +553,31 @@ def test_the_leader_ends_sessions_that_have_no_user() -> None:
     assert remaining() == sessions
     change(user_delete={"name": "shop"})
     assert remaining() == sessions[:1]
+
+
+def test_each_session_without_a_user_is_proposed_for_its_end_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unwanted_sessions, "SESSIONS_PER_PROPOSAL", 2)
+    auth = SimpleNamespace(revision=1, enabled=True, users_by_id={7: "user"})
+    machine = SimpleNamespace(auth=auth, sessions=[1, 2, 3, 4], session_owners={3: 8, 4: 7}, stored_result_bytes=0)
+    unwanted = unwanted_sessions.UnwantedSessions(0)
+    assert [unwanted.take(machine) for _ in range(3)] == [[2, 3], [1], []]
+    unwanted.forget()
+    assert unwanted.take(machine) == [2, 3], "the proposal may have been lost"
+
+
+@pytest.mark.parametrize(("limit", "ended"), [(60, []), (59, [2]), (30, [2]), (29, [2, 3])])
+def test_the_largest_sessions_are_ended_until_the_stored_results_fit(limit: int, ended: list[int]) -> None:
+    sizes, auth = {1: 10, 2: 30, 3: 20}, SimpleNamespace(revision=0)
+    machine = SimpleNamespace(auth=auth, session_owners={}, session_sizes=sizes, stored_result_bytes=60)
+    assert unwanted_sessions.UnwantedSessions(limit).take(machine) == ended
+
+
+def test_revocations_are_looked_for_in_steps_and_only_in_unapplied_entries(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(revocations, "STEP_BYTES", 1)
+    raft = Cluster(1).elect(1).raft
+    for lease in range(raft.log.last + 1, 7):  # each entry revokes the lease that has its index as id
+        revoke = Command(1, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease).SerializeToString())
+        raft.propose([encode_batch([Group(1, 1, (revoke,))])])
+    found = revocations.Revocations(applied=3)
+    assert [found.read_up_to(raft.log, 5) for _ in range(3)] == [False, True, True]
+    assert found.leases == {4, 5}
