@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.soak.finding import Finding, evidence
+from tests.soak.fuzz.inputs import scratch
 
 TARGETS = ("http2", "peers", "commands", "log", "backups", "etcd-snapshots", "txn")
 _ROOT = Path(__file__).parents[3]
@@ -28,17 +29,23 @@ def run(target: str, seed: int, seconds: float) -> Counter[str]:
 
 def fuzz(target: str, seed: int, limit: str, program: Sequence[str] = _PROGRAM) -> Counter[str]:
     """Run atheris up to `limit`, in a process of its own, because it never returns."""
-    folder = evidence(f"fuzz-{target}")
     command = [sys.executable, *program, target]
-    with (folder / "output").open("wb") as file:
-        arguments = [f"--seed={seed}", limit, f"--folder={folder}"]
-        code = subprocess.call([*command, *arguments], cwd=_ROOT, stdin=subprocess.DEVNULL, stdout=file, stderr=file)
-    output = (folder / "output").read_text(errors="replace")
-    totals = re.search(r"^#(\d+)\s+DONE\s+cov: (\d+)", output, re.MULTILINE)
-    if code or totals is None:
-        saved = next(folder.glob("input-*"), None)
-        report = "\n".join([line for line in output.splitlines() if not line.startswith("#")][-60:])
-        replay = shlex.join([*command, f"--replay={saved}"]) if saved else ""
-        raise Finding(f"{target} ended with code {code}; see {saved or folder}\n{report}", replay)
-    shutil.rmtree(folder)
-    return Counter({f"{target} inputs": int(totals[1]), f"{target} edges": int(totals[2])})
+    with scratch() as folder:
+        done = subprocess.run(
+            [*command, f"--seed={seed}", limit, f"--folder={folder}"],
+            cwd=_ROOT,
+            input="",
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            check=False,
+        )
+        totals = re.search(r"^#(\d+)\s+DONE\s+cov: (\d+)", done.stdout, re.MULTILINE)
+        if done.returncode == 0 and totals:
+            return Counter({f"{target} inputs": int(totals[1]), f"{target} edges": int(totals[2])})
+        message, replay = f"{target} ended with code {done.returncode}", ""
+        if failing := next(folder.glob("input-*"), None):
+            saved = shutil.copy(failing, evidence(f"fuzz-{target}"))
+            message, replay = f"{message} on {saved}", shlex.join([*command, f"--replay={saved}"])
+    report = [line for line in done.stdout.splitlines() if not line.startswith("#")]
+    raise Finding("\n".join([message, *report[-60:]]), replay)

@@ -273,32 +273,6 @@ async def test_an_error_of_the_connection_ends_it_with_its_code(
         peer.connection.connection_lost(None)
 
 
-async def test_no_frame_causes_an_exception(peer_of: Callable[[int], Peer], caplog: pytest.LogCaptureFixture) -> None:
-    """The connection goes on, or ends with a GOAWAY and a reason."""
-    for seed in range(4 * RUNS):
-        peer = peer_of(seed)
-        rng = peer.rng
-        try:
-            for _ in range(2):
-                peer.begin()
-            while not peer.connection.closed_to_new_calls.is_set() and rng.random() < 0.97:
-                if rng.random() < 0.5:
-                    peer.valid()
-                    continue
-                body = rng.choice((b"", rng.randbytes(rng.choice((4, 5, 6, 8, 30)))))
-                kind, flags, number = rng.randrange(11), rng.choice((0, 1, 4, 5, rng.randrange(256))), rng.randrange(9)
-                peer.receive(raw(kind, flags, number, body))
-            if peer.wire.closed and not any(isinstance(each, GoAwayFrame) for each in await peer.frames()):
-                assert not peer.is_client, "closed without a reason"
-            peer.connection.abort("the run has ended")
-            peer.connection.connection_lost(None)
-            assert all(isinstance(call.final_status, CallStatus) for call in peer.calls)
-            assert not caplog.messages
-        except BaseException as fault:
-            fault.add_note(f"seed {seed}")
-            raise
-
-
 async def test_a_client_takes_no_message_before_the_response_headers() -> None:
     peer, received = Peer(random.Random(1), is_client=False), list[bytes]()
     number = peer.begin()

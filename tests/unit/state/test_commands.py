@@ -38,15 +38,6 @@ def test_a_part_of_a_batch_is_malformed(groups: list[Group], data: st.DataObject
         decode_batch(encoded + b"\0")
 
 
-@given(st.binary(min_size=1, max_size=200))
-def test_any_bytes_are_a_batch_or_malformed(data: bytes) -> None:
-    try:
-        groups = decode_batch(data)
-    except MalformedBatch:
-        return
-    assert encode_batch(groups) == data
-
-
 def test_an_empty_entry_has_no_groups() -> None:
     assert decode_batch(b"") == []
 

@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from itertools import zip_longest
 from random import Random
 from typing import Any
@@ -31,7 +32,7 @@ INSTRUMENTED = ("raftkv.rpc", "h2.connection", "h2.stream", "h2.frame_buffer", "
 _LIMITS = Limits(frame_bytes=1 << 14, message_bytes_max=1000, calls_max=4, keepalive_s=3600)
 _PRIORITY, _RESET, _SETTINGS, _GOAWAY, _WINDOW_UPDATE, _CONTINUATION = 2, 3, 4, 7, 8, 9
 _PADDED = 8
-_CLIENT, _HOLDS_CALLS = 1, 2  # bits of the first byte
+_CLIENT, _HOLDS_CALLS, _SMALL_WINDOW = 1, 2, 4  # bits of the first byte
 
 
 def _frame(kind: int, flags: int, stream: int, body: bytes = b"") -> bytes:
@@ -51,7 +52,7 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
         _frame(_GOAWAY, 0, 0, (1).to_bytes(4) + (2).to_bytes(4) + b"why"),
         *[b"x" + sent for sent, _ in ERRORS if len(sent) < 100],
     ]
-    for side in (0, _CLIENT, _HOLDS_CALLS):
+    for side in (0, _CLIENT, _HOLDS_CALLS, _SMALL_WINDOW):
         for other in others:
             encoder, parts = hpack.Encoder(), [bytes([side, chance.randrange(256)])]
             for stream in (1, 3, 5):
@@ -72,13 +73,14 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
 class _End:
     """A connection, and what its application and its peer see of it."""
 
-    def __init__(self, is_client: bool, *, is_plain: bool = False, holds_calls: bool = False) -> None:
+    def __init__(self, is_client: bool, *, is_plain: bool = False, mode: int = 0) -> None:
         self.wire, self.is_client, self.is_plain = Wire(), is_client, is_plain
         self.calls: dict[Call, list[bytes]] = {}
-        self.connection = connection = Connection(_LIMITS, on_call=None if is_client else self._take)
+        limits = replace(_LIMITS, call_window_bytes=8) if mode & _SMALL_WINDOW else _LIMITS
+        self.connection = connection = Connection(limits, on_call=None if is_client else self._take)
         if is_plain:
             connection._reader.fast_path, connection._h2.decoder = None, hpack.Decoder(1 << 20)
-        if holds_calls:
+        if mode & _HOLDS_CALLS and not is_client:
             budgets = CallBudgets()
             budgets.shared = budgets.reserve = Budget(1)
             connection.limit_new_calls(budgets)
@@ -134,7 +136,7 @@ async def _check(mode: int, piece_bytes: int, parts: list[bytes]) -> None:
     ]
     is_client = bool(mode & _CLIENT)
     # h2 handles all frames of a read before it reports any, so frames that arrive together may have another outcome.
-    together = _End(is_client, holds_calls=mode & 3 == _HOLDS_CALLS)
+    together = _End(is_client, mode=mode)
     together.receive(b"".join(frames), 8 * piece_bytes)
     held = together.connection._reader.held_calls
     while held is not None and held.frames:

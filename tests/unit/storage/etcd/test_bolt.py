@@ -96,20 +96,6 @@ def test_the_file_of_a_running_etcd_is_refused(tmp_path):
             restore(tmp_path / "db", config(tmp_path, skip_hash_check=True))
 
 
-def test_without_a_hash_damage_is_refused_or_unnoticed_but_never_a_crash(tmp_path):
-    choose, refused = random.Random(1), 0
-    for _ in range(500):
-        content = bytearray(GOOD[:-32])
-        content[choose.randrange(0, len(content), 4096) + choose.randrange(80)] = choose.choice((0, 1, 2, 5, 255))
-        with (tmp_path / "db").open("r+b" if refused else "wb") as file:
-            file.write(content)
-        try:
-            inspect(tmp_path / "db", skip_hash_check=True)
-        except RestoreFailed:
-            refused += 1
-    assert refused > 100
-
-
 def test_only_a_bump_changes_the_revision(tmp_path):
     (tmp_path / "db").write_bytes(GOOD)
     assert restore(tmp_path / "db", config(tmp_path / "a")).revision == 101
