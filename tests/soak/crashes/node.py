@@ -28,7 +28,8 @@ from raftkv.state.restoring import replay
 from raftkv.state.store import KeyValueStore, MemoryStore
 from raftkv.storage import set_aside
 from raftkv.storage.log.store import LogStore
-from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotSpool
+from raftkv.storage.snapshots.assembly import AssembledSnapshot
+from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
 from raftkv.storage.state_store import StateStore
 from tests.soak.crashes import recorder
 
@@ -114,7 +115,8 @@ class Node:
         self.promises = [(0, Promise())]  # each holds from this number of recorded operations on
         self.model = MemoryStore()
         self.states = {digest(self.model)}
-        self.snapshot: tuple[bytes, SnapshotMeta, bytes] | None = None  # id, metadata and content of an incoming one
+        self.snapshot: SnapshotFile | None = None  # the leader's
+        self.in_blocks = False
         self.is_running = False
 
     @property
@@ -170,8 +172,8 @@ class Node:
             backup.read_bytes() if backup.exists() else None,
         )
         if self.snapshot and (parts := list(directory.glob("incoming/*.part"))):
-            with closing(self._incoming()) as incoming:
-                assert parts[0].read_bytes() == self.snapshot[2][: incoming.offset], "a transfer resumes after a gap"
+            self._receive(self.snapshot).release()
+            assert parts[0].read_bytes() == self.snapshot.path.read_bytes(), "a resumed transfer has a gap"
         return Found(holdings, frozenset(states), storage.store.id, log.boot_count)
 
     def start(self) -> None:
@@ -249,30 +251,35 @@ class Node:
         with self.writing(compacted=(last.index, last.term), entries=held.entries[count:]):
             asyncio.run(compaction._compact())
 
-    def _incoming(self) -> IncomingSnapshot:
-        assert self.snapshot
-        snapshot_id, meta, content = self.snapshot
-        return IncomingSnapshot.open(self.config.data_dir, snapshot_id, meta, len(content))
-
-    def expect_snapshot(self, scratch: Path) -> None:
-        """Make the snapshot of a leader that is ahead in a later term."""
+    def expect_snapshot(self, scratch: Path, *, in_blocks: bool) -> None:
+        """Make the snapshot of a leader that is ahead in a later term. The first release sends no single blocks."""
         term, applied = self.held.hard_state.term + 1, StateMachine(self.model).applied_index
         count = self.held.hard_state.commit - applied + self.rng.randint(1, 3)
         self.apply_to_model(self.new_entries(applied + 1, term, count))
-        file = SnapshotSpool(scratch / "leader").create(
-            self.model, SnapshotMeta(applied + count, term, ConfState((1, 2, 3)))
-        )
-        self.snapshot = file.snapshot_id, file.meta, file.path.read_bytes()
+        meta = SnapshotMeta(applied + count, term, ConfState((1, 2, 3)))
+        self.snapshot, self.in_blocks = SnapshotSpool(scratch / "leader").create(self.model, meta), in_blocks
+
+    def _receive(self, file: SnapshotFile) -> IncomingSnapshot | AssembledSnapshot:
+        """Begin or resume the transfer, and complete it."""
+        announced = self.config.data_dir, file.snapshot_id, file.meta, file.size
+        if self.in_blocks:
+            assembled = AssembledSnapshot.open(*announced, file.blocks(), self.storage.state)
+            while assembled.has_more_wants:
+                for want in assembled.next_wants():
+                    recipe, data = [], file.read(want.offset, want.length).data
+                    if want.pieces:
+                        recipe, data = file.recipe(want.offset, want.length, want.pieces.digests)
+                    assembled.add(want.offset, data, crc32c(data), recipe)
+            return assembled
+        for stop in (file.size // 2, file.size):  # with an interruption
+            with closing(IncomingSnapshot.open(*announced)) as incoming:
+                if incoming.offset < stop:
+                    incoming.write(*astuple(file.read(incoming.offset, stop - incoming.offset)))
+        return incoming
 
     def install(self) -> None:
-        """Receive the snapshot, with one interruption, and switch to it."""
         assert self.snapshot
-        _, meta, content = self.snapshot
-        for stop in (len(content) // 2, len(content)):
-            with closing(self._incoming()) as incoming:
-                chunk = content[incoming.offset : stop]
-                incoming.write(incoming.offset, chunk, crc32c(chunk))
-                state_name = incoming.finish() if stop == len(content) else ""
+        meta, state_name = self.snapshot.meta, self._receive(self.snapshot).finish()
         hard_state = HardState(meta.term, 0, meta.index)
         with self.writing(hard_state=hard_state, compacted=(meta.index, meta.term), entries=(), must_join=False):
             self.storage.log.install(meta, hard_state, state_name)

@@ -76,7 +76,7 @@ def first_start(node: Node, _: Path) -> Action:
 def joining(node: Node, scratch: Path) -> Action:
     node.settings["initial_cluster_state"] = "existing"
     node.note(options=(JOINING,))
-    node.expect_snapshot(scratch)
+    node.expect_snapshot(scratch, in_blocks=False)
 
     def act(node: Node) -> None:
         node.start()
@@ -180,7 +180,7 @@ def taking_a_snapshot(node: Node, _: Path) -> Action:
 
 def installing_a_snapshot(node: Node, scratch: Path) -> Action:
     _with_data(node)
-    node.expect_snapshot(scratch)
+    node.expect_snapshot(scratch, in_blocks=True)
 
     def act(node: Node) -> None:
         node.start()

@@ -31,7 +31,7 @@ NEEDED = {
         "storage/store_identity.py _write sync_directory",
         "storage/watermark.py create sync_descriptor",
     ),
-    "joining": ("storage/log/store.py use_format_for batch",),
+    "joining": ("storage/log/store.py use_format_for batch", "storage/snapshots/files.py _sync sync_descriptor"),
     "starting_anew": (
         "storage/data_dir.py remove_node sync_directory",
         "storage/data_dir.py remove_node sync_directory 2",
@@ -54,7 +54,6 @@ NEEDED = {
     "taking_a_snapshot": ("client/new_file.py finish sync_descriptor", "client/new_file.py finish sync_directory"),
     "installing_a_snapshot": (
         "storage/log/store.py install batch",
-        "storage/snapshots/files.py _sync sync_descriptor",
         "storage/snapshots/received_file.py build_state sync",
         "storage/snapshots/received_file.py build_state_dir sync_directory",
     ),
