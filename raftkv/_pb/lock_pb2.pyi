@@ -33,7 +33,8 @@ class LockRequest(_message.Message):
     """The lock ends with this lease; 0 lets the server grant one."""
     fence: _builtins.int
     """Not 0: the key of this name and lease is in the queue already, created at this revision: only wait for its turn. A
-    call that ends leaves the key where it is. Not of etcd.
+    call that ends leaves the key where it is. The key must come from a put, not from a Lock or Campaign call that has
+    failed, which may still withdraw it. Not of etcd.
     """
     def __init__(
         self,
