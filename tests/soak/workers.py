@@ -19,6 +19,7 @@ from tests.soak.parts import PARTS
 
 FAILURES_MAX = 5
 """A job gives up after this many, which mostly have one cause."""
+PROGRESS_S = 300
 
 
 @dataclass
@@ -86,6 +87,7 @@ class Workers:
         self._running: dict[Connection, tuple[Job, BaseProcess]] = {}
 
     def run(self) -> None:
+        began = reported = time.monotonic()
         try:
             while self._waiting or self._running:
                 while (
@@ -95,6 +97,10 @@ class Workers:
                 for connection in wait(self._running):
                     assert isinstance(connection, Connection)
                     self._receive(connection)
+                if time.monotonic() >= reported + PROGRESS_S:
+                    reported = time.monotonic()
+                    cases = ", ".join(f"{name} {part.cases:,}" for name, part in self.totals.items() if part.cases)
+                    print(f"== cases after {(reported - began) / 60:.0f} min: {cases}", flush=True)
         finally:
             for _, process in self._running.values():
                 process.terminate()

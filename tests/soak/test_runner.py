@@ -1,0 +1,59 @@
+"""The runner of `scripts/soak`: it divides the time, and names the command that replays a failure."""
+
+import os
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from tests.soak.__main__ import plan
+from tests.soak.parts import PARTS
+from tests.support import ROOT
+
+# Python imports `sitecustomize` in every process, so the bug reaches the runner's workers.
+BUG = """
+import os
+import raftkv.sim.run as run
+
+def run_seed(seed, original=run.run_seed):
+    if seed == 12:
+        {bug}
+    return original(seed, ticks=10)
+
+run.run_seed = run_seed
+"""
+
+
+def test_the_parts_share_the_workers_time_and_no_seed_is_played_twice():
+    jobs = plan(list(PARTS), seed=5, minutes=100, workers=16, cases=None)
+    seconds = {name: sum(job.seconds for job in jobs if job.part == name) for name in PARTS}
+    assert sum(part.share for part in PARTS.values()) == 100
+    assert seconds["cluster"] == 6000
+    assert seconds["consensus"] == pytest.approx(16 * 6000 * PARTS["consensus"].share / 100)
+    assert max(job.seconds for job in jobs) <= 6000
+    assert len({(job.part, job.seed) for job in jobs}) == len(jobs)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("bug", "message", "played"),
+    [("raise AssertionError('two leaders')", "two leaders", 3), ("os._exit(9)", "exit code 9", 2)],
+)
+def test_a_failure_names_the_command_that_replays_it(tmp_path, bug, message, played):
+    (tmp_path / "sitecustomize.py").write_text(BUG.format(bug=bug))
+
+    def soak(*arguments):
+        environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
+        command = [sys.executable, "-m", "tests.soak", *arguments]
+        return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+    first = soak("--only", "consensus", "--seed", "11", "--cases", "3")
+    assert first.returncode == 1, first.stderr
+    assert f"consensus: {played} cases, 1 failed" in first.stdout
+    script, *arguments = shlex.split(first.stdout.splitlines()[-1])
+    assert os.access(ROOT / script, os.X_OK)
+    again = soak(*arguments)
+    assert again.returncode == 1
+    assert message in again.stdout
+    assert "consensus: 1 cases, 1 failed" in again.stdout
