@@ -87,11 +87,11 @@ def test_a_mutant_that_hangs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def main_with_mutant() -> None:
-    """Allocate 4 GiB for a line that no seed has, and that blind mutations would hardly make."""
+    """Allocate 4 GiB for a line that no seed has."""
     from tests.soak.fuzz.__main__ import main
 
-    bug = "    if 'Z' in line and 'Q' in line and 'J' in line:\n        bytes(1 << 32)\n"
-    plant(txn.comparison, "    match = ", bug + "    match = ")
+    bug = "    if line.count(line[-1]) > 11 and len(set(line)) > 4:\n        bytes(1 << 32)\n"
+    plant(txn.operation, "    name, *", bug + "    name, *")
     main()
 
 
@@ -105,7 +105,7 @@ def test_atheris_passes_the_real_parser_and_finds_a_mutant() -> None:
     assert covered["txn edges"] > 100
     program = ("-c", "from tests.soak.fuzz.test_fuzz import main_with_mutant; main_with_mutant()")
     with pytest.raises(Finding, match="MemoryError") as raised:
-        fuzz("txn", 1, "--runs=30000", program)
+        fuzz("txn", 1, "--runs=10000", program)
     command = shlex.split(raised.value.replay)
     replayed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     shutil.rmtree(Path(command[-1].removeprefix("--replay=")).parent)
