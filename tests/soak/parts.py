@@ -35,9 +35,9 @@ def _package(name: str, *arguments: str) -> Callable[[], tuple[Run, int | None]]
     return load
 
 
-def _simulator(play: Callable[[int], Report]) -> Callable[[], tuple[Run, int | None]]:
+def _simulator(play: Callable[..., Report], ticks: int) -> Callable[[], tuple[Run, int | None]]:
     def run(seed: int, _seconds: float) -> Counter[str]:
-        report = play(seed)
+        report = play(seed, ticks=ticks if seed % 100 else 10 * ticks)  # most seeds try a new setup, and a few go deep
         return Counter(
             {"simulator seeds": 1, "events": report.events, "faults and actions": sum(report.faults.values())}
         )
@@ -50,9 +50,9 @@ FUZZ_TARGETS = ("http2", "peers", "commands", "log", "backups", "etcd-snapshots"
 PARTS = {
     "cluster": Part(0, _package("cluster"), open_ended=True),
     "search": Part(3, _package("search")),
-    "consensus": Part(12, _simulator(run_seed)),
-    "coordination": Part(12, _simulator(partial(run_seed, coordination=True))),
-    "operator": Part(12, _simulator(run_operator_seed)),
+    "consensus": Part(12, _simulator(run_seed, ticks=100)),
+    "coordination": Part(12, _simulator(partial(run_seed, coordination=True), ticks=100)),
+    "operator": Part(12, _simulator(run_operator_seed, ticks=200)),
     "services": Part(10, _package("services")),
     "mutation": Part(7, _package("mutation")),
     "crashes": Part(7, _package("crashes")),

@@ -16,7 +16,7 @@ BUG = """
 import os
 import raftkv.sim.run as run
 
-def run_seed(seed, original=run.run_seed):
+def run_seed(seed, ticks, original=run.run_seed):
     if seed == 12:
         {bug}
     return original(seed, ticks=10)
