@@ -108,9 +108,13 @@ class Explorer:
         except Violation:
             self._explore(shortest=True)
             raise
+        used = {allowance for local in self._locals.values() for *_, allowance in local.moves}
+        for allow, allowance in zip(self._search.allowed, self._allowances, strict=True):
+            assert not allowance or allowance in used, f"{self._search.name}: {allow} never has an effect"
         return Counter({f"states of {self._search.name}": states, "transitions of the core": self.transitions})
 
     def _explore(self, *, shortest: bool) -> int:
+        """Search breadth first. With `shortest`, no state is skipped in favour of one that takes more steps."""
         first = self._first._replace(bits=self._answer(self._first.nodes, self._first.bits))
         seen = {first.nodes: [first.bits]}
         queue, count = deque([first]), 0
@@ -247,11 +251,15 @@ class Explorer:
                     return envelope
             return None
 
-        for step in (*[Action(node, "sync") for node in nodes], *self._search.prefix):
+        for node in nodes:
+            handle(Action(node, "sync"))  # finishes the start
+        for step in self._search.prefix:
             if isinstance(step, Lose):
                 waiting.clear()
             elif isinstance(step, Action):
+                before = self._intern(nodes[step.node]), len(waiting)
                 handle(step)
+                assert before != (self._intern(nodes[step.node]), len(waiting)), f"{step} has no effect in the prefix"
             else:
                 while envelope := next_message(step):
                     handle(envelope)

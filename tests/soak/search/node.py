@@ -41,7 +41,7 @@ from tests.soak.search.facts import Committed, Decided, Elected, Entries, Fact, 
 FOUNDING_CONF = ConfState(voters=(1, 2, 3), founders=(1, 2))
 
 
-@dataclass(frozen=True, kw_only=True, eq=True)
+@dataclass(frozen=True, kw_only=True)
 class Setup:
     """What is the same on all nodes throughout a search."""
 

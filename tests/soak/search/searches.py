@@ -23,7 +23,8 @@ def allow(times: int | None, method: str, nodes: tuple[NodeId, ...], *arguments:
     return Allow(times, tuple([do(node, method, *arguments) for node in nodes]))
 
 
-# Node 1 leads term 1 of a new cluster. All nodes have applied its first entry and the founding change.
+# Node 1 leads term 1 of a new cluster. All nodes have applied its first entry and the founding change. That has
+# taken two heartbeat rounds, which count towards `rounds_max`.
 FORMED = (Settle(ALL), do(1, "time_out"), Settle(ALL), *(do(1, "heartbeat"), Settle(ALL)) * 2)
 # An entry is committed on 1 and 2. Only node 1 knows that, and node 3 lacks the entry.
 BARELY_COMMITTED = (do(1, "propose"), Settle((1, 2)), Lose())
@@ -31,7 +32,13 @@ BARELY_COMMITTED = (do(1, "propose"), Settle((1, 2)), Lose())
 DIVERGED = (*FORMED, do(1, "propose"), Lose(), do(3, "time_out"), Settle(ALL, VOTES), Lose())
 COMPACTED = (*FORMED, *BARELY_COMMITTED, do(1, "compact"))
 ROLLED_BACK = (*FORMED, do(2, "back_up"), *BARELY_COMMITTED, do(2, "roll_back"))
-FOUR_VOTERS = (*FORMED, do(1, "change", (LEARNER, 4)), Settle(FOUR), do(1, "change", (ADD, 4)), Settle(FOUR))
+# Nodes 2 and 3 have started from copies that lack a committed entry, and node 1 has restarted.
+COPIED = (
+    *(*FORMED, do(1, "propose"), Settle(ALL), do(2, "back_up"), do(3, "back_up")),
+    *(*BARELY_COMMITTED, do(2, "restore_copy"), do(3, "restore_copy"), do(1, "restart"), Settle(ALL)),
+)
+WITH_LEARNER = (*FORMED, do(1, "change", (LEARNER, 4)), Settle(FOUR), do(1, "heartbeat"), Settle(FOUR))
+FOUR_VOTERS = (*WITH_LEARNER, do(1, "change", (ADD, 4)), Settle(FOUR))
 # The start of the bug in Ongaro's single-server changes: 1 has proposed to remove 4, and 2 has won without that entry.
 RIVAL_CHANGES = (
     *FOUR_VOTERS,
@@ -75,6 +82,13 @@ QUICK = (
         rounds_max=3,
     ),
     Search(
+        "a follower's reads across a crash",
+        WITH_READS,
+        FORMED,
+        (allow(1, "propose", (1,)), allow(2, "read", (3,)), allow(1, "restart", (3,))),
+        rounds_max=4,
+    ),
+    Search(
         "a lost disk without gates",
         PLAIN,
         FORMED,
@@ -105,12 +119,15 @@ QUICK = (
 
 SEARCHES = (
     *QUICK,
+    Search("a bootstrap", GATED, (Settle(ALL),), (allow(1, "time_out", (1,)), allow(1, "restart", (2,)))),
+    Search("two elections and a write", PLAIN, FORMED, (allow(2, "time_out", ALL), allow(1, "propose", ALL))),
     Search("three elections", PLAIN, FORMED, (allow(3, "time_out", (2, 3)),)),
+    Search("Figure 8", ONE_ENTRY_AT_A_TIME, DIVERGED, (allow(1, "time_out", (1,)), allow(1, "time_out", (3,)))),
     Search(
-        "a crash during an election",
+        "crashes during an election",
         Setup(slow_disks=ALL),
         FORMED,
-        (allow(1, "propose", (1,)), allow(1, "time_out", (2,)), allow(1, "restart", ALL)),
+        (allow(1, "propose", (1,)), allow(1, "time_out", (2,)), allow(2, "restart", ALL)),
     ),
     Search(
         "pre-votes and thrifty replication",
@@ -119,12 +136,49 @@ SEARCHES = (
         (allow(1, "propose", (1,)), allow(2, "suspect", (2, 3)), allow(1, "time_out", (2, 3))),
     ),
     Search(
-        "an election during a joint change",
+        "a follower's read across an election",
+        WITH_READS,
+        FORMED,
+        (allow(1, "propose", (1,)), allow(1, "time_out", (2,)), allow(1, "read", (3,))),
+        rounds_max=3,
+    ),
+    Search(
+        "a crash during a snapshot",
+        Setup(slow_disks=(3,)),
+        COMPACTED,
+        (allow(1, "heartbeat", (1,)), allow(1, "time_out", (2,)), allow(1, "restart", (3,)), SNAPSHOT_ENDS),
+    ),
+    Search(
+        "the leader's removal",
+        Setup(slow_applies=(2,)),
+        FORMED,
+        (allow(1, "change", (1,), (REMOVE, 1)), allow(1, "restart", (2,)), allow(1, "time_out", (3,))),
+    ),
+    Search(
+        "a learner's promotion",
+        WITH_FOUR,
+        WITH_LEARNER,
+        (allow(1, "change", (1,), (ADD, 4)), allow(1, "time_out", (4,))),
+    ),
+    Search("rival changes of four voters", WITH_FOUR, RIVAL_CHANGES, (allow(1, "change", (2,), (REMOVE, 1)),)),
+    Search(
+        "an election before a joint change commits",
         PLAIN,
         (*FORMED, do(1, "change", (LEARNER, 2), (REMOVE, 3))),
         (allow(1, "time_out", (2,)),),
     ),
-    Search("rival changes of four voters", WITH_FOUR, RIVAL_CHANGES, (allow(1, "change", (2,), (REMOVE, 1)),)),
-    Search("a lost disk", GATED, (*FORMED, *BARELY_COMMITTED), (allow(1, "wipe", (2,)), allow(1, "time_out", (2, 3)))),
+    Search(
+        "an election in a joint conf state",
+        WITH_FOUR,
+        (*WITH_LEARNER, do(1, "change", (ADD, 4), (REMOVE, 1)), Settle((1, 2)), Lose()),
+        (allow(1, "time_out", (2,)),),
+    ),
+    Search(
+        "a lost disk",
+        GATED,
+        (*FORMED, *BARELY_COMMITTED),
+        (allow(1, "wipe", (1, 2)), allow(1, "time_out", (2, 3))),
+    ),
+    Search("two copied disks", GATED, COPIED, (allow(1, "time_out", (1, 2)),)),
     Search("a readmission", GATED, DEMOTED, (allow(1, "heartbeat", (1,)), allow(1, "time_out", (2, 3)))),
 )

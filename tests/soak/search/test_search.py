@@ -14,6 +14,7 @@ from raftkv.raft.reads import ReadIndexQueue
 from raftkv.raft.types import HardState, Promise
 from raftkv.replica.admission.gate import Gate
 from tests.soak.search.explorer import Explorer, Violation
+from tests.soak.search.node import Dice
 from tests.soak.search.searches import QUICK
 from tests.support.mutants import named
 
@@ -70,6 +71,10 @@ def reads_without_a_quorum(patch):
     patch.setattr(reads, "stores", SimpleNamespace(value_reached_by_quorum=lambda raft, own, tokens: own))
 
 
+def numbers_its_reads_alike_after_a_restart(patch):
+    patch.setattr(Dice, "getrandbits", lambda self, bits: 0)
+
+
 def changes_before_its_term_has_committed(patch):
     without(patch, membership, "propose", "term_start_index")
 
@@ -103,6 +108,7 @@ MUTANTS = [
     (acknowledges_before_the_sync, "unsynced writes", "durability"),
     (reads_before_its_term_has_committed, "a read across an election", "stale read"),
     (reads_without_a_quorum, "a read across an election", "stale read"),
+    (numbers_its_reads_alike_after_a_restart, "a follower's reads across a crash", "stale read"),
     (changes_before_its_term_has_committed, "a new leader's change", "the term's first commit"),
     (allows_two_changes_at_once, "two removals", "two changes"),
     (ignores_the_old_voters, "a joint change", "durability"),
