@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from raftkv.raft.config import RaftConfig
-from raftkv.raft.messages import Vote, VoteReply
+from raftkv.raft.messages import Heartbeat, HeartbeatReply, ReadIndex, Vote, VoteReply
 from raftkv.raft.types import ConfChangeKind, NodeId
 from tests.soak.search.explorer import Allow, Lose, Search, Settle
 from tests.soak.search.node import Action, Setup
@@ -30,6 +30,8 @@ FORMED = (Settle(ALL), do(1, "time_out"), Settle(ALL), *(do(1, "heartbeat"), Set
 BARELY_COMMITTED = (do(1, "propose"), Settle((1, 2)), Lose())
 # Figure 8 of the Raft paper: 1 and 3 each have an entry 3 of their own term, which nobody else has.
 DIVERGED = (*FORMED, do(1, "propose"), Lose(), do(3, "time_out"), Settle(ALL, VOTES), Lose())
+# The leader's reply to a read of node 3 is on its way.
+READ_ANSWERED = (*FORMED, do(3, "read", 2), Settle(ALL, (ReadIndex, Heartbeat, HeartbeatReply)))
 COMPACTED = (*FORMED, *BARELY_COMMITTED, do(1, "compact"))
 ROLLED_BACK = (*FORMED, do(2, "back_up"), *BARELY_COMMITTED, do(2, "roll_back"))
 # Nodes 2 and 3 have started from copies that lack a committed entry, and node 1 has restarted.
@@ -84,8 +86,8 @@ QUICK = (
     Search(
         "a follower's reads across a crash",
         WITH_READS,
-        FORMED,
-        (allow(1, "propose", (1,)), allow(2, "read", (3,)), allow(1, "restart", (3,))),
+        READ_ANSWERED,
+        (allow(1, "propose", (1,)), allow(1, "restart", (3,)), allow(1, "read", (3,))),
         rounds_max=4,
     ),
     Search(
