@@ -5,6 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from raftkv.raft.messages import PreVote, Vote
+from raftkv.raft.types import Role
 from tests.unit.raft.harness import FAST, Cluster, Node
 
 SLOW_TICKS = 3 * FAST.disk_stall_ticks
@@ -120,3 +122,19 @@ def test_disks_that_become_slow_together_are_no_reason_to_change() -> None:
             cluster.tick(SLOW_TICKS // 4)
     assert (cluster.leader(), leader.raft.term) == (leader, 1)
     assert len(leader.data) == 5
+
+
+def test_a_node_with_a_stalled_disk_neither_campaigns_nor_votes() -> None:
+    cluster = Cluster(3)
+    cluster.elect(1)
+    node = cluster[3]
+    node.slow_disk = True
+    cluster.propose("never written")
+    cluster.tick(3 * FAST.disk_stall_ticks)
+    cluster.isolate(3)
+    cluster.tick(3 * FAST.election_ticks, only=3)
+    assert (node.role, node.raft.leader) == (Role.FOLLOWER, 0)
+    for request in (PreVote, Vote):
+        node.raft.step(2, request(node.raft.term + 1, 99, node.raft.term))
+    ready = node.raft.ready()
+    assert (ready.messages, ready.messages_when_durable, node.raft.vote) == ((), (), 0)

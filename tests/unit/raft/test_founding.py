@@ -162,3 +162,15 @@ class TestLosses:
         assert leader.id != 2
         assert leader.role is Role.LEADER
         assert not leader.raft.conf.founders
+
+
+def test_a_leader_that_is_elected_late_still_waits_its_full_time_for_the_other_members() -> None:
+    cluster = forming(5, 1, 2, 3)
+    cluster.cut()
+    cluster.tick(FAST.founding_ticks)
+    cluster.heal()
+    raft = cluster.wait_leader().raft
+    cluster.tick(raft.leader_since + FAST.founding_ticks - 1 - raft.now)
+    assert raft.conf.founders
+    cluster.tick()
+    assert not raft.conf.founders

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import random
+from dataclasses import MISSING, fields
+from typing import get_args
 
 import pytest
 
@@ -136,3 +138,8 @@ def test_a_leader_takes_nothing_impossible(message: Message) -> None:
     cluster.tick(3)
     assert cluster.leader() is leader
     assert [node.data for node in cluster] == [[b"a", b"b"]] * 3
+
+
+def test_a_field_that_is_left_out_means_the_same_as_on_the_wire() -> None:
+    defaults = [field.default for kind in get_args(Message) for field in fields(kind) if field.default is not MISSING]
+    assert set(defaults) == {0}

@@ -196,3 +196,14 @@ def test_forwarded_reads_are_bounded() -> None:
     cluster.settle()
     assert sum(isinstance(envelope.message, ReadIndexReply) for envelope in answers) == 5
     assert not leader.raft.reads.needs_round
+
+
+@pytest.mark.parametrize("has_round", [False, True])
+def test_a_deposed_leader_drops_a_read_whether_or_not_its_round_has_begun(has_round: bool) -> None:
+    leader = Cluster(3).elect(1)
+    leader.raft.read_index(7)
+    if has_round:
+        leader.take()
+    leader.raft.step(2, Heartbeat(leader.raft.term + 1, 0, 1))
+    leader.take()
+    assert (leader.dropped_reads, leader.reads) == ([7], [])

@@ -177,3 +177,20 @@ def test_there_is_no_ready_when_there_is_nothing_to_do() -> None:
     cluster.elect(1)
     cluster.tick(3)
     assert not any(node.raft.has_ready() for node in cluster)
+
+
+def test_a_new_term_alone_is_reason_for_a_ready() -> None:
+    raft = Cluster(3)[1].raft
+    raft.step(2, VoteReply(5, granted=False))
+    assert raft.has_ready()
+    assert raft.ready().hard_state.term == 5
+
+
+def test_a_reply_that_waits_for_an_earlier_write_alone_is_reason_for_a_ready() -> None:
+    raft, append = Cluster(3)[1].raft, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), 0)
+    raft.step(2, append)
+    raft.ready()
+    assert not raft.has_ready()
+    raft.step(2, append)
+    assert raft.has_ready()
+    assert raft.ready().messages_when_durable == ((2, AppendReply(1, 1)),)

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.raft.errors import NotLeader, Overloaded
+from raftkv.raft.log import ENTRY_OVERHEAD_BYTES
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, Message
 from raftkv.raft.types import Entry, EntryKind, HardState, Role
 from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
@@ -387,3 +388,11 @@ def test_a_heartbeat_commits_nothing_that_its_leader_has_not_verified(was_candid
         node.raft.campaign()
     node.raft.step(2, Heartbeat(2, 1, 1))
     assert (node.raft.leader, node.raft.commit) == (2, 0)
+
+
+def test_the_limit_on_uncommitted_bytes_counts_the_overhead_of_each_entry() -> None:
+    raft = Cluster(3, config=replace(FAST, uncommitted_bytes_max=3 * (ENTRY_OVERHEAD_BYTES + 1))).elect(1).raft
+    raft.propose([b"a"])
+    with pytest.raises(Overloaded):
+        raft.propose([b"b", b"cc"])
+    raft.propose([b"b", b"c"])

@@ -511,3 +511,26 @@ def test_no_entry_is_applied_before_the_term_of_its_commit_is_durable() -> None:
     assert (node.raft.commit, ready.committed, node.raft.has_ready()) == (index, (), False)
     node.raft.persisted(ready.number)
     assert [entry.index for entry in node.raft.ready().committed] == [index]
+
+
+@pytest.mark.parametrize(
+    ("founding", "last", "blank", "needs_snapshot"),
+    [(True, 0, False, False), (True, 0, True, True), (False, 0, False, True), (False, 1, False, False)],
+)
+def test_a_peer_needs_a_snapshot_only_if_it_lacks_the_first_conf_state(founding, last, blank, needs_snapshot) -> None:
+    """Without `founding`, an older version has formed the cluster."""
+    cluster = Cluster(3, stores=True, founding=founding)
+    raft = cluster.wait_leader().raft
+    peer = next(iter(raft.progress))
+    raft.peer_connected(peer, Store(77), 0, 0, blank=True)
+    raft.peer_connected(peer, Store(77), 0, last, blank=blank)
+    assert (77 in raft.stores_needing_snapshot) == needs_snapshot
+
+
+@pytest.mark.parametrize(("terms_ahead", "missing", "is_probed"), [(0, 0, False), (0, 1, True), (1, 1, False)])
+def test_a_greeting_resets_a_peers_progress_only_if_it_lacks_what_it_acknowledged(terms_ahead, missing, is_probed):
+    """In a later term, another leader may have replaced those entries."""
+    cluster = recorded()
+    raft = cluster[1].raft
+    raft.peer_connected(2, cluster[2].store, raft.term + terms_ahead, raft.log.last - missing)
+    assert raft.progress[2].match == (0 if is_probed else raft.log.last)

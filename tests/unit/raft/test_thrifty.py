@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raftkv.raft import transfer
 from raftkv.raft.messages import Append, Heartbeat
+from raftkv.raft.progress import ProgressState
 from raftkv.raft.types import ConfChange, ConfChangeKind, NodeId
 from tests.unit.raft.harness import FAST, Cluster, Envelope, Node
 
@@ -291,3 +294,24 @@ def test_a_leader_that_steps_down_is_succeeded_by_a_follower_that_was_not_skippe
     transfer.hand_over(leader.raft, "test")
     cluster.settle()
     assert cluster.leader() is cluster[preferred]
+
+
+@pytest.mark.parametrize(
+    "fault", [{"match": 1}, {"state": ProgressState.PROBE}, {"paused": True}, {"on_record": False}]
+)
+def test_nobody_is_skipped_if_a_preferred_follower_may_not_answer_in_time(fault: dict[str, object]) -> None:
+    _, leader = thrifty()
+    preferred = leader.raft.thrifty.preferred
+    assert leader.raft.thrifty.heartbeat_targets() == preferred
+    for name, value in fault.items():
+        setattr(leader.raft.progress[preferred[-1]], name, value)
+    assert leader.raft.thrifty.heartbeat_targets() is None
+
+
+@pytest.mark.parametrize(
+    "change", [{"outgoing": (1, 4, 5)}, {"founders": (1, 4, 5)}, {}], ids=["joint", "new", "reunion"]
+)
+def test_nobody_is_skipped_while_a_majority_is_not_enough(change: dict[str, object]) -> None:
+    raft = thrifty()[1].raft
+    raft.conf, raft.reunion = replace(raft.conf, **change), not change
+    assert raft.thrifty.heartbeat_targets() is None

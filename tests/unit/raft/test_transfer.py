@@ -185,3 +185,15 @@ def test_a_target_that_is_slow_to_apply_leads_once_it_has_applied() -> None:
     cluster[2].apply()
     cluster.settle()
     assert cluster.leader() is cluster[2]
+
+
+@pytest.mark.parametrize(("removed", "target_afterwards"), [(2, 0), (3, 2)])
+def test_a_change_of_members_aborts_a_transfer_only_if_it_removes_the_target(removed, target_afterwards) -> None:
+    cluster = Cluster(5)
+    leader = cluster.elect(1)
+    cluster.drop = lambda envelope: isinstance(envelope.message, TimeoutNow)
+    leader.raft.propose_conf_change(ConfChange(((ConfChangeKind.REMOVE, removed),)))
+    leader.raft.transfer_leadership(2)
+    cluster.settle()
+    assert removed not in leader.raft.conf.voters
+    assert leader.raft.lead_transferee == target_afterwards

@@ -8,6 +8,8 @@ from raftkv._pb import raft_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
 from raftkv.replica.corruption_check import (
+    REPLY_MAX_S,
+    SHORT_PAUSE_S,
     CorruptionCheck,
     Round,
     StateHashReply,
@@ -252,3 +254,16 @@ def test_the_alarm_of_a_removed_member_ends(cluster):
     cluster.update(members=(1, 2), voters=(1, 2), voters_on_record=(1, 2))
     assert compare(cluster)
     assert not cluster[1].machine.alarms
+
+
+def test_a_round_waits_for_a_silent_member_but_not_forever(cluster):
+    leader = cluster[1]
+    leader.apply(CommandKind.PUT, put(b"a"))
+    cluster[2].apply(CommandKind.PUT, put(b"b"))  # node 3 never gets that far
+    for now in (100, 100 + SHORT_PAUSE_S, 100 + SHORT_PAUSE_S + REPLY_MAX_S - 0.01):
+        cluster["now"] = now
+        leader.check.work()
+    assert leader.log == []
+    cluster["now"] += 0.02
+    leader.check.work()
+    assert leader.log == [("disagree", 1)]

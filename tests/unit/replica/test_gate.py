@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
+from dataclasses import fields, replace
 from types import SimpleNamespace
 
 import pytest
@@ -495,3 +495,63 @@ def test_a_member_counts_as_active_for_one_election_timeout() -> None:
     assert list(view.active_members()) == [1, 2, 3]
     cluster.tick()
     assert list(view.active_members()) == [1, 2]
+
+
+def test_what_a_greeting_leaves_out_is_empty_as_from_an_older_version() -> None:
+    values = [getattr(Greeting(), field.name) for field in fields(Greeting)]
+    assert not any(any(value) if isinstance(value, tuple) else value for value in values)
+
+
+def test_an_invitation_goes_to_a_rivals_store_until_the_member_is_back() -> None:
+    gate, _, _ = node()
+    gate.invite(2)
+    assert gate.greeting(2).invited == 0
+    gate.admit(2, hello(21, OTHER, yours=Promise()))
+    gate.invite(2)
+    assert (gate.greeting(2).invited, gate.greeting(3).invited) == (21, 0)
+    gate.admit(2, hello(22))
+    assert (gate.greeting(2).invited, gate.reason_votes_ignored(2)) == (0, standing.NOT_ON_RECORD)
+
+
+@pytest.mark.parametrize(
+    ("own", "yours", "is_bound"), [(History(), 10, True), (History(), 0, False), (History(origin=43), 10, False)]
+)
+def test_a_record_of_its_store_binds_a_node_unless_it_has_another_backup(own, yours, is_bound) -> None:
+    gate, _, _ = node(own, FORMING, index=0)
+    gate.admit(2, hello(yours=Promise(yours)))
+    assert gate.history.id == (OURS.id if is_bound else 0)
+
+
+@pytest.mark.parametrize(("yours", "expected"), [(0, standing.GOOD), (10, standing.GOOD), (11, standing.UNRECORDED)])
+def test_a_node_without_records_is_off_the_record_only_if_a_peer_says_so(yours, expected) -> None:
+    gate, _, _ = node(OURS, ConfState((1, 2, 3)))
+    assert gate.standing == standing.GOOD
+    gate.admit(2, hello(yours=Promise(yours)))
+    assert gate.standing == expected
+
+
+EMPTY = {"has_data": False, "is_formed": False}
+
+
+@pytest.mark.parametrize(
+    ("own", "rival", "other", "said", "gives_way"),
+    [
+        (OURS, 3, OTHER, {"leader": 3}, True),
+        (OURS, 3, OTHER, {"is_formed": False}, True),
+        (OURS, 3, OTHER, {}, False),
+        (OURS, 3, OTHER, {"leader": 3, "cluster_id": 6}, False),
+        (OURS, 3, replace(OTHER, is_superseded=True), {"is_formed": False}, False),
+        (replace(OURS, origin=43), 3, OTHER, {"leader": 3}, False),
+        (OURS, 2, OTHER, EMPTY, True),
+        (OTHER, 2, OURS, EMPTY, False),
+        (OURS, 3, OTHER, EMPTY, False),
+    ],
+    ids=[
+        "it has a leader", "it is about to be formed", "it may be lost", "another cluster", "it is superseded",
+        "this node has a backup", "a founder with a higher id", "a founder with a lower id", "no founder",
+    ],
+)  # fmt: skip
+def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(own, rival, other, said, gives_way):
+    gate, _, host = node(own, FORMING, index=0)
+    gate.admit(rival, hello(10 * rival, other, yours=Promise(), **said))
+    assert ("start_over" in host.calls) == gives_way

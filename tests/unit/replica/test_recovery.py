@@ -21,3 +21,10 @@ def test_a_majority_needs_whole_stores_in_both_halves_of_a_joint_change() -> Non
     assert not has_every_write([ONE, replace(TWO, last_index=4)], CONF, conf_changes_follow=False)
     assert not has_every_write([ONE, TWO], replace(CONF, outgoing=(1, 3)), conf_changes_follow=False)
     assert not has_every_write([ONE, TWO], replace(CONF, stores=()), conf_changes_follow=False)
+
+
+def test_a_damaged_survivor_is_named_beside_another_one_and_may_be_used_alone() -> None:
+    damaged = replace(ONE, is_damaged=True)
+    assert find_conflict([damaged]) is None
+    assert find_conflict([damaged, TWO]) == Conflict("damaged", 0, other=1)
+    assert find_conflict([TWO, damaged]) == Conflict("damaged", 1, other=0)

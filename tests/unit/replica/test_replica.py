@@ -516,3 +516,14 @@ def test_a_forwarded_command_may_be_of_any_kind_that_fits_into_a_byte(three: Tab
     three[2].replica.propose(255, b"a", "caller")
     three.settle()
     assert three[2].answered() == ["caller"]
+
+
+def test_a_confirmed_read_is_an_answer_even_if_nothing_is_left_to_apply() -> None:
+    node = Table(1).elect(1)
+    node.replica.read("r")
+    assert not node.replica.has_answers
+    while node.replica.next_effects():
+        pass
+    assert node.replica.has_answers
+    assert node.replica.applied((), ()).reads == ["r"]
+    assert not node.replica.has_answers

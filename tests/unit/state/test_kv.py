@@ -15,6 +15,7 @@ from raftkv.state import mvcc
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.keys import RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
+from raftkv.state.operations import Operations
 from raftkv.state.results import Done, Refusal, RefusalCode, Refused
 from raftkv.state.steps import SEEK_COST, TooMuchWork
 from raftkv.state.store import MemoryStore, StateDamaged
@@ -367,3 +368,21 @@ def test_responses_carry_the_revision_and_leave_the_rest_of_the_header(kv: Drive
     response = kv.put(b"a")
     assert response == PutResponse(header={"revision": 2})
     assert isinstance(kv.call(TxnRequest()).header.revision, int)
+
+
+@pytest.mark.parametrize(
+    ("write", "counted"),
+    [
+        (PutRequest(key=b"a"), Operations(puts=1)),
+        (PutRequest(key=b"a", prev_kv=True), Operations(ranges=1, puts=1, txns=1)),
+        (DeleteRangeRequest(key=b"a"), Operations(deletes=1)),
+        (DeleteRangeRequest(key=b"a", prev_kv=True), Operations(ranges=1, deletes=1, txns=1)),
+    ],
+    ids=["put", "put with prev_kv", "delete", "delete with prev_kv"],
+)
+def test_operations_are_counted_as_in_etcds_metrics(
+    write: PutRequest | DeleteRangeRequest, counted: Operations
+) -> None:
+    kv = Driver()
+    kv.apply(write)
+    assert kv.machine.operations == counted

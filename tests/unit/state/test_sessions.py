@@ -578,3 +578,12 @@ def test_all_versions_grant_the_same_time_to_live() -> None:
     """It is part of the state, so replicas of two versions would differ otherwise."""
     opened = Driver().apply(SessionOpen(), SessionOpen(ttl_ms=1), SessionOpen(ttl_ms=2**62))
     assert [each.ttl_ms for each in opened] == [3_600_000, 10_000, 86_400_000]
+
+
+def test_the_answers_of_idle_sessions_do_not_stay_in_memory(kv: Driver, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sessions, "_CACHED_SESSIONS_MAX", 2)
+    in_memory = []
+    for _ in range(4):
+        opened(kv)
+        in_memory.append(len(kv.machine._sessions._answers))
+    assert in_memory == [1, 2, 0, 1]

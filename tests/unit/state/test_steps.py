@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from itertools import pairwise
+from unittest.mock import patch
 
 import pytest
 
@@ -333,3 +334,21 @@ def test_results_outside_of_sessions_are_complete_while_the_batch_has_room(monke
     read = TxnRequest(success=[op(RangeRequest(key=b"k")), op(PutRequest(key=b"other"))])
     (results,) = kv.machine.apply(kv.machine.applied_index + 1, 1, [group(*[read] * 5)])
     assert [isinstance(result, Outline) for result in results] == [False] * 3 + [True] * 2
+
+
+def test_the_neighbouring_keys_of_a_lease_are_found_by_a_few_scans() -> None:
+    kv = filled(2_000, lease=7)
+    with (
+        patch.object(kv.store, "get", wraps=kv.store.get) as get,
+        patch.object(kv.store, "iterate", wraps=kv.store.iterate) as iterate,
+    ):
+        kv.call(LeaseRevokeRequest(ID=7))
+    assert get.call_count + iterate.call_count < 100
+    assert kv.range(**K).count == 0
+
+
+def test_the_size_of_the_pieces_can_be_lowered_so_that_the_simulator_meets_them() -> None:
+    kv = filled(0)
+    kv.machine.spill_changes = 1
+    kv.apply(*(TxnRequest(success=[op(PutRequest(key=b"%d" % number))]) for number in range(100)))
+    assert kv.store.largest_write < 20

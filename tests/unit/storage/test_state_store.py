@@ -9,6 +9,7 @@ import threading
 from contextlib import suppress
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import pytest
 
@@ -23,7 +24,7 @@ from raftkv.storage.errors import (
     WriteFailed,
 )
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.engine import EngineOptions
+from raftkv.storage.leveldb.engine import Engine, EngineOptions
 from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.leveldb_writer import batch, write_log
@@ -470,3 +471,32 @@ def test_a_state_whose_directory_cannot_be_synced_is_refused_and_left_closed(
         with pytest.raises(StoreUnusable, match="Input/output error") as refusal:
             StateStore.open(tmp_path / "state-1", create=True)
     assert history(tmp_path / "state-1") == 0, refusal  # the traceback keeps an unclosed database alive, and locked
+
+
+def test_a_gap_takes_all_later_log_files_along(tmp_path: Path) -> None:
+    path = tmp_path / "state-1"
+    two_logs(path, numbers(0, 5), numbers(10, 10))
+    write_log(path / "000099.log", numbers(20, 10))
+    assert history(path) == 5
+
+
+def test_a_state_that_cannot_be_repaired_is_not_opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(path: Path) -> None:
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    two_logs(tmp_path / "state-1", numbers(0, 5), numbers(10, 10))
+    monkeypatch.setattr(state_store, "repair_unsynced_tail", fail)
+    with pytest.raises(StoreUnusable, match="Input/output error"):
+        StateStore.open(tmp_path / "state-1", create=False)
+
+
+def test_a_failed_compaction_is_a_failed_write_and_stops_all_further_ones(tmp_path: Path) -> None:
+    def fail(**bounds: bytes) -> None:
+        raise OSError("No space left on device")
+
+    engine = Engine.open(tmp_path / "state-1", SMALL, create=True)
+    engine.handle.close()
+    engine.handle = SimpleNamespace(compact_range=fail)
+    with pytest.raises(WriteFailed, match=": write failed: No space left"):
+        engine.compact()
+    assert engine.poisoned

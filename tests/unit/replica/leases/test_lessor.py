@@ -472,3 +472,13 @@ def test_the_time_of_expiry_is_shown_without_the_grace_and_only_by_the_leader(be
     assert bench.lessor.expiry_times([1, 2]) == {1: pytest.approx(bench.now + 5, abs=0.001)}
     bench.follow(2)
     assert bench.lessor.expiry_times([1, 2]) == {}
+
+
+def test_a_keepalive_that_leads_to_no_renewal_only_puts_off_a_waiting_checkpoint(bench: Bench) -> None:
+    bench.leases.update({lease: LeaseRecord(60_000, 0) for lease in range(1, 501)})
+    bench.follow(1)
+    bench.lead(2)  # after so short a term, all checkpoints are due at once, and most wait for the rate limit
+    assert len(bench.work().checkpoints) < 500
+    bench.lessor.postpone_expiry(500)
+    assert 500 not in dict(bench.pass_time(29, step_s=0.4).checkpoints)
+    assert 500 in dict(bench.pass_time(4, step_s=0.4).checkpoints)

@@ -581,3 +581,10 @@ def test_revocations_are_looked_for_in_steps_and_only_in_unapplied_entries(monke
     found = revocations.Revocations(applied=3)
     assert [found.read_up_to(raft.log, 5) for _ in range(3)] == [False, True, True]
     assert found.leases == {4, 5}
+
+
+def test_a_long_apply_needs_no_renewal_to_be_waiting() -> None:
+    node = Node()
+    node.lead()
+    node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(7, 1)))
+    assert node.sent == []

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.raft.types import Compacted, ConfState, HardState, SnapshotMeta
+from raftkv.raft.types import Compacted, ConfState, HardState, SnapshotMeta, TermStart
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreFormatUnknown, StoreLocked, StoreMissing, WriteFailed
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.log import keys
@@ -433,3 +433,14 @@ def test_missing_access_rights_are_reported(tmp_path: Path, monkeypatch: pytest.
     monkeypatch.setattr(leveldb, "DB", refuse)
     with pytest.raises(StoreDamaged, match="read and write access"):
         open_log(tmp_path)
+
+
+def test_the_history_and_a_snapshots_term_starts_are_there_after_a_restart(tmp_path: Path) -> None:
+    log, starts = new_log(tmp_path), [TermStart(3, 2, 77, 1)]
+    log.save_history(b"history")
+    log.save_term_starts(starts)
+    assert (log.history, log.term_starts) == (b"history", starts)
+    log.close()
+    log = open_log(tmp_path)
+    assert (log.history, log.term_starts) == (b"history", starts)
+    log.close()

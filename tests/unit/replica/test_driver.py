@@ -1,0 +1,35 @@
+"""What the driver does around a batch that pauses. The simulator covers the order of the other effects."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock, call
+
+import pytest
+
+from raftkv.raft.messages import Heartbeat
+from raftkv.replica.driver import Driver
+from tests.unit.replica.nodes import Table
+
+
+def apply_with_a_pause(applies):
+    yield
+    return [[[None] * len(group.commands) for group in apply.groups] for apply in applies]
+
+
+@pytest.mark.parametrize("is_deposed", [False, True])
+def test_a_snapshot_is_sent_once_the_state_is_new_enough_and_only_by_a_leader(is_deposed: bool) -> None:
+    node, leases = Table(1).elect(1), Mock()
+    host = Mock(apply=apply_with_a_pause, begin_write=lambda persist: False, must_pause=lambda: False)
+    driver, raft = Driver(node.replica, leases, host), node.raft
+    node.propose(b"a")
+    driver.run()
+    assert driver.is_applying
+    raft.ready_builder.send_snapshots += [(2, raft.log.applied), (3, raft.log.commit)]
+    driver.run(resumes_apply=False)
+    assert host.send_snapshot.mock_calls == [call(2, raft.log.applied)]
+    assert not leases.applied.called
+    if is_deposed:
+        raft.step(2, Heartbeat(raft.term + 1, 0, 1))
+    driver.run()
+    assert host.send_snapshot.mock_calls[1:] == ([] if is_deposed else [call(3, raft.log.commit)])
+    assert (driver.is_applying, leases.applied.call_count, host.applied.call_count) == (False, 1, 1)
