@@ -129,7 +129,7 @@ SEARCHES = (
         "crashes during an election",
         Setup(slow_disks=ALL),
         FORMED,
-        (allow(1, "propose", (1,)), allow(1, "time_out", (2,)), allow(2, "restart", ALL)),
+        (allow(1, "propose", (1,)), allow(1, "time_out", ALL), allow(2, "restart", ALL)),
     ),
     Search(
         "pre-votes and thrifty replication",
