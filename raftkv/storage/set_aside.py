@@ -114,12 +114,15 @@ def read_facts(directory: Path) -> Mapping[str, Any] | None:
 
 
 def newest_facts(data_dir: Path) -> Mapping[str, Any]:
-    """Return the facts of the data that was last set aside, or nothing."""
+    """Return the facts of the data that was last set aside, or nothing.
+
+    Raises:
+        OSError, ValueError: they cannot be read.
+    """
     markers = [*data_dir.glob(f"evidence-*/{_MARKER_FILE}"), *data_dir.glob(f"preserved-*/{_MARKER_FILE}")]
-    try:
-        return read_facts(max(markers, key=lambda path: path.stat().st_mtime).parent) or {}
-    except (ValueError, OSError):  # none, or damaged; old evidence must not keep a node from starting
+    if not markers:
         return {}
+    return read_facts(max(markers, key=lambda path: path.stat().st_mtime).parent) or {}
 
 
 def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:

@@ -68,10 +68,19 @@ def interrupted_join(data_dir: Path) -> JoinInfo | None:
     """If the node has set its data aside and has received no state since, return how it joins again.
 
     Such a node must not follow its settings, with which it would bootstrap an empty cluster.
+
+    Raises:
+        StoreUnusable: the log cannot be read, or the facts that the node needs to join.
     """
-    facts, log = newest_facts(data_dir), data_dir / "log"
-    join_info = JoinInfo.from_facts(facts)
+    log = data_dir / "log"
     owner = Watermark.owner(watermark_path(log))
+    try:
+        join_info = JoinInfo.from_facts(newest_facts(data_dir))
+    except (OSError, ValueError) as error:
+        if log_has_members(log) or (owner is None and not (data_dir / REJOINING_FILE).exists()):
+            return None  # old evidence must not keep a node from starting
+        fault = f"cannot read how to rejoin from the data that was set aside: {error}"
+        raise StoreDamaged(data_dir, fault, DAMAGED_STORE_ADVICE) from error
     if owner is None:  # without the file, an operator has emptied the directory except for what was set aside
         return join_info if (data_dir / REJOINING_FILE).exists() else None
     if join_info is None or owner != (join_info.cluster_id, join_info.node_id):

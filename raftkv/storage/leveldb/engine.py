@@ -295,7 +295,7 @@ def is_locked(path: Path) -> bool:
             fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except FileNotFoundError:
         return False
-    except OSError:
+    except (BlockingIOError, PermissionError):  # other errors must not make a caller skip its repairs
         return True
     return False
 

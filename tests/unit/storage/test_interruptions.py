@@ -5,15 +5,15 @@ from __future__ import annotations
 import errno
 import os
 import shutil
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftkv.server.disk.node_storage import must_join
+from raftkv.server.disk.node_storage import interrupted_join, must_join
 from raftkv.server.settings.config import NodeConfig
 from raftkv.storage.data_dir import make_private, remove_node
 from raftkv.storage.errors import StoreDamaged
@@ -124,17 +124,39 @@ def test_a_full_disk_is_no_reason_to_replace_a_node(tmp_path: Path, monkeypatch:
         StateStore.open(tmp_path, create=False)
 
 
-def test_a_read_error_does_not_hide_a_gap_in_the_state(tmp_path: Path) -> None:
-    two_logs(tmp_path, numbers(0, 3), numbers(10, 10))
-    read_bytes = Path.read_bytes
+@contextmanager
+def unreadable(name: str) -> Iterator[None]:
+    real_open = Path.open
 
-    def read(path: Path) -> bytes:
-        if path.name.startswith("MANIFEST"):
+    def failing_open(path: Path, *args: Any, **kwargs: Any) -> Any:
+        if path.name.startswith(name) and path.exists():
             raise OSError(errno.EIO, os.strerror(errno.EIO))
-        return read_bytes(path)
+        return real_open(path, *args, **kwargs)
+
+    def read_bytes(path: Path) -> bytes:  # Python 3.14's own does not call `Path.open`
+        with path.open("rb") as file:
+            return file.read()
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Path, "read_bytes", read)
-        with pytest.raises(StoreDamaged, match="Input/output error"):
-            StateStore.open(tmp_path, create=False)
+        patch.setattr(Path, "open", failing_open)
+        patch.setattr(Path, "read_bytes", read_bytes)
+        yield
+
+
+@pytest.mark.parametrize("name", ["MANIFEST", "LOCK"])
+def test_a_read_error_does_not_hide_a_gap_in_the_state(tmp_path: Path, name: str) -> None:
+    two_logs(tmp_path, numbers(0, 3), numbers(10, 10))
+    with unreadable(name), pytest.raises(StoreDamaged, match="Input/output error"):
+        StateStore.open(tmp_path, create=False)
     assert history(tmp_path) == 3
+
+
+def test_a_node_that_cannot_read_how_to_rejoin_does_not_bootstrap(tmp_path: Path) -> None:
+    mark(tmp_path, {"term": 1, "index": 2})
+    set_aside(tmp_path)
+    with unreadable("differs"), pytest.raises(StoreDamaged, match="Input/output error"):
+        interrupted_join(tmp_path)
+    with started(tmp_path, "n1"):
+        pass
+    with unreadable("differs"):  # once the node has members again, old evidence does not matter
+        assert interrupted_join(tmp_path) is None
