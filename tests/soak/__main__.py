@@ -24,8 +24,9 @@ def plan(names: list[str], seed: int, minutes: float, workers: int, cases: int |
     for name in names:
         part = PARTS[name]
         allowed = seconds * workers * part.share / shares if part.share else seconds
-        pieces = 1 if cases or part.open_ended or name == "search" else math.ceil(allowed / seconds)
-        jobs += [Job(name, seed + n * SEEDS_PER_JOB, min(allowed / pieces, seconds), cases) for n in range(pieces)]
+        count = cases or part.cases
+        pieces = 1 if count or part.open_ended else math.ceil(allowed / seconds)
+        jobs += [Job(name, seed + n * SEEDS_PER_JOB, min(allowed / pieces, seconds), count) for n in range(pieces)]
     return jobs
 
 

@@ -14,6 +14,7 @@ from functools import partial
 
 from raftkv.sim.operator.run import run_operator_seed
 from raftkv.sim.run import Report, run_seed
+from tests.soak import fuzz, search
 
 Run = Callable[[int, float], Counter[str]]
 
@@ -22,40 +23,36 @@ Run = Callable[[int, float], Counter[str]]
 class Part:
     share: int
     """Percent of the workers' time. A part without a share runs beside the workers, from start to end."""
-    load: Callable[[], tuple[Run, int | None]]
-    """Returns the function, and the number of different cases if they are few."""
+    run: Run
     open_ended: bool = False
+    cases: int | None = None
+    """The number of different cases, if they are few. All are played, however long that takes."""
 
 
-def _package(name: str, *arguments: str) -> Callable[[], tuple[Run, int | None]]:
-    def load() -> tuple[Run, int | None]:
-        package = importlib.import_module(f"tests.soak.{name}")
-        return partial(package.run, *arguments), getattr(package, "CASES", None)
-
-    return load
+def _package(name: str) -> Run:
+    """Import a part only where it runs, since some patch raftkv or need other programs."""
+    return lambda seed, seconds: importlib.import_module(f"tests.soak.{name}").run(seed, seconds)
 
 
-def _simulator(play: Callable[..., Report], ticks: int) -> Callable[[], tuple[Run, int | None]]:
+def _simulator(play: Callable[..., Report], ticks: int) -> Run:
     def run(seed: int, _seconds: float) -> Counter[str]:
         report = play(seed, ticks=ticks if seed % 100 else 10 * ticks)  # most seeds try a new setup, and a few go deep
         return Counter(
             {"simulator seeds": 1, "events": report.events, "faults and actions": sum(report.faults.values())}
         )
 
-    return lambda: (run, None)
+    return run
 
-
-FUZZ_TARGETS = ("http2", "peers", "commands", "log", "backups", "etcd-snapshots", "txn")
 
 PARTS = {
     "cluster": Part(0, _package("cluster"), open_ended=True),
-    "search": Part(3, _package("search")),
+    "search": Part(1, search.run, cases=search.CASES),
     "consensus": Part(12, _simulator(run_seed, ticks=100)),
     "coordination": Part(12, _simulator(partial(run_seed, coordination=True), ticks=100)),
     "operator": Part(12, _simulator(run_operator_seed, ticks=200)),
     "services": Part(10, _package("services")),
     "mutation": Part(7, _package("mutation")),
     "crashes": Part(7, _package("crashes")),
-    **{f"fuzz-{name}": Part(5, _package("fuzz", name), open_ended=True) for name in FUZZ_TARGETS},
-    "differential": Part(2, _package("differential")),
+    **{f"fuzz-{name}": Part(5, partial(fuzz.run, name), open_ended=True) for name in fuzz.TARGETS},
+    "differential": Part(4, _package("differential")),
 }

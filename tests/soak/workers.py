@@ -60,15 +60,14 @@ def play(job: Job, parent: Connection) -> None:
     part = PARTS[job.part]
     if part.share:
         os.nice(19)  # the real cluster has timeouts to keep
-    run, different = part.load()
     end = time.monotonic() + job.seconds
     failures = 0
     with contextlib.suppress(KeyboardInterrupt):
-        for seed in itertools.islice(itertools.count(job.seed), 1 if part.open_ended else job.cases or different):
+        for seed in itertools.islice(itertools.count(job.seed), 1 if part.open_ended else job.cases):
             began = sum(os.times()[:4])
             counts, error, replay = Counter[str](), "", ""
             try:
-                counts = run(seed, job.seconds if part.open_ended else end - time.monotonic())
+                counts = part.run(seed, job.seconds if part.open_ended else end - time.monotonic())
             except Exception as failure:  # noqa: BLE001
                 error, replay = traceback.format_exc(), failure.replay if isinstance(failure, Finding) else ""
                 failures += 1
