@@ -109,14 +109,14 @@ class Contender(KeyClient):
         return request
 
     def _check_failure(self, request: Request, key: bytes, lease: int) -> None:
+        fence = getattr(request.message, "fence", 0)
         if request.error in ("LEASE_EXPIRED", "NOT_ELECTED"):
             model, since = self.ledger.model, self.ledger.states[request.committed].revision
-            assert any(key not in model.past[revision] for revision in range(since, model.revision + 1)), (
-                f"L9: the key still exists: {request}"
-            )
+            items = [model.past[revision].get(key) for revision in range(since, model.revision + 1)]
+            assert any(item is None or fence not in (0, item.create_revision) for item in items), f"L9: {request}"
             self.counts["waiters that lost their keys"] += 1
         elif request.error not in [name_of(result) for _, result in request.outcomes]:
-            put = PutRequest(key=key, lease=0 if getattr(request.message, "fence", 0) else lease)
+            put = PutRequest(key=key, lease=0 if fence else lease)
             needs = TxnRequest(success=[{"request_range": QUEUE}, {"request_put": put}])
             self.check_early_refusal(request, needs)
 

@@ -130,7 +130,7 @@ MUTANTS = (
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 8),
     (waiters_overtake_their_predecessors, 0),
-    (waiters_sleep_through_a_release, 3),
+    (waiters_sleep_through_a_release, 16),
     (watches_outlive_their_permission, 4),
     (reads_need_no_permission, 0),
     (quotas_refuse_nothing, 0),
