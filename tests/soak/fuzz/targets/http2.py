@@ -18,6 +18,7 @@ from typing import Any
 
 import grpc
 import hpack
+from h2.errors import ErrorCodes
 
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import Call, CallStatus
@@ -118,8 +119,12 @@ class _End:
         while written:
             end = 9 + int.from_bytes(written[:3])
             assert end <= len(written), "a frame is incomplete"
-            if written[3] != _WINDOW_UPDATE:  # the two paths acknowledge at different thresholds
-                seen.append(written[3:17] if written[3] == _GOAWAY else written[3:end])
+            if written[3] == _GOAWAY:
+                # Which of the two h2 reports for a frame on a closed stream depends on when it drops the stream.
+                code = int.from_bytes(written[13:17])
+                seen.append((written[3:13], ErrorCodes.PROTOCOL_ERROR if code == ErrorCodes.STREAM_CLOSED else code))
+            elif written[3] != _WINDOW_UPDATE:  # the two paths acknowledge at different thresholds
+                seen.append(written[3:end])
             written = written[end:]
         self.connection.connection_lost(None)
         for call, messages in self.calls.items():
