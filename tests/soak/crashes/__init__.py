@@ -8,14 +8,13 @@ at one call after another. This needs Linux and a C compiler.
 
 from __future__ import annotations
 
-import atexit
-import functools
 import json
 import os
 import subprocess
 import sys
 import tempfile
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 from tests.soak.finding import Finding
@@ -77,16 +76,6 @@ def _memory_if_possible() -> str | None:
     return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
-@functools.cache
-def _player() -> Player:
-    player = Player()
-    atexit.register(player.close)
-    return player
-
-
 def run(seed: int, seconds: float) -> Counter[str]:
-    try:
-        return _player().play(SCENARIOS[seed % len(SCENARIOS)], seed, images=4, second_crashes=6, error_step=1)
-    except RuntimeError:  # the next case needs a new process
-        _player.cache_clear()
-        raise
+    with closing(Player()) as player:
+        return player.play(SCENARIOS[seed % len(SCENARIOS)], seed, images=4, second_crashes=6, error_step=1)
