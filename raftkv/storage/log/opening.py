@@ -131,9 +131,9 @@ def discard_torn_write(path: Path, identity: Identity) -> str | None:
 
     Return a description of the repair, or None if nothing was discarded.
     """
-    if not has_database(path) or is_locked(path):
-        return None
     try:
+        if not has_database(path) or is_locked(path):
+            return None
         repair_manifest(path)
         torn_write = find_torn_write(path)
         # `cut` truncates the file, and returns the description.

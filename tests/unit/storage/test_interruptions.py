@@ -151,6 +151,12 @@ def test_a_read_error_does_not_hide_a_gap_in_the_state(tmp_path: Path, name: str
     assert history(tmp_path) == 3
 
 
+def test_an_error_at_the_lock_of_the_log_comes_with_advice(tmp_path: Path) -> None:
+    open_log(tmp_path / "log").close()
+    with unreadable("LOCK"), pytest.raises(StoreDamaged, match="Input/output error"):
+        open_log(tmp_path / "log")
+
+
 def test_a_node_that_cannot_read_how_to_rejoin_does_not_bootstrap(tmp_path: Path) -> None:
     mark(tmp_path, {"term": 1, "index": 2})
     set_aside(tmp_path)
