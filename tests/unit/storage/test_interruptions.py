@@ -152,9 +152,9 @@ def test_a_read_error_does_not_hide_a_gap_in_the_state(tmp_path: Path, name: str
 
 
 def test_an_error_at_the_lock_of_the_log_comes_with_advice(tmp_path: Path) -> None:
-    open_log(tmp_path / "log").close()
+    open_log(tmp_path, create=True).close()
     with unreadable("LOCK"), pytest.raises(StoreDamaged, match="Input/output error"):
-        open_log(tmp_path / "log")
+        open_log(tmp_path)
 
 
 def test_a_node_that_cannot_read_how_to_rejoin_does_not_bootstrap(tmp_path: Path) -> None:
