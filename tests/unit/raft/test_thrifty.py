@@ -315,3 +315,10 @@ def test_nobody_is_skipped_while_a_majority_is_not_enough(change: dict[str, obje
     raft = thrifty()[1].raft
     raft.conf, raft.reunion = replace(raft.conf, **change), not change
     assert raft.thrifty.heartbeat_targets() is None
+
+
+@pytest.mark.parametrize("voters", [(1, 2, 3, 4, 5, 6), (2, 3, 4, 5)], ids=["one more", "without the leader"])
+def test_nobody_is_skipped_once_the_preferred_followers_make_no_majority(voters: tuple[NodeId, ...]) -> None:
+    raft = thrifty()[1].raft
+    raft.conf = replace(raft.conf, voters=voters)
+    assert raft.thrifty.heartbeat_targets() is None
