@@ -207,3 +207,14 @@ class TestConfig:
     def test_the_election_timeout_exceeds_the_heartbeat(self) -> None:
         with pytest.raises(ConfigError, match="election_ticks"):
             RaftConfig(heartbeat_ticks=10, election_ticks=10)
+
+
+@pytest.mark.parametrize("reported", [1, 2])
+def test_a_late_report_of_a_compaction_leaves_the_log_where_the_disk_is(reported: int) -> None:
+    log, disk = log_of(3, 4, 5)
+    log.commit_to(3)
+    log.applying = 3
+    log.applied_to(3)
+    disk.compact(replace(disk.meta, index=2, term=4))
+    log.compacted(reported)
+    assert (log.first, log.term(2)) == (3, 4)

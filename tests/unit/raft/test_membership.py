@@ -322,3 +322,16 @@ def test_a_leader_makes_no_change_of_its_own_accord_when_a_caller_could_not(obst
     cluster.tick(5)
     assert leader.role is Role.LEADER
     assert sum(entry.kind is EntryKind.CONF_CHANGE for entry in leader.log()) == leader.slow_apply
+
+
+def test_a_smaller_majority_commits_and_confirms_at_once_what_it_already_has() -> None:
+    cluster = Cluster(4)
+    leader = cluster.elect(1)
+    leader.slow_apply = True
+    change(cluster, (REMOVE, 4))
+    cluster.cut([1, 2])
+    leader.raft.read_index(7)
+    index = cluster.propose("on two of four")
+    assert (leader.raft.commit, leader.reads) == (index - 1, [])
+    leader.apply()
+    assert (leader.raft.commit, [context for context, _ in leader.raft.ready().reads]) == (index, [7])

@@ -207,3 +207,15 @@ def test_a_deposed_leader_drops_a_read_whether_or_not_its_round_has_begun(has_ro
     leader.raft.step(2, Heartbeat(leader.raft.term + 1, 0, 1))
     leader.take()
     assert (leader.dropped_reads, leader.reads) == ([7], [])
+
+
+def test_a_follower_repeats_an_unanswered_request_once_in_each_interval() -> None:
+    cluster, sent_at = Cluster(3), []
+    cluster.elect(1)
+    raft = cluster[2].raft
+    began = raft.now
+    cluster.drop = lambda envelope: isinstance(envelope.message, ReadIndex) and not sent_at.append(raft.now - began)
+    raft.read_index(7)
+    cluster.settle()
+    cluster.tick(2 * FAST.read_retry_ticks)
+    assert sent_at == [0, FAST.read_retry_ticks, 2 * FAST.read_retry_ticks]

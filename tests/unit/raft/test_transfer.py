@@ -197,3 +197,10 @@ def test_a_change_of_members_aborts_a_transfer_only_if_it_removes_the_target(rem
     cluster.settle()
     assert removed not in leader.raft.conf.voters
     assert leader.raft.lead_transferee == target_afterwards
+
+
+def test_a_node_that_has_handed_over_reports_no_transfer() -> None:
+    cluster = Cluster(3)
+    cluster.elect(1)
+    cluster.elect(2)
+    assert cluster[1].raft.status().lead_transferee == 0

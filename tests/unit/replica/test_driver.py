@@ -33,3 +33,16 @@ def test_a_snapshot_is_sent_once_the_state_is_new_enough_and_only_by_a_leader(is
     driver.run()
     assert host.send_snapshot.mock_calls[1:] == ([] if is_deposed else [call(3, raft.log.commit)])
     assert (driver.is_applying, leases.applied.call_count, host.applied.call_count) == (False, 1, 1)
+
+
+def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
+    node = Table(1).elect(1)
+    host = Mock(apply=Mock(side_effect=apply_with_a_pause), begin_write=lambda persist: False, must_pause=lambda: False)
+    driver = Driver(node.replica, Mock(), host)
+    for payload in (b"a", b"b"):
+        node.propose(payload)
+        driver.run(resumes_apply=False)
+    assert host.apply.call_count == 1
+    driver.abandon_apply()
+    driver.run()
+    assert (host.apply.call_count, host.applied.call_count) == (2, 0)

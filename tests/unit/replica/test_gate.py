@@ -555,3 +555,14 @@ def test_a_founder_without_data_starts_over_when_another_attempt_has_prevailed(o
     gate, _, host = node(own, FORMING, index=0)
     gate.admit(rival, hello(10 * rival, other, yours=Promise(), **said))
     assert ("start_over" in host.calls) == gives_way
+
+
+def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
+    """Older versions began both, and each has the other's node on record."""
+    gate, _, _ = node(LEGACY)
+    gate.admit(2, hello(21, LEGACY, cluster_id=6, leader=2, yours=Promise(99)))
+    assert not gate.history.is_superseded
+
+
+def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
+    assert (RESTRICTIONS_LEVEL, ROLLBACK_LEVEL) == (3, 4)

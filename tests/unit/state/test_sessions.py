@@ -587,3 +587,8 @@ def test_the_answers_of_idle_sessions_do_not_stay_in_memory(kv: Driver, monkeypa
         opened(kv)
         in_memory.append(len(kv.machine._sessions._answers))
     assert in_memory == [1, 2, 0, 1]
+
+
+def test_all_versions_refuse_at_the_same_limits() -> None:
+    """Or one replica would execute what another refuses."""
+    assert (sessions.SESSIONS_MAX, sessions.ANSWERS_MAX, sessions.ANSWERS_BYTES_MAX) == (100_000, 64, 1 << 20)

@@ -6,6 +6,7 @@ import errno
 import os
 import shutil
 import threading
+import weakref
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -500,3 +501,17 @@ def test_a_failed_compaction_is_a_failed_write_and_stops_all_further_ones(tmp_pa
     with pytest.raises(WriteFailed, match=": write failed: No space left"):
         engine.compact()
     assert engine.poisoned
+
+
+def test_a_database_is_never_freed_after_a_failed_write(tmp_path: Path) -> None:
+    """That would close it, and write what is left in its buffers."""
+
+    class Handle: ...
+
+    engine = Engine.open(tmp_path / "state-1", SMALL, create=True)
+    engine.handle.close()
+    engine.handle = Handle()
+    handle = weakref.ref(engine.handle)
+    engine.poison(OSError("No space left on device"), sync=False)
+    del engine.handle
+    assert handle() is not None

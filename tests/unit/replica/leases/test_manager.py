@@ -588,3 +588,14 @@ def test_a_long_apply_needs_no_renewal_to_be_waiting() -> None:
     node.lead()
     node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(7, 1)))
     assert node.sent == []
+
+
+def test_a_long_apply_answers_a_confirmed_round_although_a_later_one_waits() -> None:
+    node = Node()
+    node.lead()
+    for lease in (1, 2):
+        node.grant(lease)
+        node.leasing.next_read_round = lambda lease=lease: lease
+        node.leasing.on_request(2, LeaseRequest(term=1, context=lease, renew=(lease,), query=(9,)))
+    node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(1, 0), raft=SimpleNamespace(log=None)))
+    assert [left.lease for _, reply in node.sent for left in reply.leases] == [1]

@@ -16,6 +16,7 @@ import pytest
 from raftkv.raft.types import Compacted, ConfState, HardState, SnapshotMeta, TermStart
 from raftkv.storage.errors import StoreDamaged, StoreForeign, StoreFormatUnknown, StoreLocked, StoreMissing, WriteFailed
 from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.engine import Engine
 from raftkv.storage.log import keys
 from raftkv.storage.log.index import RECENT_BYTES_MAX
 from raftkv.storage.log.store import LogStore
@@ -444,3 +445,26 @@ def test_the_history_and_a_snapshots_term_starts_are_there_after_a_restart(tmp_p
     log = open_log(tmp_path)
     assert (log.history, log.term_starts) == (b"history", starts)
     log.close()
+
+
+def test_a_snapshot_that_contradicts_the_log_removes_the_entries_after_it(tmp_path: Path) -> None:
+    log = new_log(tmp_path)
+    log.append(HardState(1, 0, 0), entries(1, 1, 1, 1, 1, 1))
+    log.install(SnapshotMeta(3, 2, CONF), HardState(2, 0, 3), "state-2")
+    log.close()
+    log = open_log(tmp_path)
+    assert (log.last_index(), log.term(3), everything(log)) == (3, 2, [])
+    log.close()
+
+
+def test_every_batch_of_the_log_is_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even one that only deletes, since a start repairs no torn write but the last."""
+    synced, batch = set(), Engine.batch
+    monkeypatch.setattr(Engine, "batch", lambda self, *, sync: synced.add(sync) or batch(self, sync=sync))
+    log = new_log(tmp_path)
+    fill(log, 5)
+    log.compact(SnapshotMeta(2, 1, CONF))
+    log.install(SnapshotMeta(900, 7, CONF), HardState(8, 0, 900), "state-2")
+    log.close()
+    open_log(tmp_path).close()
+    assert synced == {True}
