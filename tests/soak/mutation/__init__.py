@@ -2,7 +2,7 @@
 
 A seed picks one mutant in `raft`, `replica`, the state machine's guards, leases and sessions, or a function of
 `storage` that syncs. One of the quick tests that run its line must fail, or explained.toml must say why none can.
-A survivor is a gap in the tests, not a fault in raftkv.
+A survivor is a gap in the tests, not a fault in raftkv. Those of the seeds 0 to 499 have been dealt with.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from typing import Any
 import pytest
 
 MEMORY_BYTES = 3 << 30
-STUCK_SECONDS = 60
+STUCK_SECONDS = 30
 MEASURED_SECONDS_MAX = 4
 
 
@@ -80,8 +80,15 @@ class Trial:
     def limit(self, cpu_seconds: float) -> None:
         signal.signal(signal.SIGPROF, lambda *_: self.end("does not end"))
         signal.setitimer(signal.ITIMER_PROF, cpu_seconds)
-        signal.signal(signal.SIGALRM, lambda *_: self.end("stuck"))
-        signal.alarm(int(STUCK_SECONDS + 20 * cpu_seconds))
+        self.watch(used_before=-1)
+
+    def watch(self, used_before: float) -> None:
+        """End a test that waits forever. One that is only starved still uses some CPU time."""
+        used = time.process_time()
+        if used - used_before < 0.002:
+            self.end("stuck")
+        signal.signal(signal.SIGALRM, lambda *_: self.watch(used))
+        signal.alarm(STUCK_SECONDS)
 
     def tests_in(self, session: pytest.Session, file: str) -> dict[str, pytest.Item]:
         if file not in self.files:

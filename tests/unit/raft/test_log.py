@@ -218,3 +218,8 @@ def test_a_late_report_of_a_compaction_leaves_the_log_where_the_disk_is(reported
     disk.compact(replace(disk.meta, index=2, term=4))
     log.compacted(reported)
     assert (log.first, log.term(2)) == (3, 4)
+
+
+def test_committing_says_whether_the_index_has_advanced() -> None:
+    log, _ = log_of(1, 1)
+    assert ([log.commit_to(index) for index in (2, 2, 1)], log.commit) == ([True, False, False], 2)

@@ -566,3 +566,26 @@ def test_of_two_histories_that_nothing_tells_apart_neither_gives_way() -> None:
 
 def test_feature_levels_keep_the_numbers_that_released_versions_state() -> None:
     assert (RESTRICTIONS_LEVEL, ROLLBACK_LEVEL) == (3, 4)
+
+
+@pytest.mark.parametrize(("is_latecomer", "origin"), [(True, 0), (False, 43)])
+def test_a_founder_gives_way_to_an_empty_attempt_only_among_equals(is_latecomer: bool, origin: int) -> None:
+    gate, _, host = node(replace(OURS, is_latecomer=is_latecomer), FORMING, index=0)
+    gate.admit(2, hello(20, replace(OTHER, origin=origin), yours=Promise(), **EMPTY))
+    assert "start_over" not in host.calls
+
+
+def test_peers_are_greeted_once_more_when_the_cluster_is_formed() -> None:
+    gate, raft, host = node(OURS, FORMING, index=0)
+    gate.update()
+    assert "greet_again" not in host.calls
+    raft.step(2, InstallSnapshot(1, SnapshotMeta(10, 1, FORMED)), Store(20))
+    gate.update()
+    gate.update()
+    assert host.calls.count("greet_again") == 1
+
+
+def test_the_comparison_of_replicas_sees_rafts_term_and_members() -> None:
+    raft = recorded()[1].raft
+    view = RaftView(raft)
+    assert (view.term, sorted(view.members()), view.has_store_records()) == (raft.term, [1, 2, 3], True)

@@ -35,7 +35,7 @@ from raftkv.state.keys import (
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.listing_cache import ListingCache
-from raftkv.state.machine import StateMachine
+from raftkv.state.machine import BOOKKEEPING_BYTES, StateMachine
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import Done, PutDone, Refusal, RefusalCode, decode_result, encode_result
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, TTL_MS_DEFAULT, TTL_MS_MAX, TTL_MS_MIN, SessionChange
@@ -592,3 +592,8 @@ def test_the_answers_of_idle_sessions_do_not_stay_in_memory(kv: Driver, monkeypa
 def test_all_versions_refuse_at_the_same_limits() -> None:
     """Or one replica would execute what another refuses."""
     assert (sessions.SESSIONS_MAX, sessions.ANSWERS_MAX, sessions.ANSWERS_BYTES_MAX) == (100_000, 64, 1 << 20)
+
+
+def test_each_session_and_lease_counts_toward_the_space_that_is_used(kv: Driver) -> None:
+    kv.apply(SessionOpen(), SessionOpen(), LeaseGrantRequest(ID=1, TTL=9))
+    assert kv.machine.bookkeeping_bytes == 3 * BOOKKEEPING_BYTES

@@ -22,7 +22,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.responses import Encoder
 from raftkv.state.results import Outline, Withheld
-from raftkv.state.steps import finish
+from raftkv.state.steps import STEP_COST, finish
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import AsUser, Driver, SessionCall, answer, group, op
 from tests.unit.state.ops import Chooser, Ops
@@ -352,3 +352,12 @@ def test_the_size_of_the_pieces_can_be_lowered_so_that_the_simulator_meets_them(
     kv.machine.spill_changes = 1
     kv.apply(*(TxnRequest(success=[op(PutRequest(key=b"%d" % number))]) for number in range(100)))
     assert kv.store.largest_write < 20
+
+
+def test_the_scattered_keys_of_a_lease_are_looked_up_without_reading_those_between_them() -> None:
+    kv = filled(STEP_COST * 20)
+    kv.apply(*(PutRequest(key=b"k/%06d" % (20 * number), lease=7) for number in range(STEP_COST)))
+    kv.store.reads = 0
+    kv.call(LeaseRevokeRequest(ID=7))
+    assert kv.store.reads < 5 * STEP_COST
+    assert kv.range(**K).count == 19 * STEP_COST

@@ -482,3 +482,12 @@ def test_a_keepalive_that_leads_to_no_renewal_only_puts_off_a_waiting_checkpoint
     bench.lessor.postpone_expiry(500)
     assert 500 not in dict(bench.pass_time(29, step_s=0.4).checkpoints)
     assert 500 in dict(bench.pass_time(4, step_s=0.4).checkpoints)
+
+
+def test_even_the_longest_session_lives_its_time_and_the_grace(bench: Bench) -> None:
+    bench.sessions[1] = 86_400_000
+    bench.lead()
+    bench.work()
+    bench.now += 86_400 + module.SESSION_GRACE_S - 2
+    assert bench.pass_time(1.8).expired_sessions == []
+    assert bench.pass_time(0.4).expired_sessions == [1]

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.raft.types import Entry, EntryKind
@@ -599,3 +600,30 @@ def test_a_long_apply_answers_a_confirmed_round_although_a_later_one_waits() -> 
         node.leasing.on_request(2, LeaseRequest(term=1, context=lease, renew=(lease,), query=(9,)))
     node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(1, 0), raft=SimpleNamespace(log=None)))
     assert [left.lease for _, reply in node.sent for left in reply.leases] == [1]
+
+
+@pytest.mark.parametrize("is_refused", [False, True], ids=["lost", "refused"])
+def test_the_end_of_a_session_without_a_user_is_proposed_again_if_it_has_failed(is_refused: bool) -> None:
+    node = Node()
+    node.lead()
+    session = node.apply(CommandKind.SESSION_OPEN, b"").session
+    for what in ({"user_add": {"name": "root"}}, {"user_grant_role": {"user": "root", "role": "root"}}, {"enable": {}}):
+        command = AuthChange(**what).SerializeToString()
+        node.apply(CommandKind.AS_USER, encode_as_user(NODE_IDENTITY, CommandKind.AUTH_CHANGE, command))
+    node.work(1)
+    kind, payload, then = node.commands.pop()
+    assert (list(SessionExpire.FromString(payload).sessions), node.commands) == ([session], [])
+    stale = SessionExpire(proposer_term=9, sessions=[session]).SerializeToString()
+    then(node.apply(kind, stale) if is_refused else None)
+    node.work()
+    node.commit()
+    assert node.machine.sessions == {}
+
+
+def test_without_a_limit_no_session_is_ended_for_its_stored_results() -> None:
+    node = Node()
+    node.lead()
+    session, put = node.apply(CommandKind.SESSION_OPEN, b"").session, PutRequest(key=b"k").SerializeToString()
+    node.apply(CommandKind.SESSION_CALL, encode_session_call(session, 1, 1, CommandKind.PUT, put))
+    node.work()
+    assert (node.machine.stored_result_bytes > 0, node.commands) == (True, [])

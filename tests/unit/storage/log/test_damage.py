@@ -444,3 +444,12 @@ def test_a_malformed_record_with_a_right_checksum(tmp_path: Path, key: bytes) ->
     log._engine.handle.put(key, keys.append_checksum(key, body + b"\xff"))
     log.close()
     refused(tmp_path)
+
+
+def test_the_watermark_has_its_full_size_from_the_start(tmp_path: Path) -> None:
+    """So that advancing it needs no space, and changes no metadata that a power cut could lose."""
+    watermark = Watermark.create(tmp_path / "watermark", 1, 1)
+    size = watermark.path.stat().st_size
+    watermark.advance(1)
+    watermark.close()
+    assert watermark.path.stat().st_size == size
