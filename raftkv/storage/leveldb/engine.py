@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.file_sync import sync_directory
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,
     NodeFatal,
@@ -105,7 +106,9 @@ class Engine:
                 raise StoreMissing(path, "no store here", advice)
         try:
             path.mkdir(parents=True, exist_ok=True)
-            if is_new and not is_locked(path):
+            if not is_new:
+                sync_directory(path)  # a killed process may have left its rename to CURRENT unsynced
+            elif not is_locked(path):
                 (path / "CURRENT").unlink(missing_ok=True)  # so that LevelDB repeats an interrupted creation
             handle = leveldb.DB(
                 str(path),

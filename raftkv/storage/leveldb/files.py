@@ -385,7 +385,7 @@ def find_torn_write(path: Path) -> TornWrite | None:
     corruption, which is left for LevelDB to reject.
     """
     oldest_log_number = oldest_needed_log(path)
-    files = log_files(path)
+    files = [file for file in log_files(path) if file.stat().st_size]  # an interrupted start adds an empty one
     if oldest_log_number is None or not files or int(files[-1].stem) < oldest_log_number:
         return None
     content = read_log(files[-1])

@@ -56,6 +56,16 @@ def test_a_database_with_data_is_never_created_again(tmp_path: Path) -> None:
         StateStore.open(tmp_path, create=True)
 
 
+def test_a_start_syncs_the_names_that_a_killed_process_has_left(tmp_path: Path) -> None:
+    """Otherwise a power cut could keep the new manifest, and undo the rename that finished the creation."""
+    Engine.open(tmp_path, EngineOptions(), create=True).close()
+    left, synced = sorted(tmp_path.iterdir()), []
+    with pytest.MonkeyPatch.context() as patch:
+        before_each(patch, "fsync", lambda *_: synced.append(sorted(tmp_path.iterdir())))
+        Engine.open(tmp_path, EngineOptions(), create=False).close()
+    assert synced == [left]
+
+
 def test_a_watermark_is_never_half_made(tmp_path: Path) -> None:
     images: list[Path] = []
     with pytest.MonkeyPatch.context() as patch:

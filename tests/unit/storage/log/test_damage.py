@@ -247,6 +247,21 @@ def test_a_torn_write_that_was_acknowledged_is_damage(original: Original, tear: 
     refused(torn(original, tear, acknowledged=True))
 
 
+@pytest.mark.parametrize("acknowledged", [False, True])
+def test_a_torn_write_may_be_followed_by_the_empty_file_of_an_interrupted_start(
+    original: Original, acknowledged: bool
+) -> None:
+    """A kill leaves the write unsynced, and the power fails while the next start reads it."""
+    data_dir = torn(original, flip_it, acknowledged=acknowledged)
+    (data_dir / "log" / "000099.log").touch()
+    if acknowledged:
+        refused(data_dir)
+    else:
+        log = open_log(data_dir)
+        assert everything(log) == original.written
+        log.close()
+
+
 def unacknowledged(data_dir: Path, written: list[Entry], *, in_new_file: bool) -> tuple[Path, int]:
     """A log with `written`, and with one write of several blocks that the watermark does not include.
 
