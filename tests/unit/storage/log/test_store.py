@@ -124,11 +124,12 @@ def test_the_space_of_compacted_entries_is_freed(tmp_path: Path) -> None:
 def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
     log = new_log(tmp_path)
     ended = threading.Event()
+    may_reclaim = threading.Event()
     faults: list[BaseException] = []
 
     def reclaim_space() -> None:
         try:
-            while not ended.is_set():
+            while may_reclaim.wait() and not ended.is_set():
                 log.reclaim_space()
         except BaseException as fault:
             faults.append(fault)
@@ -139,16 +140,19 @@ def test_space_is_freed_while_entries_are_written(tmp_path: Path) -> None:
     written = []
     try:
         for index in range(1, 601):
+            may_reclaim.set()
             written.append(entry(index, 1, os.urandom(20_000)))
             log.append(HardState(1, 1, index), written[-1:])
             if index % 50 == 0:
                 log.compact(SnapshotMeta(index - 20, 1, CONF))
+                may_reclaim.clear()  # `image` waits for a moment in which no file changes
                 left = image(tmp_path, tmp_path.with_name(f"{tmp_path.name}-{index}"))
                 found = open_log(left)
                 assert everything(found) == written[index - 20 :]
                 found.close()
     finally:
         ended.set()
+        may_reclaim.set()
         giving.join()
     assert everything(log) == written[580:]
     log.close()
