@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 from dataclasses import fields, replace
-from types import SimpleNamespace
 
 import pytest
 
@@ -21,7 +20,6 @@ from raftkv.raft.types import (
     Promise,
     SnapshotMeta,
     Store,
-    StoreRecord,
     TermStart,
 )
 from raftkv.replica.admission import standing
@@ -30,46 +28,12 @@ from raftkv.replica.admission.gate import PATIENCE_ELECTIONS, RIVAL_REDIALS, Cal
 from raftkv.replica.admission.greeting import Greeting, Refusal, Verdict
 from raftkv.replica.admission.history import LEGACY, History, history_at_start
 from raftkv.replica.corruption_view import RaftView
-from raftkv.replica.levels import FEATURE_LEVEL, RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
+from raftkv.replica.levels import RESTRICTIONS_LEVEL, ROLLBACK_LEVEL
 from raftkv.sim.disk import SimLog
 from raftkv.state.commands import JUMP_CONTEXT
 from raftkv.state.store import StateDamaged
 from tests.unit.raft.harness import recorded
-
-FORMED = ConfState((1, 2, 3), stores=tuple(StoreRecord(node, 10 * node, 5) for node in (1, 2, 3)))
-FORMING = ConfState((1, 2, 3), founders=(1, 2))
-OURS, OTHER = History(7, began_s=100), History(8, began_s=200)
-
-
-class Host:
-    def __init__(self) -> None:
-        self.machine = SimpleNamespace(has_had_restrictions=False, has_had_rollback=False)
-        self.calls = []
-
-    def __getattr__(self, name):
-        return lambda *args, **kwargs: self.calls.append(name) or ()
-
-
-def log_at(index: int, conf: ConfState) -> SimLog:
-    log = SimLog(conf)
-    if index:
-        log.install(SnapshotMeta(index, 1, conf), HardState(1, 0, index), "state-1")
-    return log
-
-
-def node(history: History = OURS, conf: ConfState = FORMED, index: int = 10, rejoins: bool = False):
-    """Node 1, with store 10."""
-    raft, host = Raft(1, RaftConfig(), log_at(index, conf), index, random.Random(1), Store(10)), Host()
-    return (
-        Gate(raft, history, host, cluster_id=5, incarnation=1, address="", redial_ticks=30, rejoins=rejoins),
-        raft,
-        host,
-    )
-
-
-def hello(store: int = 20, history: History | None = OURS, **fields) -> Greeting:
-    usual = Greeting(cluster_id=5, level=FEATURE_LEVEL, store=Store(store), term=1, last=10, history=history)
-    return replace(usual, **{"applied": 10, "has_data": True, "is_formed": True, "yours": Promise(10), **fields})
+from tests.unit.replica.gates import FORMED, FORMING, OTHER, OURS, Host, hello, log_at, node
 
 
 @pytest.mark.parametrize(

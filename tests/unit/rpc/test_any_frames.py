@@ -19,7 +19,6 @@ from hyperframe.frame import (
     HeadersFrame,
     PingFrame,
     PriorityFrame,
-    PushPromiseFrame,
     RstStreamFrame,
     SettingsFrame,
     WindowUpdateFrame,
@@ -29,18 +28,10 @@ from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.held_calls import CallBudgets
-from raftkv.rpc.limits import Limits
 from tests.unit.rpc.raw_client import ECHO, Wire, head, message
+from tests.unit.rpc.raw_frames import ERRORS, LIMITS, PREFACE, RESPONSE, raw
 
 RUNS = 60
-LIMITS = Limits(frame_bytes=1 << 14, calls_max=1000, keepalive_s=600, batches_writes=True)
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-RESPONSE = ((":status", "200"), ("content-type", "application/grpc"))
-
-
-def raw(kind: int, flags: int, number: int, body: bytes) -> bytes:
-    """Any frame, right or wrong."""
-    return len(body).to_bytes(3, "big") + bytes([kind, flags]) + number.to_bytes(4, "big") + body
 
 
 class Peer:
@@ -235,24 +226,6 @@ async def test_an_error_in_a_call_ends_only_this_call(peer_of: Callable[[int], P
         except BaseException as fault:
             fault.add_note(f"seed {seed}")
             raise
-
-
-ERRORS: list[tuple[bytes, ErrorCodes]] = [
-    (raw(6, 0, 0, b"1234567"), ErrorCodes.FRAME_SIZE_ERROR),
-    (raw(0, 0, 0, b"x"), ErrorCodes.PROTOCOL_ERROR),
-    (DataFrame(9999, b"x").serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (RstStreamFrame(9999).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (WindowUpdateFrame(9999, window_increment=1).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (WindowUpdateFrame(0, window_increment=(1 << 31) - 1).serialize(), ErrorCodes.FLOW_CONTROL_ERROR),
-    (ContinuationFrame(1, b"", flags=["END_HEADERS"]).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (HeadersFrame(2, b"\x88", flags=["END_HEADERS"]).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (HeadersFrame(1, b"\x88").serialize() + PingFrame(0, b"12345678").serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (HeadersFrame(1, b"\xff\xff\xff\xff", flags=["END_HEADERS"]).serialize(), ErrorCodes.COMPRESSION_ERROR),
-    (PushPromiseFrame(1, 2, b"\x88", flags=["END_HEADERS"]).serialize(), ErrorCodes.PROTOCOL_ERROR),
-    (raw(4, 0, 0, b"\0\4\x80\0\0\0"), ErrorCodes.FLOW_CONTROL_ERROR),
-    (raw(4, 0, 0, b"\0\5\0\0\0\1"), ErrorCodes.PROTOCOL_ERROR),
-    (DataFrame(1, bytes(LIMITS.frame_bytes + 1)).serialize(), ErrorCodes.FRAME_SIZE_ERROR),
-]
 
 
 @pytest.mark.parametrize(("sent", "code"), ERRORS)

@@ -14,37 +14,21 @@ from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseExpire, SessionExpire, SessionOpen
 from raftkv.state import machine as machines
 from raftkv.state import prefix_quotas
-from raftkv.state.auth import IDENTITY, NODE_IDENTITY
-from raftkv.state.commands import CommandKind
+from raftkv.state.auth import NODE_IDENTITY
 from raftkv.state.keys import RESTRICTED_FORMAT, STATE_FORMAT
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster, read_state_header
 from raftkv.state.results import Refusal, RefusalCode
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
-from tests.unit.state.driver import AsUser, Driver, SessionCall, op
+from tests.unit.state.driver import AsUser, Driver, op
+from tests.unit.state.rights import change, grant, log_in, put_in
 
 KEYS = [b"a", b"a/", b"a/1", b"a/2", b"a/b/1", b"a/b/2", b"a0", b"b", b"b/1", b"\xff", b"\xff\xff"]
 
 
 def code(result: Any) -> RefusalCode | None:
     return result.code if isinstance(result, Refusal) else None
-
-
-def change(**fields: Any) -> AsUser:
-    return AsUser(NODE_IDENTITY, AuthChange(**fields))
-
-
-def grant(role: str, key: bytes, range_end: bytes, kind: str = "READWRITE") -> AsUser:
-    return change(role_grant_permission={"name": role, "perm": {"key": key, "range_end": range_end, "permType": kind}})
-
-
-def log_in(kv: Driver, name: str) -> bytes:
-    return IDENTITY.pack(kv.machine.auth.users[name].id, kv.machine.auth.revision)
-
-
-def put_in(session: int, seq: int, key: bytes) -> SessionCall:
-    return SessionCall(session, seq, CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString())
 
 
 @pytest.fixture

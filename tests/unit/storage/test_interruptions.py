@@ -22,8 +22,8 @@ from raftkv.storage.leveldb.files import read_log
 from raftkv.storage.set_aside import mark, set_aside
 from raftkv.storage.state_store import StateStore
 from tests.support.survivors import started
+from tests.unit.storage.numbered_writes import history, numbers, two_logs, write_numbers
 from tests.unit.storage.stores import cut, image, open_log
-from tests.unit.storage.test_state_store import history, numbers, two_logs, write_numbers
 
 
 def before_each(patch: pytest.MonkeyPatch, names: str, action: Callable[..., object]) -> None:

@@ -29,26 +29,10 @@ from raftkv.storage.leveldb.engine import Engine, EngineOptions
 from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.leveldb_writer import batch, write_log
+from tests.unit.storage.numbered_writes import history, numbers, two_logs, write_numbers
 from tests.unit.storage.stores import cut, flip, image, newest_log_file
 
 SMALL = EngineOptions(write_buffer_bytes=64 << 10, bloom_filter_bits=10)
-
-
-def write_numbers(store: StateStore, first: int, count: int, value_bytes: int = 100) -> None:
-    """One write for each number, with the number as a key and as the value of `last`."""
-    for number in range(first, first + count):
-        store.write([(b"%08d" % number, bytes(value_bytes)), (b"last", b"%08d" % number)], ())
-
-
-def history(path: Path) -> int:
-    """The number of writes that the state in `path` has. They must be a prefix of the history."""
-    store = StateStore.open(path, create=False)
-    numbers = [int(key) for key, _ in store.iterate(b"0", b"a")]
-    last = store.get(b"last")
-    store.close()
-    assert numbers == list(range(len(numbers))), "a hole"
-    assert last == (b"%08d" % (len(numbers) - 1) if numbers else None)
-    return len(numbers)
 
 
 def test_everything_is_there_after_a_kill(tmp_path: Path) -> None:
@@ -147,23 +131,6 @@ def test_zeros_within_a_write_end_the_history(tmp_path: Path) -> None:
     content = file.read_bytes()
     file.write_bytes(content[:32768] + bytes(len(content) - 32768))
     assert history(left) == 2
-
-
-def two_logs(path: Path, older: list[bytes], newer: list[bytes]) -> None:
-    """A state that has just switched its memtable: two log files are needed, and nothing is in a table yet."""
-    StateStore.open(path, create=True).close()
-    number = oldest_needed_log(path)
-    assert number is not None
-    write_log(path / f"{number:06d}.log", older)
-    write_log(path / f"{number + 3:06d}.log", newer)
-
-
-def numbers(first: int, count: int) -> list[bytes]:
-    """The write batches of `write_numbers`."""
-    return [
-        batch(1 + 2 * number, [(b"%08d" % number, b"x" * 40), (b"last", b"%08d" % number)])
-        for number in range(first, first + count)
-    ]
 
 
 def test_two_log_files_that_follow_each_other(tmp_path: Path) -> None:

@@ -25,8 +25,8 @@ from raftkv.state.results import Refused
 from raftkv.state.store import MemoryStore
 from raftkv.state.txn import is_read_only
 from tests.unit.state.driver import KINDS, AsUser, Driver, SessionCall, op
-from tests.unit.state.test_any_valid_request import CHECKS, fill
-from tests.unit.state.test_restrictions import change, grant, log_in, put_in
+from tests.unit.state.random_requests import CHECKS, fill
+from tests.unit.state.rights import change, grant, log_in, put_in
 
 INSTRUMENTED = ("raftkv.state",)
 _BATCH, _RANGE = 0, 7  # no command has these kinds

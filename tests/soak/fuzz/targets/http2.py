@@ -27,7 +27,7 @@ from raftkv.rpc.frames import ACK, DATA, END_HEADERS, END_STREAM, HEADERS, PING,
 from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.limits import Limits
 from tests.unit.rpc.raw_client import ECHO, Wire, head, message
-from tests.unit.rpc.test_any_frames import ERRORS, PREFACE, RESPONSE
+from tests.unit.rpc.raw_frames import ERRORS, PREFACE, RESPONSE
 
 INSTRUMENTED = ("raftkv.rpc", "h2.connection", "h2.stream", "h2.frame_buffer", "hpack.hpack")
 _LIMITS = Limits(frame_bytes=1 << 14, message_bytes_max=1000, calls_max=4, keepalive_s=3600)

@@ -24,9 +24,9 @@ from raftkv.replica.effects import PeerMessage
 from raftkv.rpc.call import CallStatus
 from raftkv.server.peers import codec, greeting
 from raftkv.storage.log import keys
-from tests.unit.replica import test_gate
+from tests.unit.replica import gates
 from tests.unit.replica.nodes import Node, Table
-from tests.unit.server.peers.test_greeting import FULL
+from tests.unit.server.peers.greetings import FULL
 
 INSTRUMENTED = ("raftkv.server.peers.codec", "raftkv.server.peers.greeting", "raftkv.raft", "raftkv.replica.replica",
                 "raftkv.replica.proposals", "raftkv.replica.reads", "raftkv.replica.admission")  # fmt: skip
@@ -37,7 +37,7 @@ _STEPS = {
     b"r": lambda node: node.replica.read("read"),
     b"k": lambda node: node.crash(),
 }
-_GATES = ((), (LEGACY,), (History(), test_gate.FORMING, 0), (test_gate.OTHER, test_gate.FORMED, 10, True))
+_GATES = ((), (LEGACY,), (History(), gates.FORMING, 0), (gates.OTHER, gates.FORMED, 10, True))
 
 
 def _batch(sender: int, *messages: Any) -> bytes:
@@ -77,9 +77,9 @@ def seeds(chance: Random) -> Iterator[list[bytes]]:
             if each.type == each.TYPE_UINT64
         }
         yield [b"3" + raft_pb2.PeerBatch(messages=[{field.name: numbers}]).SerializeToString()]
-    hellos = (FULL, test_gate.hello(), test_gate.hello(21, test_gate.OTHER, leader=2), test_gate.hello(history=None))
+    hellos = (FULL, gates.hello(), gates.hello(21, gates.OTHER, leader=2), gates.hello(history=None))
     for number in range(len(_GATES)):
-        for hello in (*hellos, test_gate.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
+        for hello in (*hellos, gates.hello(committed=FULL.committed, term_starts=FULL.term_starts)):
             lines = [f"{name.removeprefix('raftkv-')} {value}" for name, value in greeting.to_headers(hello)]
             yield [b"g" + bytes([number]) + "\n".join(lines).encode(), b"t"]
 
@@ -119,7 +119,7 @@ def check(parts: list[bytes]) -> None:
         tag = part[:1]
         if tag == b"g" and len(part) > 1:
             if gate is None:
-                gate, raft, host = test_gate.node(*_GATES[part[1] % len(_GATES)])
+                gate, raft, host = gates.node(*_GATES[part[1] % len(_GATES)])
                 host.renew_store = lambda _, raft=raft: raft.store.renewed(99)
             _greet(gate, 2 + part[1] // len(_GATES) % 3, part[2:])
         elif tag in _STEPS:

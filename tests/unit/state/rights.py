@@ -1,0 +1,27 @@
+"""Commands that grant rights, and that act as a user."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv._pb.kv_pb2 import PutRequest
+from raftkv._pb.state_pb2 import AuthChange
+from raftkv.state.auth import IDENTITY, NODE_IDENTITY
+from raftkv.state.commands import CommandKind
+from tests.unit.state.driver import AsUser, Driver, SessionCall
+
+
+def change(**fields: Any) -> AsUser:
+    return AsUser(NODE_IDENTITY, AuthChange(**fields))
+
+
+def grant(role: str, key: bytes, range_end: bytes, kind: str = "READWRITE") -> AsUser:
+    return change(role_grant_permission={"name": role, "perm": {"key": key, "range_end": range_end, "permType": kind}})
+
+
+def log_in(kv: Driver, name: str) -> bytes:
+    return IDENTITY.pack(kv.machine.auth.users[name].id, kv.machine.auth.revision)
+
+
+def put_in(session: int, seq: int, key: bytes) -> SessionCall:
+    return SessionCall(session, seq, CommandKind.PUT, PutRequest(key=key, value=b"v").SerializeToString())
