@@ -35,6 +35,8 @@ def summarize(totals: dict[str, Totals]) -> None:
     for name, part in totals.items():
         counts = ", ".join(f"{count:,} {what}" for what, count in sorted(part.counts.items()))
         print(f"{name}: {part.cases:,} cases, {len(part.replays)} failed, {part.cpu_s / 60:.1f} min of CPU; {counts}")
+    if gaps := [replay for part in totals.values() for replay in part.gaps]:
+        print("\n    ".join(["\nGaps in the tests. Replay with:", *gaps]))
     replays = [replay for part in totals.values() for replay in part.replays]
     print("\n    ".join(["\nFAILED. Replay with:", *replays]) if replays else "\nNo failure.")
 

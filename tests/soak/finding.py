@@ -12,6 +12,10 @@ class Finding(AssertionError):
         self.replay = replay
 
 
+class Gap(Finding):
+    """A gap in the tests, not a fault in raftkv. It is listed, but does not fail the run."""
+
+
 def evidence(name: str) -> Path:
     """Make a folder that outlives the run."""
     return Path(tempfile.mkdtemp(prefix=f"raftkv-soak-{name}-"))

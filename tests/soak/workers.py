@@ -10,11 +10,11 @@ import signal
 import time
 import traceback
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 
-from tests.soak.finding import Finding
+from tests.soak.finding import Finding, Gap
 from tests.soak.parts import PARTS
 
 FAILURES_MAX = 5
@@ -44,14 +44,17 @@ class Totals:
     cpu_s: float = 0
     replays: list[str] = field(default_factory=list)
     """For each failure, the command that replays it."""
+    gaps: list[str] = field(default_factory=list)
+    """The same for each `Gap`."""
 
 
 @dataclass(frozen=True)
 class Outcome:
-    counts: Counter[str]
-    cpu_s: float
+    counts: Counter[str] = field(default_factory=Counter)
+    cpu_s: float = 0
     error: str = ""
     replay: str = ""
+    is_gap: bool = False
 
 
 def play(job: Job, parent: Connection) -> None:
@@ -65,13 +68,16 @@ def play(job: Job, parent: Connection) -> None:
     with contextlib.suppress(KeyboardInterrupt):
         for seed in itertools.islice(itertools.count(job.seed), 1 if part.open_ended else job.cases):
             began = sum(os.times()[:4])
-            counts, error, replay = Counter[str](), "", ""
             try:
-                counts = part.run(seed, job.seconds if part.open_ended else end - time.monotonic())
-            except Exception as failure:  # noqa: BLE001
-                error, replay = traceback.format_exc(), failure.replay if isinstance(failure, Finding) else ""
+                outcome = Outcome(part.run(seed, job.seconds if part.open_ended else end - time.monotonic()))
+            except Gap as gap:
+                outcome = Outcome(error=str(gap), is_gap=True)
+            except Exception as error:  # noqa: BLE001
+                outcome = Outcome(
+                    error=traceback.format_exc(), replay=error.replay if isinstance(error, Finding) else ""
+                )
                 failures += 1
-            parent.send(Outcome(counts, sum(os.times()[:4]) - began, error, replay))
+            parent.send(replace(outcome, cpu_s=sum(os.times()[:4]) - began))
             if failures == FAILURES_MAX or (job.cases is None and time.monotonic() >= end):
                 break
 
@@ -124,12 +130,13 @@ class Workers:
             connection.close()
             if not process.exitcode:
                 return
-            outcome = Outcome(Counter(), 0, f"the process ended with exit code {process.exitcode}")
+            outcome = Outcome(error=f"the process ended with exit code {process.exitcode}")
         totals = self.totals[job.part]
         totals.cases += 1
         totals.counts.update(outcome.counts)
         totals.cpu_s += outcome.cpu_s
         if outcome.error:
-            totals.replays.append(outcome.replay or job.replay())
-            print(f"== {job.part} FAILED\n{outcome.error}\nReplay it with: {totals.replays[-1]}", flush=True)
+            replays, verdict = (totals.gaps, "found a gap") if outcome.is_gap else (totals.replays, "FAILED")
+            replays.append(outcome.replay or job.replay())
+            print(f"== {job.part} {verdict}\n{outcome.error}\nReplay it with: {replays[-1]}", flush=True)
         job.seed += 1

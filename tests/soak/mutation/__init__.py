@@ -13,7 +13,7 @@ from collections import Counter
 
 def run(seed: int, seconds: float) -> Counter[str]:
     # Imported here, because every process of `trial` imports this package, and Cosmic Ray is slow to load.
-    from tests.soak.finding import Finding
+    from tests.soak.finding import Gap
     from tests.soak.mutation import explained, judge, mutants
 
     mutant = mutants.pick(seed)
@@ -25,7 +25,7 @@ def run(seed: int, seconds: float) -> Counter[str]:
     entry = "".join(
         f"{name} = {json.dumps(value)}\n" for name, value in key._asdict().items() if name != "path" and value != 0
     )
-    raise Finding(
+    raise Gap(
         f"No test fails with this change to {mutant.path}:{mutant.line}:\n\n{mutant.diff}\n"
         "Add a test that does. If no behaviour changes, say why in tests/soak/mutation/explained.toml:\n\n"
         f'[["{mutant.path}"]]\n{entry}why = ""'

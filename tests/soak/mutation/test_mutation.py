@@ -9,7 +9,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.soak import mutation
-from tests.soak.finding import Finding
+from tests.soak.finding import Gap
 from tests.soak.mutation import explained, judge, mutants
 from tests.soak.mutation.judge import Measured
 from tests.soak.mutation.mutants import Mutant
@@ -43,7 +43,7 @@ def test_a_mutant_is_killed_by_the_test_of_its_boundary(early_retry: Mutant) -> 
 def test_a_mutant_that_survives_needs_an_explanation(early_retry: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     others = [each for each in judge.measure(judge.UNIT_TESTS) if "is_repeated" not in each.test]
     monkeypatch.setattr(judge, "measure", lambda globs: others if globs else [])
-    with pytest.raises(Finding, match=r"\n\+ +if self.in_round and tick - self._round_tick >= "):
+    with pytest.raises(Gap, match=r"\n\+ +if self.in_round and tick - self._round_tick >= "):
         mutation.run(0, 0)
     monkeypatch.setattr(explained, "explanations", lambda: {explained.key_of(early_retry): "a tick sooner"})
     assert mutation.run(0, 0) == {"mutants": 1, "explained survivors": 1}
