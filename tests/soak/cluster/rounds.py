@@ -9,7 +9,6 @@ import json
 import os
 import shutil
 import signal
-import tempfile
 import time
 import traceback
 from collections import Counter
@@ -24,6 +23,7 @@ from tests.soak.cluster.levels import SAMPLES_MIN, Levels
 from tests.soak.cluster.site import MEMBERS_MAX, MEMBERS_MIN, PATIENCE_S, Site, insist
 from tests.soak.cluster.workload import PREFIX, Caller, Round
 from tests.soak.finding import Finding, evidence
+from tests.soak.scratch import scratch_folder
 from tests.support import backups, released
 from tests.support.waiting import eventually
 
@@ -234,9 +234,7 @@ def play(
     seed: int, plan: Callable[[Soak], Awaitable[None]], replay: str = "", command: Sequence[str] = ()
 ) -> Counter[str]:
     """Start a cluster with `command`, or else on the released version, and run `plan`. Leave only evidence behind."""
-    memory = Path("/dev/shm")  # power cuts are simulated, so a real disk would add nothing
-    has_room = memory.is_dir() and shutil.disk_usage(memory).free > 2 << 30
-    with tempfile.TemporaryDirectory(prefix="raftkv-soak-", dir=memory if has_room else None) as name:
+    with scratch_folder("soak") as name:  # power cuts are simulated
         directory = Path(name)
         site = Site(directory / "nodes", command or released.unpack(released.LAST, directory / "release").command)
         soak = Soak(seed, site, directory)
@@ -246,8 +244,13 @@ def play(
             assert task is not None
             for number in handlers:
                 asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-            async with site.running():
-                await plan(soak)
+            try:
+                async with site.running():
+                    await plan(soak)
+            except asyncio.CancelledError as error:
+                if task.cancelling():
+                    raise
+                raise AssertionError("a call has raised CancelledError, although nobody cancelled it") from error
 
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
         try:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import sys
 from pathlib import Path
 
@@ -53,3 +55,14 @@ def test_a_mutant_node_that_never_syncs_is_found(tmp_path: Path, monkeypatch: py
     assert "power cuts of all nodes" in (tmp_path / "faults.txt").read_text()
     assert History.load(tmp_path / "history.jsonl").operations
     assert "node_started" in (tmp_path / "nodes/n1/node.log").read_text()
+
+
+def test_a_stray_cancellation_is_a_finding_and_no_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rounds, "evidence", lambda _: tmp_path)
+    monkeypatch.setattr(site.Site, "running", lambda self: contextlib.nullcontext())
+
+    async def plan(soak: Soak) -> None:
+        raise asyncio.CancelledError
+
+    with pytest.raises((Finding, KeyboardInterrupt), match="nobody cancelled it"):
+        play(1, plan, command=("unused",))

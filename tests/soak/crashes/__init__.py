@@ -18,6 +18,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.soak.finding import Finding
+from tests.soak.scratch import scratch_folder
 from tests.support import ROOT, released
 
 SCENARIOS = (
@@ -30,7 +31,7 @@ class Player:
     """A process with the recorder, which plays one case after another."""
 
     def __init__(self) -> None:
-        self._scratch = tempfile.TemporaryDirectory(prefix="raftkv-crashes-", dir=_memory_if_possible())
+        self._scratch = scratch_folder("crashes")
         self._directory = directory = Path(self._scratch.name).resolve()
         self._build = tempfile.TemporaryDirectory()  # /dev/shm may forbid programs
         library = Path(self._build.name, "recorder.so")
@@ -70,10 +71,6 @@ class Player:
         self._process.communicate()
         self._scratch.cleanup()
         self._build.cleanup()
-
-
-def _memory_if_possible() -> str | None:
-    return "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
 
 
 def run(seed: int, seconds: float) -> Counter[str]:

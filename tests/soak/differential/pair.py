@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import tempfile
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from raftkv._pb.common_pb2 import Event
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from tests.soak.differential.differences import Exchange, expected_answer, watch_refusal
 from tests.soak.differential.server import Answer, Server, Status, WatchStream, message, readable
+from tests.soak.scratch import scratch_folder
 from tests.support.clusters import running_cluster
 
 ALL_KEYS = {"key": b"\0", "range_end": b"\0"}
@@ -232,10 +232,9 @@ class Pair:
 
 @contextlib.contextmanager
 def running_pair(command: Sequence[str]) -> Iterator[Pair]:
-    memory = Path("/dev/shm")
     arguments = ["--bcrypt-cost", "4"]
     with (
-        tempfile.TemporaryDirectory(prefix="raftkv-differential-", dir=memory if memory.is_dir() else None) as folder,
+        scratch_folder("differential") as folder,
         running_cluster("raftkv", Path(folder, "raftkv"), 1, command=command, arguments=arguments) as raftkv,
         running_cluster("etcd", Path(folder, "etcd"), 1, arguments=arguments) as etcd,
         contextlib.closing(Pair(Server(raftkv.leader()), Server(etcd.leader()))) as pair,

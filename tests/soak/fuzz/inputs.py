@@ -7,14 +7,14 @@ computes lengths and checksums itself, so that a mutated part reaches the code b
 from __future__ import annotations
 
 import importlib
-import os
 import signal
-import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 from typing import Protocol, cast
+
+from tests.soak.scratch import scratch_folder
 
 SEPARATOR = b"\n\xf5\n"
 INPUT_BYTES_MAX = 8192
@@ -94,7 +94,5 @@ def unpair(part: bytes) -> tuple[bytes, bytes]:
 @contextmanager
 def scratch() -> Iterator[Path]:
     """Make a folder for one input, in memory if possible."""
-    with tempfile.TemporaryDirectory(
-        prefix="raftkv-fuzz-", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-    ) as name:
+    with scratch_folder("fuzz") as name:
         yield Path(name)
