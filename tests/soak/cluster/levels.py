@@ -10,6 +10,8 @@ from itertools import pairwise
 from pathlib import Path
 from statistics import median
 
+import psutil
+
 MEMORY, FILES, DISK = "MiB of memory", "open files", "MiB on disk"
 SLACK = {MEMORY: 4.0, FILES: 5.0, DISK: 8.0}
 """How much a level may rise from one quarter of a series to the next."""
@@ -38,11 +40,8 @@ class Levels:
 
     def sample(self, name: str, pid: int, directory: Path | None = None) -> str:
         """Add a sample of a process, and return it as text."""
-        process = Path(f"/proc/{pid}")
-        values = {
-            MEMORY: int((process / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 2**20,
-            FILES: len(list((process / "fd").iterdir())),
-        }
+        process = psutil.Process(pid)
+        values = {MEMORY: process.memory_info().rss / 2**20, FILES: process.num_fds()}
         if directory is not None:
             values[DISK] = _size_of(directory) / 2**20
         for unit, value in values.items():
