@@ -38,7 +38,9 @@ sys.modules.update(dict.fromkeys(
     "plyvel plyvel_next uvloop structlog grpc_health grpc_reflection google_crc32c orjson psutil h11 prometheus_client "
     "bcrypt jwt cryptography yaml starlette uvicorn".split()
 ))
+from raftkv.bench import workloads
 from raftkv.cli import main
+workloads.LOCK_GRACE_S = 60  # a stall must not cut a lease's grant short
 main()
 """
 

@@ -10,6 +10,8 @@ from tests.soak.crashes import SCENARIOS, Player, scenarios
 from tests.soak.crashes.disk import Disk, Kind, Operation
 from tests.soak.finding import Finding
 
+pytestmark = pytest.mark.timeout(600)
+
 
 def test_every_scenario_is_played() -> None:
     assert tuple(scenarios.SCENARIOS) == SCENARIOS

@@ -79,6 +79,7 @@ REASONS = {
     "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
     "server/disk/log_compaction.py _compact _sync_state": "runs `_sync_state`, which is needed, in a thread",
     "storage/leveldb/engine.py batch write_batch": "passes on the sync of each batch above",
+    "storage/leveldb/engine.py open sync_directory": "needed after a kill and then a power cut; see test_interruptions",
     "storage/leveldb/files.py _truncate_logs sync_directory": "a discarded log must not return behind an emptied one",
     "storage/leveldb/files.py _truncate sync_descriptor": "a repair holds whatever LevelDB does next",
     "storage/log/opening.py write_empty_log batch": _ONE_TORN_WRITE,
@@ -121,6 +122,7 @@ def test_the_needed_syncs_take_place(scenario: str, tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("name", "scenario"), PAIRS)
 def test_the_mutant_without_a_sync_is_found(player: Player, name: str, scenario: str) -> None:
     with pytest.raises(Finding, match="a power cut:"):

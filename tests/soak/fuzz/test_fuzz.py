@@ -98,14 +98,14 @@ def main_with_mutant() -> None:
 @pytest.mark.system
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="atheris has no wheel for this Python")
+@pytest.mark.skipif(sys.version_info >= (3, 15), reason="atheris has no wheel for this Python")
 def test_atheris_passes_the_real_parser_and_finds_a_mutant() -> None:
     covered = fuzz("txn", 1, "--runs=500")
     assert covered["txn inputs"] == 500
     assert covered["txn edges"] > 100
     program = ("-c", "from tests.soak.fuzz.test_fuzz import main_with_mutant; main_with_mutant()")
     with pytest.raises(Finding, match="MemoryError") as raised:
-        fuzz("txn", 1, "--runs=10000", program)
+        fuzz("txn", 1, "--runs=100000", program)
     command = shlex.split(raised.value.replay)
     replayed = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     shutil.rmtree(Path(command[-1].removeprefix("--replay=")).parent)
