@@ -111,6 +111,7 @@ def _latency_note(run: Run) -> str:
         return (
             "Closed loop: callers send nothing while they wait, so these percentiles leave out the requests that a "
             "stall would have delayed. Use --rate to include them."
+            + (" Failed requests count with the time until their error." if run.result.failed else "")
         )
     return "Fixed rate: latency counts from when each request was due, and includes failed and unfinished requests."
 

@@ -62,7 +62,7 @@ def test_the_report(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (code, error) == (0, "")
     for text in ("46.5 puts/s", "93 succeeded, 7 failed", "7 NoLeader: no leader", "max 100.00 ms", "leave out"):
         assert text in " ".join(out.split())
-    assert "leave out" in bench("put -o table")[2]
+    assert "Failed requests count with the time until their error" in bench("put -o table")[2]
     assert json.loads(bench("put -o json")[1])["errors"] == {"NoLeader": {"count": 7, "first": "no leader"}}
 
 
