@@ -85,5 +85,6 @@ nav:
       - internals/raft.md
       - internals/storage.md
       - internals/invariants.md
+      - internals/verification.md
       - internals/contributing.md
   - Reference: [reference/client.md, reference/recipes.md, reference/testing.md, reference/commands.md]

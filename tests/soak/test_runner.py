@@ -36,6 +36,21 @@ def test_the_parts_share_the_workers_time_and_no_seed_is_played_twice():
     assert len({(job.part, job.seed) for job in jobs}) == len(jobs)
 
 
+def soak(folder, *arguments):
+    environment = {**os.environ, "PYTHONPATH": str(folder)}
+    command = [sys.executable, "-m", "tests.soak", *arguments]
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+def test_a_gap_is_listed_and_fails_nothing(tmp_path):
+    bug = "from tests.soak.finding import Gap; raise Gap('no test fails')"
+    (tmp_path / "sitecustomize.py").write_text(BUG.format(bug=bug))
+    done = soak(tmp_path, "--only", "consensus", "--seed", "12", "--cases", "2")
+    assert done.returncode == 0, done.stderr
+    assert "Gaps in the tests. Replay with:\n    scripts/soak --only consensus --seed 12 --cases 1" in done.stdout
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "message", "played"),
@@ -43,18 +58,12 @@ def test_the_parts_share_the_workers_time_and_no_seed_is_played_twice():
 )
 def test_a_failure_names_the_command_that_replays_it(tmp_path, bug, message, played):
     (tmp_path / "sitecustomize.py").write_text(BUG.format(bug=bug))
-
-    def soak(*arguments):
-        environment = {**os.environ, "PYTHONPATH": str(tmp_path)}
-        command = [sys.executable, "-m", "tests.soak", *arguments]
-        return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-
-    first = soak("--only", "consensus", "--seed", "11", "--cases", "3")
+    first = soak(tmp_path, "--only", "consensus", "--seed", "11", "--cases", "3")
     assert first.returncode == 1, first.stderr
     assert f"consensus: {played} cases, 1 failed" in first.stdout
     script, *arguments = shlex.split(first.stdout.splitlines()[-1])
     assert os.access(ROOT / script, os.X_OK)
-    again = soak(*arguments)
+    again = soak(tmp_path, *arguments)
     assert again.returncode == 1
     assert message in again.stdout
     assert "consensus: 1 cases, 1 failed" in again.stdout
