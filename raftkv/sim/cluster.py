@@ -452,7 +452,14 @@ class SimCluster:
 
     def on_message(self, sender: NodeId, receiver: NodeId, message: NodeMessage, store: Store) -> None:
         node = self.nodes[receiver]
-        node.post_event(lambda: node.receive(sender, message, store))
+
+        def receive() -> None:
+            # A real stream begins with a greeting. Only a cluster without founders depends on that, for a new disk.
+            is_early = store.id in self.nodes[sender].new_store_ids and store.id not in node.greeted_store_ids
+            if self.config.has_founders or not is_early:
+                node.receive(sender, message, store)
+
+        node.post_event(receive)
 
     def on_connected(self, node: NodeId, peer: NodeId) -> None:
         self.add_to_trace(f"{node} connected to {peer}")
@@ -465,6 +472,7 @@ class SimCluster:
             if promise.is_broken_by(peer_node.store, peer_node.raft.term, peer_node.raft.log.durable):
                 raise InvariantViolation("D8", f"node {node} wrongly expects {promise} of the intact disk of {peer}")
             peer_node.raft.peer_connected(node, store, term, last_index, blank=knows_no_members)
+            peer_node.greeted_store_ids.add(store.id)
 
         peer_node.post_event(accept)
         dialer.post_event(lambda: dialer.connected(peer))

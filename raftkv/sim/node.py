@@ -162,6 +162,10 @@ class SimNode:
         """The membership that an empty disk starts with."""
         self.store = Store(random.getrandbits(63) | 1)  # `| 1` avoids the id 0, which means "unknown"
         """The identity of the node's disk."""
+        self.new_store_ids: set[int] = set()
+        """The disks that have replaced the first one."""
+        self.greeted_store_ids: set[int] = set()
+        """The disks of the peers that have connected since this node started."""
         self.disk = SimDisk(scheduler, random, conf)
         self._received_states: dict[str, MemoryStore] = {}  # name -> state of a snapshot that is not in use yet
         self._state = SimState(random, MemoryStore())  # the state machine's data on disk
@@ -211,6 +215,7 @@ class SimNode:
         assert not self.up
         self.up, self.paused = True, False
         self.start_count += 1
+        self.greeted_store_ids.clear()
         log = self.disk.visible  # the log with all completed writes
         self.machine = StateMachine(self._state.store)
         random = Random(self._random.getrandbits(64))
@@ -264,6 +269,7 @@ class SimNode:
         store_id = self._random.getrandbits(63) | 1
         # A copied disk gets a new id, and remembers the original's id.
         self.store = image.store.renewed(store_id) if image else Store(store_id)
+        self.new_store_ids.add(self.store.id)
         self.disk = SimDisk(self._scheduler, self._random, self.initial_conf)
         state = MemoryStore()
         if image is not None:

@@ -79,3 +79,8 @@ def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None
 def test_a_seed_decides_everything() -> None:
     for seed in (3, 4, 5):
         assert run_seed(seed, ticks=60) == run_seed(seed, ticks=60)
+
+
+def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
+    """The greeting tells the leader of a cluster without founders to send a snapshot, and not the log from index 1."""
+    run_seed(594215072, ticks=100, coordination=True)
