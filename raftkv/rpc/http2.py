@@ -48,6 +48,8 @@ HEADERS_BYTES_DECODED_MAX: Final = 1 << 20
 that call fails. Its headers are still decoded, because later calls may need their HPACK table entries."""
 CLEANUP_THRESHOLD_MIN: Final = 100
 """Closed streams are removed only when the stream count exceeds this number."""
+SERVER_RESETS_KEPT: Final = 200
+"""How many reset streams a server remembers. This matters only for late trailers, which gRPC clients never send."""
 # The HPACK-encoded headers and trailers of a successful response.
 _RESPONSE_HEADERS_BLOCK: Final = encode_block(RESPONSE_HEADERS)
 _OK_TRAILERS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
@@ -59,6 +61,8 @@ class Http2(H2Connection):
     """The state of one HTTP/2 connection. Received headers are reported as bytes."""
 
     def __init__(self, limits: Limits, *, is_client: bool) -> None:
+        if not is_client:
+            self.MAX_CLOSED_STREAMS = SERVER_RESETS_KEPT
         super().__init__(
             H2Configuration(
                 client_side=is_client,
@@ -155,7 +159,6 @@ class Http2(H2Connection):
             return b""
         self.outbound_flow_control_window -= size
         del self.streams[stream_id]
-        self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
         return b"".join(
             (
                 self.data_to_send() if self._data_to_send else b"",  # frames that h2 queued earlier must go first
@@ -179,7 +182,6 @@ class Http2(H2Connection):
         if not isinstance(stream, LightStream) or not stream.is_request_complete:
             return b""
         del self.streams[stream_id]
-        self._closed_streams[stream_id] = StreamClosedBy.SEND_END_STREAM
         # The connection's first header block must begin with the encoded HPACK table size update.
         block, self.encoder.pending_table_size_update = self.encoder.pending_table_size_update + block, b""
         # Frames that h2 queued earlier must go first.
@@ -203,11 +205,10 @@ class Http2(H2Connection):
         because `Connection` enforces the limit. `remainder` selects odd (1) or even (0) stream ids.
         """
         if len(self.streams) > self._cleanup_threshold:
-            if self.config.client_side:
-                # h2 would remember how each stream was closed, which takes megabytes. A client needs that only to
-                # ignore frames that were in flight when a stream was reset.
-                for stream_id in [key for key, stream in self.streams.items() if stream.closed_by in _NORMAL_ENDS]:
-                    del self.streams[stream_id]
+            # h2 would remember how each stream was closed, which takes megabytes for each connection. That is needed
+            # only to ignore frames that were in flight when a stream was reset.
+            for stream_id in [key for key, stream in self.streams.items() if stream.closed_by in _NORMAL_ENDS]:
+                del self.streams[stream_id]
             super()._open_streams(remainder)  # scans all streams and removes the closed streams
             self._cleanup_threshold = 2 * len(self.streams) + CLEANUP_THRESHOLD_MIN
         return 0

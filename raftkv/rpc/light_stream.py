@@ -27,6 +27,7 @@ class LightStream:
 
     open = True
     closed = False
+    closed_by = None
 
     def __init__(self, window_bytes: int) -> None:
         self.outbound_flow_control_window = window_bytes
