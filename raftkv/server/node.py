@@ -262,6 +262,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
         await peer_server.start()
         runtime.start(tasks)
         runtime.spawn(tls.reload_periodically(), "certificates")
+        runtime.spawn(process_tuning.reclaim_memory_periodically(), "memory")
         runtime.spawn(report_lost_writes(runtime), "lost-writes")
         await client_server.start()
         log.info(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import gc
@@ -12,22 +13,25 @@ SWITCH_INTERVAL_S = 1e-3
 default of 5 ms, a busy event loop would delay that thread."""
 
 TRIM_THRESHOLD_BYTES = 16 << 20
-"""How much freed memory the process keeps. By default, glibc returns everything above 128 KiB to the system.
-Reallocating that memory causes page faults, which would take 5% of the time of a node that writes fifty batches of
-log entries per second."""
+"""How much freed memory the process keeps until `reclaim_memory` runs. By default, glibc returns everything above 128
+KiB to the system. Reallocating that memory causes page faults, which would take 5% of the time of a node that writes
+fifty batches of log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
 ARENAS_MAX = 2
 """By default, glibc reserves 64 MiB of address space for each thread, and memory that one thread has freed serves no
 other. The GIL lets few threads allocate at the same time anyway."""
+RECLAIM_INTERVAL_S = 20.0
+COLLECTED_BLOCKS_MAX = 500_000
+"""With more allocated blocks, a full garbage collection could take over 15 ms. A node starts with about 250,000."""
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_ARENA_MAX = -1, -2, -8  # `mallopt` parameters from <malloc.h>
 
 
 def tune() -> None:
     """Tune this process. Call it once, after all imports."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # A full garbage collection of a large heap delays heartbeats, so make collections rare. Little garbage builds up,
-    # because a node creates few reference cycles.
+    # A full garbage collection of a large heap delays heartbeats, so make automatic collections rare. Unary calls
+    # create no reference cycles.
     gc.freeze()  # later collections skip all objects that exist now, such as the imported modules
     gc.set_threshold(50_000, 20, 100)
     with contextlib.suppress(OSError, AttributeError):  # the C library may not be glibc
@@ -35,3 +39,17 @@ def tune() -> None:
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_TOP_PAD, TOP_PAD_BYTES)
         mallopt(_M_ARENA_MAX, ARENAS_MAX)
+
+
+def reclaim_memory() -> None:
+    """Free the reference cycles that closed connections and streams leave, and return free pages to the system."""
+    if sys.getallocatedblocks() <= COLLECTED_BLOCKS_MAX:
+        gc.collect()
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).malloc_trim(0)  # by itself, glibc returns only the top of the heap
+
+
+async def reclaim_memory_periodically() -> None:
+    while True:
+        await asyncio.sleep(RECLAIM_INTERVAL_S)
+        reclaim_memory()

@@ -13,7 +13,7 @@ from statistics import median
 import psutil
 
 MEMORY, FILES, DISK = "MiB of memory", "open files", "MiB on disk"
-SLACK = {MEMORY: 4.0, FILES: 5.0, DISK: 8.0}
+SLACK = {MEMORY: 1.5, FILES: 5.0, DISK: 8.0}
 """How much a level may rise from one quarter of a series to the next."""
 SAMPLES_MIN = 100
 """With fewer rounds, a quarter is shorter than the cycle in which a node fills its buffers and reclaims space."""

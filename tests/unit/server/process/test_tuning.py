@@ -15,3 +15,34 @@ assert sys.getswitchinterval() == process_tuning.SWITCH_INTERVAL_S
 assert gc.get_freeze_count() > 0
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
+RECLAIM = """
+import gc, platform, weakref
+import psutil
+from raftkv.server.process import tuning
+tuning.tune()
+
+class Cycle:
+    def __init__(self):
+        self.me = self
+
+old = weakref.ref(cycle := Cycle())
+gc.collect()
+del cycle
+large_heap = [object() for _ in range(tuning.COLLECTED_BLOCKS_MAX)]
+tuning.reclaim_memory()
+assert old(), "a large heap was collected"
+del large_heap
+
+buffers = [b"x" * (64 << 10) + bytes([n % 256]) for n in range(1000)]
+buffers = buffers[::50] + buffers[-1:]
+before = psutil.Process().memory_info().rss
+tuning.reclaim_memory()
+assert not old(), "the cycle was kept"
+assert platform.libc_ver()[0] != "glibc" or psutil.Process().memory_info().rss < before - (40 << 20)
+"""
+
+
+def test_old_cycles_and_holes_in_the_heap_are_reclaimed() -> None:
+    subprocess.run([sys.executable, "-c", RECLAIM], check=True, timeout=60)
