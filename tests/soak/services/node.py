@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -17,7 +17,9 @@ from raftkv.replica.replica import Replica
 from raftkv.rpc.methods import MethodServer
 from raftkv.server import services
 from raftkv.server.disk.log_writer import RaftLogWriter
-from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.node_storage import JoinInfo, NodeStorage
+from raftkv.server.members.rejoin import rejoin
+from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
 from raftkv.server.node import _raft_config
 from raftkv.server.peers.incoming import PeerService
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, STREAM_PATH
@@ -79,12 +81,12 @@ class State(MemoryStore):
 
 
 class Storage(NodeStorage):
-    def __init__(self, world: World, config: NodeConfig, log: Log, state: State) -> None:
+    def __init__(self, world: World, config: NodeConfig, log: Log, state: State, store: Store) -> None:
         self._world, self._config, self.directory, self.log = world, config, config.data_dir, log
         token, members = config.initial_cluster_token, config.initial_cluster
         self._startup_members = {member_id(name, address, token): (name, address) for name, address in members.items()}
         self.identity = Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
-        self.store = Store(config.member_id)
+        self.store = store
         self.states = {log.state_name: state}
         self.state, self._replaced_states = state, []
         self.machine = StateMachine(state)
@@ -171,6 +173,10 @@ class Node:
         object.__setattr__(self.config, "quota_backend_bytes", quota_bytes)  # below what the setting allows
         self._log = Log(founding_conf(members, self.config.initial_cluster_token))
         self._state = State()
+        self._store = Store(self.config.member_id)
+        self.set_aside_facts: Mapping[str, Any] | None = None
+        """Set when the node has marked its data to be set aside."""
+        self._asks_readmission = False
 
     def start(self) -> None:
         """Start a process, as `raftkv.server.node` does."""
@@ -178,7 +184,10 @@ class Node:
         self.loop = loop = Loop(world.scheduler, self.name, rate=world.random.uniform(0.991, 1.009))
         loop.thread_s = world.random.choice((0.001, 0.005, 0.03))
         asyncio._set_running_loop(loop)
-        storage, incarnation = Storage(world, config, self._log, self._state), world.random.getrandbits(63) | 1
+        if self.set_aside_facts is not None:
+            self._set_data_aside(self.set_aside_facts)
+        storage = Storage(world, config, self._log, self._state, self._store)
+        incarnation = world.random.getrandbits(63) | 1
         applied_index = storage.machine.applied_index
         # Without the cache, a follower that misses a compaction of the log needs a snapshot.
         raft_config = replace(_raft_config(config), cache_bytes_max=world.random.choice((0, 0, 500)))
@@ -186,10 +195,23 @@ class Node:
         self.runtime = runtime = Runtime(config, storage, OwningReplica(raft, incarnation), incarnation, self._dial)
         self._peer_service = PeerService(runtime.node_id, runtime.gate, runtime.peer_host, runtime.incoming)
         server = MethodServer({STREAM_PATH: self._peer_service.stream, SNAPSHOT_PATH: self._receive_snapshot})
+        server.add(CHANGE_PATH, MemberChangeService(runtime, self._peer_service).change)
         self.services = services.register(server, runtime)
+        runtime.on_corrupt_state = lambda: world.restart_soon(self)
+        if self._asks_readmission:
+            runtime.gate_host.on_votes_ignored = lambda: runtime.spawn(rejoin(runtime, runtime.gate), "rejoin")
         world.network.servers[self.name] = (loop, server._handlers)
         runtime.start(SimpleNamespace(create_task=lambda coroutine, name: loop.spawn(coroutine)))
         asyncio._set_running_loop(caller)
+
+    def _set_data_aside(self, facts: Mapping[str, Any]) -> None:
+        assert not facts["committed"], "a node gives up data that took writes, although no disk was lost"
+        config, self.set_aside_facts = self.config, None
+        self._asks_readmission = JoinInfo.from_facts(facts) is not None
+        founders = founding_conf(config.initial_cluster, config.initial_cluster_token)
+        self._log, self._state = Log(ConfState() if self._asks_readmission else founders), State()
+        self._store = Store(self._world.random.getrandbits(63) | 1)
+        self._world.counts["nodes that started over"] += 1
 
     def crash(self, keeps_state: bool) -> None:
         """End the process. Unless `keeps_state`, the unsynced writes are lost too. Never call this in a task."""

@@ -9,8 +9,11 @@ import random
 import secrets
 import sys
 import time
+from collections.abc import Mapping
+from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import pytest
 import structlog
@@ -25,8 +28,10 @@ from raftkv.server.health import leader_probe
 from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.runtime import runtime
 from raftkv.server.services import background_reads, lock_queue, streams, watch
+from raftkv.server.snapshots import sender
 from raftkv.server.watch import buffers, history, hub
 from raftkv.state import lease_key_cache, listing_cache, machine, prefix_quotas, range_counts, ranges
+from raftkv.storage import set_aside
 from tests.soak.services import node
 from tests.soak.services.ledger import OwnedPayload
 from tests.soak.services.loop import Executor, running
@@ -110,6 +115,9 @@ def isolate(patch: pytest.MonkeyPatch, world: World) -> None:
         await asyncio.sleep(0.01)
         return world.network.servers[world.name_at(address)][0].is_dead
 
+    def mark(directory: Path, facts: Mapping[str, Any]) -> None:
+        next(each for each in world.nodes if each.name == directory.name).set_aside_facts = facts
+
     def serial(self: object) -> int:
         return vars(self).setdefault("serial", next(scheduler.serials))
 
@@ -131,6 +139,8 @@ def isolate(patch: pytest.MonkeyPatch, world: World) -> None:
     patch.setattr(runtime, "pinned_files_max", lambda: 0)
     patch.setattr(runtime, "shutil", SimpleNamespace(rmtree=lambda path, ignore_errors: None))
     patch.setattr(space, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=1, total=1)))
+    patch.setattr(sender, "SnapshotSpool", lambda directory: mock.Mock())
+    patch.setattr(set_aside, "mark", mark)
     patch.setattr(leader_probe, "is_process_gone", is_process_gone)
     cheap_bcrypt = SimpleNamespace(
         gensalt=draw.randbytes, hashpw=lambda raw, salt: salt + raw, checkpw=lambda raw, hashed: hashed.endswith(raw)

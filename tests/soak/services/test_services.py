@@ -45,6 +45,12 @@ def test_seeds_pass_and_exercise_every_feature() -> None:
     assert [name for name in COVERED if not counts[name]] == []
 
 
+def test_a_deposed_first_leader_starts_over_and_catches_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert any(run(seed, 0)["nodes that started over"] for seed in range(79, 1000, 20))
+    assert list(tmp_path.iterdir()) == []
+
+
 def events_of(seed: int) -> str:
     world = World(seed)
     world.run()

@@ -88,6 +88,8 @@ class World:
     async def _play(self) -> None:
         draw, features, operator = self.random, self.features, self.operator
         self._start_nodes()
+        if self.seed % 20 == 19:
+            await self._depose_first_leader()
         while not self._leaders():  # noqa: ASYNC110 - in virtual time
             await asyncio.sleep(0.1)
         if "users" in features:
@@ -141,6 +143,17 @@ class World:
             node.start()
             self.nodes.append(node)
 
+    async def _depose_first_leader(self) -> None:
+        """Let the winner of the first election reach nobody. Its history is not the cluster's, so it starts over."""
+        winners: list[Node] = []
+        while not winners:
+            await asyncio.sleep(0.0005)
+            votes = [node.runtime._raft.vote for node in self.nodes]
+            winners = [node for node in self.nodes if 2 * votes.count(node.config.member_id) > len(votes)]
+        for other in self.nodes:
+            self.network.cut(winners[0].name, other.name, 1.2)
+        await asyncio.sleep(1.2)
+
     def _leaders(self) -> list[Node]:
         return [node for node in self.nodes if not node.loop.is_dead and node.runtime.leader == node.runtime.node_id]
 
@@ -179,6 +192,18 @@ class World:
                 self.scheduler.note("START", node.name)
                 node.start()
         await asyncio.sleep(seconds if fault in ("freeze", "isolate", "cut") else 0)
+
+    def restart_soon(self, node: Node) -> None:
+        """Restart a node that has asked for it, unless a fault is quicker."""
+        loop = node.loop
+
+        def restart() -> None:
+            if not loop.is_dead:
+                self.scheduler.note("RESTART", node.name)
+                node.crash(keeps_state=True)
+                node.start()
+
+        self.scheduler.at(self.scheduler.now + 0.3, restart)
 
     async def _drain(self, node: Node) -> None:
         await node.runtime.drain()
