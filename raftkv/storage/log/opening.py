@@ -39,6 +39,8 @@ from raftkv.storage.log.keys import BadRecord, Identity, Tail
 from raftkv.storage.log_marker import remove_markers
 from raftkv.storage.watermark import Watermark
 
+COUNTER_MAX = (1 << 63) - 1
+"""No log counts this far. A larger counter is damage, and could overflow at the next write."""
 FIRST_STATE_NAME = "state-1"  # the directory of a new node's state; each received snapshot gets a new directory
 _COPY_NAME = "state-00.tmp"
 """The directory for a temporary copy of the log. It is named like an unfinished state directory, so that startup
@@ -268,6 +270,9 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
         raise StoreDamaged(engine.path, "the record with the hard state is missing", DAMAGED_STORE_ADVICE)
     meta = keys.decode_meta(_get_required(engine, keys.KEY_SNAPSHOT_META, "compacted prefix"))
     boot_count = keys.decode_number(keys.KEY_BOOT_COUNT, _get_required(engine, keys.KEY_BOOT_COUNT, "boot count"))
+    for name, number in (("boot count", boot_count), ("batch number", tail.batch)):
+        if number > COUNTER_MAX:
+            raise StoreDamaged(engine.path, f"the {name} {number} exceeds {COUNTER_MAX}", DAMAGED_STORE_ADVICE)
     state_name = keys.verify_checksum(
         keys.KEY_STATE_NAME, _get_required(engine, keys.KEY_STATE_NAME, "name of the state directory")
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import shutil
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -138,6 +139,18 @@ def test_a_log_that_is_gone_beside_its_watermark(original: Original) -> None:
     shutil.rmtree(data_dir / "log")
     with pytest.raises(StoreDamaged, match=r"is empty, but had \d+ durable batches"):
         open_log(data_dir, create=True)
+
+
+@pytest.mark.parametrize("counter", ["boot count", "batch number"])
+def test_a_counter_that_would_overflow(tmp_path: Path, counter: str) -> None:
+    log = new_log(tmp_path)
+    if counter == "boot count":
+        log.boot_count = (1 << 64) - 1
+    else:
+        log._tail = replace(log._tail, batch=(1 << 64) - 2)
+    log._save_boot_count()
+    log.close()
+    assert f"the {counter} {(1 << 64) - 1} exceeds" in str(refused(tmp_path))
 
 
 def test_an_old_log_under_a_new_watermark(tmp_path: Path) -> None:
