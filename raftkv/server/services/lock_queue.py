@@ -283,8 +283,10 @@ class LockQueue:
         """
         request = TxnRequest(success=[_get_oldest(name)])
         check_txn(request, self._limits)
-        response = await self._read_linearizable(request, deadline, wait_for_quorum=wait_for_quorum)
-        caller.check_txn(request)
+        await self._read_barrier(deadline, wait_for_quorum=wait_for_quorum)
+        caller.check_txn(request)  # in the state that is read
+        response = await self._read_local(request)
+        caller.check_txn(request)  # an observer would not learn of a revocation during a read in a thread
         kvs = response.responses[0].response_range.kvs
         return (kvs[0] if kvs else None), response.header.revision
 
@@ -454,10 +456,10 @@ class LockQueue:
             linearizable = self._node.has_applied_past(start_mark)
             if has_read and not linearizable:
                 linearizable = True
-                response = await self._read_linearizable(request, deadline, wait_for_quorum=True)
+                await self._read_barrier(deadline, wait_for_quorum=True)
             else:
                 self._quota.check_not_corrupt()
-                response = await self._read_local(request)
+            response = await self._read_local(request)
             check_permissions()
             has_read = True  # from now on, read linearizably
             own_kvs = response.responses[0].response_range.kvs
@@ -477,22 +479,19 @@ class LockQueue:
                     raise KeyGone
                 return HeldKey(key, create_revision, lease, response.header.revision, own_kvs[0].mod_revision)
 
-    async def _read_linearizable(
-        self, request: TxnRequest, deadline: float | None, *, wait_for_quorum: bool
-    ) -> TxnResponse:
-        """Execute the ranges in `request` at a single revision, linearizably."""
+    async def _read_barrier(self, deadline: float | None, *, wait_for_quorum: bool) -> None:
+        """Wait until a read of the local state is linearizable."""
         loop = asyncio.get_running_loop()
         while True:
             self._quota.check_not_corrupt()
             self._check_serving()
             try:
                 await self._node.read_barrier(deadline)  # Raft's ReadIndex
-                break
+                return
             except (RequestTimeout, NoLeader):
                 if not wait_for_quorum or (deadline is not None and loop.time() >= deadline):
                     raise
                 await asyncio.sleep(RETRY_S)
-        return await self._read_local(request)
 
     async def _read_local(self, request: TxnRequest) -> TxnResponse:
         """Execute the ranges in `request` on the local state at a single revision. Large reads run in a thread."""

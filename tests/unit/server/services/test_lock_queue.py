@@ -17,6 +17,7 @@ from raftkv.server.services.lock_queue import HeldKey, LockQueue
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
+from raftkv.state.results import Refused
 from tests.support.waiting import eventually
 from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
@@ -289,6 +290,25 @@ async def test_the_leader_of_an_election_is_read_within_the_time_limit_of_reads(
     error = await failure(asyncio.wait_for(leader_of(served), 20))
     assert trailers(error)["raftkv-error"] == "TIMEOUT"
     assert served.services.inflight.requests == 0
+
+
+@pytest.mark.parametrize("is_allowed_first", [False, True])
+async def test_the_leader_is_read_only_with_a_permission_that_lasts_through_the_read(
+    served: Served, monkeypatch: pytest.MonkeyPatch, is_allowed_first: bool
+) -> None:
+    """A large queue is read in a thread, and permissions may change meanwhile."""
+    at, is_allowed = node_of(served), is_allowed_first
+    read_local = at._read_local
+
+    async def read_while_permissions_change(request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
+        nonlocal is_allowed
+        is_allowed = not is_allowed
+        return await read_local(request)
+
+    monkeypatch.setattr(at, "_read_local", read_while_permissions_change)
+    monkeypatch.setattr(Caller, "check_txn", lambda self, request: self.require(is_allowed))
+    with pytest.raises(Refused, match="PERMISSION_DENIED"):
+        await at.read_oldest(Caller(at._node), b"e", None, wait_for_quorum=False)
 
 
 async def leader_of(served: Served) -> election_pb2.LeaderResponse:
