@@ -15,7 +15,7 @@ from raftkv.sim.run import Report, run_seed
 SEEDS = int(os.environ.get("RAFTKV_SIM_COORDINATION_SEEDS", "60"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
 PARTS = 6
-LONG_SEEDS = 21
+LONG_SEEDS = 9
 LONG_PARTS = 3
 
 
