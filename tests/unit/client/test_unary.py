@@ -359,15 +359,16 @@ async def test_reads_go_on_through_an_election(cluster, make_client, tools):
 
 
 async def test_no_leader_within_the_time_says_so(cluster, make_client, tools):
-    client = make_client()
+    # The first backoff exceeds the time limit. An attempt just before the limit could leave the outcome unknown.
+    client = make_client(retry=Retry(backoff_initial_s=1e6, backoff_max_s=1e6))
     await settled(client)
     for node in cluster.nodes:
         node.script = tools.failing(UNAVAILABLE, "etcdserver: no leader", ("raftkv-error", "NO_LEADER"), NOT_DONE)
     with pytest.raises(NoLeader) as caught:
-        await client.get("k", timeout=2)
+        await client.get("k")
     assert isinstance(caught.value, TimeoutError)
     with pytest.raises(NoLeader):
-        await client.put("k", "v", timeout=2)
+        await client.put("k", "v")
 
 
 async def test_overload_waits_as_long_as_the_server_asks(cluster, make_client, tools):
