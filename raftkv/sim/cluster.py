@@ -455,7 +455,8 @@ class SimCluster:
 
         def receive() -> None:
             # A real stream begins with a greeting. Only a cluster without founders depends on that, for a new disk.
-            is_early = store.id in self.nodes[sender].new_store_ids and store.id not in node.greeted_store_ids
+            has_new_disk = store.id in self.nodes[sender].new_store_ids or node.store.id in node.new_store_ids
+            is_early = has_new_disk and store.id not in node.greeted_store_ids
             if self.config.has_founders or not is_early:
                 node.receive(sender, message, store)
 

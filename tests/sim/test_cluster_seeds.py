@@ -84,3 +84,8 @@ def test_a_seed_decides_everything() -> None:
 def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
     """The greeting tells the leader of a cluster without founders to send a snapshot, and not the log from index 1."""
     run_seed(594215072, ticks=100, coordination=True)
+
+
+def test_a_wiped_node_hears_nobody_before_a_greeting() -> None:
+    """Otherwise it gets an old Append of a dead leader, which no real stream could deliver."""
+    run_seed(532261606, ticks=100)
