@@ -30,8 +30,8 @@ _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_ARENA_MAX = -1, -2, -8  # `mallopt` parameters
 def tune() -> None:
     """Tune this process. Call it once, after all imports."""
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    # A full garbage collection of a large heap delays heartbeats, so make automatic collections rare. Unary calls
-    # create no reference cycles.
+    # A full garbage collection of a large heap delays heartbeats, so make automatic collections rare.
+    # `reclaim_memory` collects in between, while the heap is small.
     gc.freeze()  # later collections skip all objects that exist now, such as the imported modules
     gc.set_threshold(50_000, 20, 100)
     with contextlib.suppress(OSError, AttributeError):  # the C library may not be glibc
