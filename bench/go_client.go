@@ -1,4 +1,4 @@
-// The load of go_client.py: concurrent callers that share one clientv3 client. It prints their calls a second.
+// A load of etcd.py: concurrent callers that share one clientv3 client. It prints their calls a second.
 package main
 
 import (
@@ -18,7 +18,7 @@ const keys = 1000
 
 func main() {
 	endpoint := flag.String("endpoint", "", "host:port of the node")
-	work := flag.String("work", "puts", "puts or reads")
+	work := flag.String("work", "put", "put or read")
 	callers := flag.Int("callers", 100, "number of concurrent callers")
 	duration := flag.Duration("duration", time.Second, "length of the run")
 	deadlines := flag.Bool("deadlines", false, "give each call a deadline")
@@ -37,7 +37,7 @@ func main() {
 			ctx, cancel = context.WithTimeout(ctx, 10*time.Second)
 			defer cancel()
 		}
-		if *work == "puts" {
+		if *work == "put" {
 			_, err := client.Put(ctx, key, value)
 			return err
 		}

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import shutil
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -41,6 +41,12 @@ async def side_by_side(options: Options) -> AsyncIterator[dict[str, AsyncLocalCl
         yield {kind: await stack.enter_async_context(make_cluster(kind, options)) for kind in kinds(options)}
 
 
+async def leader_first(cluster: AsyncLocalCluster) -> list[str]:
+    """The endpoints, beginning with the leader's."""
+    leader = await cluster.wait_leader()
+    return [cluster.endpoint(name) for name in sorted(cluster.names, key=lambda name: name != leader)]
+
+
 def aetcd_client(endpoint: str) -> Any:
     import aetcd  # not above, because it cannot share a process with etcd3aio
 
@@ -50,15 +56,12 @@ def aetcd_client(endpoint: str) -> Any:
 
 def cpu_s(cluster: AsyncLocalCluster, *names: str) -> float:
     """CPU time that these nodes, or all, have used so far, in user mode and in the kernel."""
-    ticks = 0
-    for name in names or cluster.names:
-        fields = Path(f"/proc/{cluster.process(name).pid}/stat").read_text().rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    # This is the id that clock_getcpuclockid(3) returns. /proc/PID/stat has only hundredths of a second.
+    return sum(time.clock_gettime(~cluster.process(name).pid << 3 | 2) for name in names or cluster.names)
 
 
 def event_loop_ns(pid: int) -> int:
-    """CPU time of a node's main thread so far. It is much finer than `cpu_s`."""
+    """CPU time of a node's main thread so far."""
     return int(Path(f"/proc/{pid}/schedstat").read_text().split()[0])
 
 

@@ -5,27 +5,19 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
-import statistics
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from bench.kit.clusters import cpu_s
 from bench.kit.options import Option, Options
-from bench.kit.report import latency_summary, summary
+from bench.kit.report import summary
 from raftkv import AsyncClient, Put
 from raftkv.bench.callers import Measurement, share_out
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.load import Load
 
 T = TypeVar("T")
-PutCall = Callable[[bytes, bytes], Awaitable[int]]
-"""Puts a key with a value; returns the revision."""
-Connect = Callable[[AsyncLocalCluster, str], contextlib.AbstractAsyncContextManager[Sequence[PutCall]]]
-"""Takes a cluster and its leader, and gives a function for each connection that it has opened."""
-
 CALLERS = Option("--callers", 100, "number of concurrent callers", 4)
 NUMBERS = itertools.count()
 TXN_OPERATIONS_MAX = 128  # a node allows no more in a transaction
@@ -68,59 +60,6 @@ async def put_rate(client: AsyncClient, prefix: bytes, value_bytes: int, callers
         return client.put(b"%s%09d" % (prefix, next(NUMBERS)), bytes(value_bytes))
 
     return await Measurement().closed_loop(put, callers, seconds)
-
-
-class PutRounds:
-    """Rounds of puts by one sort of client. It remembers every acknowledged put, and counts each `failure`."""
-
-    def __init__(
-        self, cluster: AsyncLocalCluster, options: Options, prefix: str, connect: Connect, *failures: type[Exception]
-    ) -> None:
-        self._cluster, self._options, self._prefix = cluster, options, prefix.encode()
-        self._connect = connect
-        self._counted, self._warmup = Measurement(*failures, times_failures=False), Measurement(*failures)
-        self.rates: list[float] = []
-        self._acknowledged: dict[bytes, tuple[bytes, int]] = {}  # value and revision of each key
-        self._cpu_us: dict[str, list[float]] = {}  # for each put, by process
-        self._numbers = itertools.count(1)
-
-    async def round(self, seconds: float, *, count: bool = True) -> float:
-        """Put for some seconds; returns the puts per second. `count` is false for a warm-up."""
-        cluster, leader = self._cluster, await self._cluster.wait_leader()
-        calls = self._counted if count else self._warmup
-        async with self._connect(cluster, leader) as puts:
-            nodes = {name: cpu_s(cluster, name) for name in cluster.names}
-            own, done = calls.cpu_s, calls.succeeded
-            rate = await calls.closed_loop(partial(self._put, puts), self._options.callers, seconds)
-            own, done = calls.cpu_s - own, calls.succeeded - done
-            nodes = {name: cpu_s(cluster, name) - before for name, before in nodes.items()}
-        if count:
-            self.rates.append(rate)
-            costs = {"client": own, "all": own + sum(nodes.values()), "leader": nodes.pop(leader)}
-            if nodes:
-                costs |= {"follower": statistics.mean(nodes.values()), "busiest follower": max(nodes.values())}
-            for process, spent_s in costs.items() if done else ():
-                self._cpu_us.setdefault(process, []).append(spent_s * 1e6 / done)
-        return rate
-
-    async def _put(self, puts: Sequence[PutCall], caller: int) -> None:
-        number = next(self._numbers)
-        key, value = b"%s%08d" % (self._prefix, number), (b"%d." % number).ljust(self._options.value_bytes, b"v")
-        self._acknowledged[key] = (value, await puts[caller % len(puts)](key, value))
-
-    async def figures(self) -> dict[str, Any]:
-        """The results. `lost` is the number of acknowledged puts that are not found now."""
-        async with AsyncClient(self._cluster.endpoints, timeout=60) as client:
-            found = {item.key: (item.value, item.mod_revision) async for item in client.scan(self._prefix)}
-        return {
-            "puts_per_s": round(statistics.median(self.rates)),
-            "rounds": [round(rate) for rate in self.rates],
-            "latency_ms": latency_summary(self._counted.latency),
-            "cpu_us_per_put": {name: round(statistics.median(costs)) for name, costs in self._cpu_us.items()},
-            "errors": self._warmup.failed + self._counted.failed,
-            "acknowledged": len(self._acknowledged),
-            "lost": sum(found.get(key) != put for key, put in self._acknowledged.items()),
-        }
 
 
 def steady_options(pause_ms: float) -> list[Option]:

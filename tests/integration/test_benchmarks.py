@@ -12,8 +12,8 @@ import pytest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
-BESIDE_ETCD = {"session"}
-NEED_PROGRAMS = {"dashboard", "go_client", "kubernetes", *BESIDE_ETCD}
+BESIDE_ETCD = {"etcd"}
+NEED_PROGRAMS = {"dashboard", "kubernetes", *BESIDE_ETCD}
 NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
 
 

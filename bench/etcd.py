@@ -1,0 +1,167 @@
+"""raftkv beside etcd: throughput, one caller, etcd's own clients, idle nodes and the command line, in one table.
+
+Both clusters run all the time, with their default settings. Their rounds alternate, so other work on the machine
+affects both alike. Each figure is the median of its rounds. The ratio is the median of the ratios of neighboring
+rounds, and the spread is their range.
+
+Values have 256 bytes, reads are linearizable, and a transaction is a compare-and-swap. raftkv's SDK gets all endpoints
+and writes exactly once. etcd's clients connect to the leader, where they are fastest; pyetcd is the blocking client of
+etcd-sdk-python. Building the Go client needs Debian's packages golang-go and golang-etcd-server-dev.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import os
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NamedTuple
+
+from bench.kit.clusters import cpu_s, leader_first, side_by_side
+from bench.kit.driver import Driver
+from bench.kit.load import CALLERS, alternating, turns_until
+from bench.kit.options import Option, Options
+from bench.kit.report import Report, quotient
+from raftkv import AsyncClient
+from raftkv.local import AsyncLocalCluster
+
+
+class Row(NamedTuple):
+    title: str
+    goal: float | None  # for raftkv ÷ etcd; rows without one run only on request
+    work: str
+    raftkv: str = ""  # the client on each system
+    etcd: str = ""
+    is_concurrent: bool = False
+
+
+ROWS = {
+    "puts": Row("puts a second, {} callers, SDK and aetcd", 3.5, "put", "asyncio", "aetcd", True),
+    "txns": Row("transactions a second, the same", 3, "txn", "asyncio", "aetcd", True),
+    "reads": Row("linearizable reads a second, the same", 5, "read", "asyncio", "aetcd", True),
+    "one-put": Row("puts a second, one blocking caller, SDK and pyetcd", 1.25, "put", "blocking", "pyetcd"),
+    "one-read": Row("reads a second, the same", 1.25, "read", "blocking", "pyetcd"),
+    "one-lock": Row("locks and unlocks a second, the same", 1.25, "lock", "blocking", "pyetcd"),
+    "async-put": Row("puts a second, one asyncio caller, SDK and aetcd", None, "put", "asyncio", "aetcd"),
+    "async-read": Row("reads a second, one asyncio caller, SDK and aetcd", None, "read", "asyncio", "aetcd"),
+    "async-lock": Row("locks and unlocks a second, one asyncio caller", None, "lock", "asyncio", "aetcd"),
+    "aetcd-puts": Row("puts a second, {} callers, aetcd on both", 1, "put", "aetcd", "aetcd", True),
+    "go-puts": Row("puts a second, {} callers, Go client on both", 1, "put", "go", "go", True),
+    "go-reads": Row("reads a second, {} callers, Go client on both", None, "read", "go", "go", True),
+    "idle": Row("CPU of the idle nodes, % of a core", 0.5, "idle"),
+    "command": Row("ms for one `raftkv get` and one `etcdctl get`", 8, "command"),
+}
+IDLE_AFTER_S = 15.0
+OPTIONS = [
+    CALLERS,
+    Option("--only", None, "measure this row; repeatable", action="append", choices=list(ROWS), metavar="ROW"),
+    Option("--rounds", 7, "rounds of each row on each cluster", quick=1),
+    Option("--seconds", 2.0, "length of a round", quick=0.05),
+    Option("--deadlines", False, "give each call of the Go client a deadline, so that headers differ"),
+]
+__doc__ += "\nThe rows are below. Those with a star run only with --only.\n\n"
+__doc__ += "\n".join(f"  {name + '*' * (not row.goal):12} {row.title.format(100)}" for name, row in ROWS.items())
+Round = Callable[[float], dict[str, float]]
+"""Measures for some seconds. The result has at least a `figure`."""
+
+
+def build_go_client(program: Path) -> Path:
+    environment = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode", "CGO_ENABLED": "0", **os.environ}
+    subprocess.run(["go", "build", "-o", program, Path(__file__).parent / "go_client.go"], env=environment, check=True)
+    return program
+
+
+def go_round(program: Path, endpoint: str, work: str, options: Options, seconds: float) -> dict[str, float]:
+    flags = {"endpoint": endpoint, "work": work, "callers": options.callers, "deadlines": options.deadlines}
+    command = [program, f"-duration={seconds:f}s", *(f"-{flag}={value}" for flag, value in flags.items())]
+    return {"figure": float(subprocess.check_output(command))}
+
+
+def idle_round(cluster: AsyncLocalCluster, seconds: float) -> dict[str, float]:
+    before_s, began = cpu_s(cluster), time.monotonic()
+    time.sleep(seconds)
+    return {"figure": 100 * (cpu_s(cluster) - before_s) / (time.monotonic() - began)}
+
+
+def command_round(kind: str, endpoint: str, seconds: float) -> dict[str, float]:
+    program = Path(sys.executable).with_name("raftkv") if kind == "raftkv" else "etcdctl"
+    durations_ms = []
+    for began in turns_until(time.monotonic() + seconds / 2):
+        assert b"found" in subprocess.check_output([program, "get", f"--endpoints={endpoint}", "key"])
+        durations_ms.append((time.monotonic() - began) * 1000)
+    return {"figure": statistics.median(durations_ms)}
+
+
+def compare(rounds: dict[str, Round], options: Options) -> dict[str, dict]:
+    """Warm up, and then run the rounds by turns."""
+    results: dict[str, list[dict[str, float]]] = {kind: [] for kind in rounds}
+    for measure in rounds.values() if not options.quick else ():
+        measure(options.seconds / 2)
+    for number in range(options.rounds):
+        for kind, measure in alternating(rounds.items(), number):
+            results[kind].append(measure(options.seconds))
+    figures = {}
+    for kind, each in results.items():
+        figures[kind] = {key: round(statistics.median(result[key] for result in each), 2) for key in each[0]}
+        figures[kind]["errors"] = sum(result.get("errors", 0) for result in each)
+        figures[kind]["rounds"] = [round(result["figure"], 2) for result in each]
+    if "etcd" in figures:
+        ratios = [*map(quotient, figures["raftkv"]["rounds"], figures["etcd"]["rounds"])]
+        figures["ratio"] = {pick.__name__: round(pick(ratios), 2) for pick in (statistics.median, min, max)}
+    return figures
+
+
+def table_line(row: Row, figures: dict[str, dict], options: Options) -> str:
+    cells = [row.title.format(options.callers)]
+    for kind in ("raftkv", "etcd"):
+        figure = figures.get(kind, {}).get("figure")
+        cells.append("" if figure is None else f"{figure:,.{1 if figure < 100 else 0}f}")
+    ratio, is_cost = figures.get("ratio"), not row.raftkv
+    cells += [f"{ratio['median']:.2f}", f"{ratio['min']:.2f} to {ratio['max']:.2f}"] if ratio else ["", ""]
+    cells.append(f"{'≤' if is_cost else '≥'} {row.goal:g}" if row.goal else "")
+    if ratio and row.goal and (ratio["median"] > row.goal if is_cost else ratio["median"] < row.goal):
+        cells[-1] += ", missed"
+    return f"| {' | '.join(cells)} |"
+
+
+async def run(options: Options, report: Report) -> None:
+    rows = {name: row for name, row in ROWS.items() if (name in options.only if options.only else row.goal)}
+    if any(row.raftkv == "go" for row in rows.values()) and not shutil.which("go"):
+        sys.exit("the rows of the Go client need `go` on the PATH; install it, or choose other rows with --only")
+    async with contextlib.AsyncExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        go_client = functools.cache(lambda: build_go_client(directory / "go_client"))
+        driver = functools.cache(lambda kind, is_pyetcd: stack.enter_context(Driver()))
+        clusters = await stack.enter_async_context(side_by_side(options))
+        for cluster in clusters.values():
+            async with AsyncClient(cluster.endpoints, timeout=60) as client:
+                await client.put("key", "found")
+        # Idle nodes come first, because after a load both systems have work left to do.
+        await asyncio.sleep(options.scaled(IDLE_AFTER_S) if "idle" in rows else 0)
+        for name, row in sorted(rows.items(), key=lambda item: item[0] != "idle"):
+            rounds: dict[str, Round] = {}
+            drivers: dict[str, Driver] = {}
+            for kind, cluster in clusters.items():
+                endpoints, library = await leader_first(cluster), getattr(row, kind)
+                if row.work == "idle":
+                    rounds[kind] = functools.partial(idle_round, cluster)
+                elif row.work == "command":
+                    rounds[kind] = functools.partial(command_round, kind, endpoints[0])
+                elif library == "go":
+                    rounds[kind] = functools.partial(go_round, go_client(), endpoints[0], row.work, options)
+                else:
+                    each = drivers[kind] = driver(kind, library == "pyetcd")
+                    each.call("start", library, row.work, options.callers if row.is_concurrent else 1, endpoints)
+                    rounds[kind] = functools.partial(each.call, "measure")
+            report.add(name, compare(rounds, options) | {"lost": sum(each.call("stop") for each in drivers.values())})
+    report.line("\n| work | raftkv | etcd | raftkv ÷ etcd | spread | goal |\n|---|---|---|---|---|---|")
+    for name, row in rows.items():
+        report.line(table_line(row, report.content[name], options))
