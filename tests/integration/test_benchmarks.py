@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -43,7 +44,8 @@ def test_an_unknown_name_is_an_error() -> None:
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=[pytest.mark.system] if name in NEED_PROGRAMS else []) for name in NAMES]
+    "name",
+    [pytest.param(name, marks=[pytest.mark.system] * (name in NEED_PROGRAMS)) for name in NAMES if name != "work"],
 )
 def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     file = tmp_path / "results.json"
@@ -52,3 +54,23 @@ def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     figures = {key: value for key, value in json.loads(file.read_text()).items() if key not in NO_FIGURES}
     assert any(numbers(figures)), figures
     assert f"\n{next(iter(figures))}: " in result.stdout
+
+
+@pytest.mark.system
+def test_work_counts_and_compares_with_a_baseline(tmp_path: Path) -> None:
+    baseline, file = tmp_path / "baseline.json", tmp_path / "results.json"
+    baseline.write_text(json.dumps({"counts": {"messages": {"asyncio-put": {"client": 2}}}}))
+    result = bench("work", "--quick", f"--json={file}", f"--baseline={baseline}")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(r"^asyncio-put .* 1\.000 +-50\.0%$", result.stdout, re.MULTILINE), "a put is one request"
+    counts = json.loads(file.read_text())["counts"]
+    assert counts["messages"]["asyncio-put"]["leader"] >= 2, "an append and a response"
+    assert counts["wakeups"]["idle"]["client"] == 0 < counts["wakeups"]["asyncio-put"]["client"]
+
+
+def test_work_names_a_missing_program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("git", "cc"):
+        (tmp_path / name).symlink_to(str(shutil.which("true")))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    result = bench("work", "--count", "instructions")
+    assert result.stderr == "--count instructions needs the program `valgrind`, which is not on the PATH\n"
