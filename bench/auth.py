@@ -20,15 +20,8 @@ import statistics
 import time
 from collections.abc import Iterator
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    CALLERS,
-    NUMBERS,
-    alternating,
-    put_rate,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import CALLERS, NUMBERS, alternating, put_rate
 from bench.kit.options import Option, Options, node_arguments
 from bench.kit.report import Report, paired_cost
 from raftkv import AsyncClient

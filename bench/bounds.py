@@ -12,13 +12,7 @@ import time
 from typing import Any
 
 import raftkv
-from bench.kit.clusters import (
-    cpu_s,
-    event_loop_ns,
-    highest_term,
-    kinds,
-    make_cluster,
-)
+from bench.kit.clusters import cpu_s, event_loop_ns, highest_term, kinds, make_cluster
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report
 from raftkv.bench.callers import share_out

@@ -14,12 +14,8 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing.synchronize import Barrier
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    turns_until,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import turns_until
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient
 from raftkv import AsyncClient, Client

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from bench.kit.clusters import (
-    make_cluster,
-)
+from bench.kit.clusters import make_cluster
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report
 from raftkv import AsyncClient

@@ -11,13 +11,8 @@ import asyncio
 import timeit
 from unittest import mock
 
-from bench.kit.clusters import (
-    cpu_s,
-    make_cluster,
-)
-from bench.kit.load import (
-    CALLERS,
-)
+from bench.kit.clusters import cpu_s, make_cluster
+from bench.kit.load import CALLERS
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient
 from raftkv import AsyncClient

@@ -5,13 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    fill,
-    turns_until,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import fill, turns_until
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient

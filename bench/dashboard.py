@@ -22,10 +22,7 @@ from typing import Any
 
 from playwright.async_api import Page, async_playwright
 
-from bench.kit.clusters import (
-    event_loop_ns,
-    make_cluster,
-)
+from bench.kit.clusters import event_loop_ns, make_cluster
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient, summary
 from raftkv import AsyncClient

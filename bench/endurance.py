@@ -15,13 +15,8 @@ import sys
 from collections import Counter
 from collections.abc import Iterator
 
-from bench.kit.clusters import (
-    highest_term,
-    make_cluster,
-)
-from bench.kit.load import (
-    CALLERS,
-)
+from bench.kit.clusters import highest_term, make_cluster
+from bench.kit.load import CALLERS
 from bench.kit.options import Option, Options
 from bench.kit.report import Report
 from raftkv import AsyncClient, RaftkvError

@@ -12,9 +12,7 @@ import resource
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from bench.kit.clusters import (
-    make_cluster,
-)
+from bench.kit.clusters import make_cluster
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report, quotient
 from raftkv import AsyncClient

@@ -20,11 +20,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from bench.kit.clusters import (
-    cpu_s,
-    kinds,
-    rss_mb,
-)
+from bench.kit.clusters import cpu_s, kinds, rss_mb
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report, summary
 from tests.compat.kubernetes import (

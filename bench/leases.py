@@ -17,12 +17,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from bench.kit.clusters import (
-    cpu_s,
-    kinds,
-    make_cluster,
-    rss_mb,
-)
+from bench.kit.clusters import cpu_s, kinds, make_cluster, rss_mb
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient, LeaseNotFound

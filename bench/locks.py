@@ -21,16 +21,8 @@ import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
-from bench.kit.clusters import (
-    aetcd_client,
-    leader_first,
-    side_by_side,
-)
-from bench.kit.load import (
-    alternating,
-    child_command,
-    turns_until,
-)
+from bench.kit.clusters import aetcd_client, leader_first, side_by_side
+from bench.kit.load import alternating, child_command, turns_until
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, median_ratio, summary
 from raftkv import AsyncClient

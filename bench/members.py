@@ -21,18 +21,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from bench.kit.clusters import (
-    NEW_NODE,
-    make_cluster,
-    new_node,
-    votes,
-    wait_member,
-)
-from bench.kit.load import (
-    fill,
-    steady_load,
-    steady_options,
-)
+from bench.kit.clusters import NEW_NODE, make_cluster, new_node, votes, wait_member
+from bench.kit.load import fill, steady_load, steady_options
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report, median_ratio, summary
 from raftkv import AsyncClient

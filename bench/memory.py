@@ -7,14 +7,8 @@ import contextlib
 import time
 from typing import Any
 
-from bench.kit.clusters import (
-    kinds,
-    make_cluster,
-    rss_mb,
-)
-from bench.kit.load import (
-    CALLERS,
-)
+from bench.kit.clusters import kinds, make_cluster, rss_mb
+from bench.kit.load import CALLERS
 from bench.kit.options import Option, Options
 from bench.kit.report import Report
 from raftkv import AsyncClient, RaftkvError

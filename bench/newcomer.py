@@ -20,16 +20,8 @@ from typing import Any
 
 import psutil
 
-from bench.kit.clusters import (
-    NEW_NODE,
-    make_cluster,
-    new_node,
-    votes,
-    wait_member,
-)
-from bench.kit.load import (
-    fill,
-)
+from bench.kit.clusters import NEW_NODE, make_cluster, new_node, votes, wait_member
+from bench.kit.load import fill
 from bench.kit.options import Option, Options, nodes
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient, RaftkvError

@@ -17,13 +17,8 @@ import signal
 import statistics
 import sys
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    CALLERS,
-    put_rate,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import CALLERS, put_rate
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, paired_cost
 from raftkv import AsyncClient

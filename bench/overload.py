@@ -29,10 +29,7 @@ from typing import NamedTuple
 import psutil
 import uvloop
 
-from bench.kit.clusters import (
-    highest_term,
-    make_cluster,
-)
+from bench.kit.clusters import highest_term, make_cluster
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, quotient, summary
 from bench.kit.unary_callers import run_callers

@@ -15,13 +15,8 @@ import asyncio
 import math
 import time
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    put_rate,
-    turns_until,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import put_rate, turns_until
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient, Overloaded, QuotaExceeded, Retry

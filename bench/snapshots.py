@@ -16,9 +16,7 @@ import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from bench.kit.load import (
-    child_command,
-)
+from bench.kit.load import child_command
 from bench.kit.options import Option, Options
 from bench.kit.report import Report
 from raftkv._pb import raft_pb2

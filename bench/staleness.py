@@ -22,10 +22,7 @@ from typing import Any
 
 import grpc.aio
 
-from bench.kit.clusters import (
-    kinds,
-    side_by_side,
-)
+from bench.kit.clusters import kinds, side_by_side
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv._pb import kv_pb2, watch_pb2

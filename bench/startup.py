@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import time
 
-from bench.kit.clusters import (
-    kinds,
-    make_cluster,
-)
+from bench.kit.clusters import kinds, make_cluster
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient

@@ -19,13 +19,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from bench.kit.clusters import (
-    make_cluster,
-)
-from bench.kit.load import (
-    steady_load,
-    steady_options,
-)
+from bench.kit.clusters import make_cluster
+from bench.kit.load import steady_load, steady_options
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv.local import UpgradeStep

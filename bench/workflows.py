@@ -7,10 +7,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
-from bench.kit.clusters import (
-    kinds,
-    make_cluster,
-)
+from bench.kit.clusters import kinds, make_cluster
 from bench.kit.options import Option, Options
 from bench.kit.report import Report, summary
 from raftkv import AsyncClient, Client, Put
