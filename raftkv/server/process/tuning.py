@@ -18,13 +18,16 @@ KiB to the system. Reallocating that memory causes page faults, which would take
 fifty batches of log entries per second."""
 TOP_PAD_BYTES = 256 << 10
 """How much extra memory glibc requests from the system whenever it grows the heap."""
+MMAP_THRESHOLD_BYTES = 2 << 20
+"""Smaller blocks, such as the copies of the largest value that the defaults allow, reuse the heap's pages. Once any of
+these settings is made, glibc would map new pages for each block above 128 KiB. That doubles the cost of a large get."""
 ARENAS_MAX = 2
 """By default, glibc reserves 64 MiB of address space for each thread, and memory that one thread has freed serves no
 other. The GIL lets few threads allocate at the same time anyway."""
 RECLAIM_INTERVAL_S = 20.0
 COLLECTED_BLOCKS_MAX = 500_000
 """With more allocated blocks, a full garbage collection could take over 15 ms. A node starts with about 250,000."""
-_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_ARENA_MAX = -1, -2, -8  # `mallopt` parameters from <malloc.h>
+_M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8  # `mallopt` parameters from <malloc.h>
 
 
 def tune() -> None:
@@ -38,6 +41,7 @@ def tune() -> None:
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
         mallopt(_M_TOP_PAD, TOP_PAD_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
         mallopt(_M_ARENA_MAX, ARENAS_MAX)
 
 

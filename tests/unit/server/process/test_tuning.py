@@ -46,3 +46,23 @@ assert platform.libc_ver()[0] != "glibc" or psutil.Process().memory_info().rss <
 
 def test_old_cycles_and_holes_in_the_heap_are_reclaimed() -> None:
     subprocess.run([sys.executable, "-c", RECLAIM], check=True, timeout=60)
+
+
+LARGE_VALUES = """
+import resource
+from raftkv.server.process import tuning
+tuning.tune()
+def copy():
+    value = b"v" * 1_500_000
+    return value + b"crc", value[:-4]
+copy()
+before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+for _ in range(100):
+    copy()
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+
+
+def test_copies_of_large_values_reuse_their_pages() -> None:
+    done = subprocess.run([sys.executable, "-c", LARGE_VALUES], capture_output=True, timeout=60, check=True)
+    assert int(done.stdout) < 5_000  # new pages for each copy would make 110,000 page faults
