@@ -32,6 +32,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from google_crc32c import value as crc32c
@@ -173,7 +174,13 @@ class StateStore:
 
     @classmethod
     def open(
-        cls, path: Path, *, create: bool, filter_prefix: bytes = b"", options: EngineOptions | None = None
+        cls,
+        path: Path,
+        *,
+        create: bool,
+        filter_prefix: bytes = b"",
+        options: EngineOptions | None = None,
+        extra_tables: int = 0,
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
@@ -183,6 +190,7 @@ class StateStore:
             filter_prefix: a one-byte prefix of the keys to track in a Bloom filter. Choose keys that are often
                 looked up before they exist. An empty prefix disables the filter.
             options: LevelDB's settings; `STATE_OPTIONS` by default.
+            extra_tables: how many more tables may be open than `options` allows.
         Raises:
             StoreMissing: there is no database, and `create` is false.
             StoreLocked: the database is already open.
@@ -197,7 +205,9 @@ class StateStore:
                 repaired = repair_unsynced_tail(path)
         except OSError as error:
             raise explain_open_failure(path, error) from error
-        engine = Engine.open(path, options or STATE_OPTIONS, create=create)
+        options = options or STATE_OPTIONS
+        options = replace(options, open_files_max=options.open_files_max + extra_tables)
+        engine = Engine.open(path, options, create=create)
         try:
             sync_directory(path)
             sync_directory(path.parent)

@@ -26,6 +26,7 @@ from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
+from raftkv.server.process.open_files import extra_tables_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
@@ -206,7 +207,8 @@ class NodeStorage:
 
     def _open_state(self, *, create: bool) -> StateStore:
         # A Bloom filter over the existing keys speeds up lookups of missing keys.
-        return StateStore.open(self.directory / self.log.state_name, create=create, filter_prefix=LIVE_KEY_PREFIX)
+        path = self.directory / self.log.state_name
+        return StateStore.open(path, create=create, filter_prefix=LIVE_KEY_PREFIX, extra_tables=extra_tables_max())
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""

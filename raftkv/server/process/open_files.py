@@ -25,8 +25,13 @@ needs 32 descriptors. The rest of the reserve is for connections to other nodes.
 PINNED_FILES: Final = 128
 """Additional descriptors for *pinning*, which keeps LevelDB's files open so that deleting them does not block the
 event loop (see `disk.file_pins`)."""
-PINNING_LIMIT_MIN: Final = 8192
-"""Below this descriptor limit, pinning is off, which leaves more descriptors for clients."""
+EXTRA_TABLES_MAX: Final = 1000
+"""Additional descriptors for the state's tables. With 2 MiB each, they cover the default quota. Opening a table for a
+read takes about 20 µs, and keeping it open about 15 kB."""
+EXTRA_TABLES_DIVISOR: Final = 32
+"""The tables get at most this fraction of the descriptor limit."""
+AMPLE_LIMIT_MIN: Final = 8192
+"""Below this descriptor limit, there are no pins and no extra tables, which leaves more descriptors for clients."""
 CONNECTIONS_LOW: Final = 1024
 """The node logs a warning if it can accept fewer client connections than this."""
 
@@ -50,12 +55,19 @@ def raise_limit() -> None:
 
 def connections_max() -> int:
     """Return the maximum number of client connections, which is at least a quarter of the descriptor limit."""
-    return max(_soft_limit() - RESERVED_FILES - pinned_files_max(), _soft_limit() // 4)
+    # A state that a snapshot has replaced stays open for its last readers, beside the new one.
+    reserved = RESERVED_FILES + pinned_files_max() + 2 * extra_tables_max()
+    return max(_soft_limit() - reserved, _soft_limit() // 4)
 
 
 def pinned_files_max() -> int:
     """Return how many descriptors may be used for pinning."""
-    return PINNED_FILES if _soft_limit() >= PINNING_LIMIT_MIN else 0
+    return PINNED_FILES if _soft_limit() >= AMPLE_LIMIT_MIN else 0
+
+
+def extra_tables_max() -> int:
+    """Return how many more tables than usual the state that the node serves may keep open."""
+    return min(EXTRA_TABLES_MAX, _soft_limit() // EXTRA_TABLES_DIVISOR) if _soft_limit() >= AMPLE_LIMIT_MIN else 0
 
 
 def _soft_limit() -> int:

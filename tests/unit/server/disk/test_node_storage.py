@@ -1,4 +1,4 @@
-"""A node notices that an older copy of its directory was put back in place, and takes nothing else for that."""
+"""A node opens its directory. It notices an older copy that was put back in place, and takes nothing else for that."""
 
 from __future__ import annotations
 
@@ -8,9 +8,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from raftkv.server.disk.node_storage import NodeStorage, interrupted_join
+from raftkv.server.process import open_files
 from raftkv.server.settings.config import NodeConfig
 from raftkv.storage import log_marker
 from raftkv.storage.log.store import LogStore
@@ -90,3 +92,20 @@ def test_a_node_that_is_killed_right_after_setting_its_data_aside_still_joins(tm
     for path in set(tmp_path.iterdir()) - {evidence}:  # as an operator does to reuse the machine
         path.unlink()
     assert interrupted_join(tmp_path) is None
+
+
+@pytest.mark.parametrize(("limit", "all_stay_open"), [(4096, False), (65_536, True)])
+def test_the_tables_of_a_large_state_stay_open_if_descriptors_abound(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, all_stay_open: bool
+) -> None:
+    monkeypatch.setattr(open_files, "_soft_limit", lambda: limit)
+    keys = [b"r%03d" % number for number in range(100)]
+    with opened(tmp_path) as storage:
+        for key in keys:
+            storage.state.write([(key, b"value")], ())
+            storage.state.compact_prefixes([b"z"])  # puts the key into a table of its own
+        assert all(storage.state.get(key) for key in keys)
+        tables, process = {str(path) for path in storage.state.path.glob("*.ldb")}, psutil.Process()
+        held = {each.path for each in (*process.open_files(), *process.memory_maps())}
+        assert len(tables) >= len(keys)
+        assert (tables <= held) == all_stay_open

@@ -22,6 +22,7 @@ print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], open_files.connections_max(
         (256, 256, 256, 64, "open_files_low"),
         (256, 1024, 1024, 704, "open_files_low"),
         (64, 4096, 4096, 3776, "open_files "),
+        (64, 8192, 8192, 7232, "open_files "),
     ],
 )
 def test_the_soft_limit_becomes_the_hard_one(soft: int, hard: int, files: int, connections: int, event: str) -> None:
