@@ -1,10 +1,14 @@
-"""Draws the headline figures from the tables of docs/start/performance.md, so that they are written down only once.
+"""Draws the charts of the manual from figures that are written down only once.
 
-python -m bench.chart > docs/images/performance.svg
+python -m bench.chart > docs/images/performance.svg    from the tables of docs/start/performance.md
+python -m bench.chart growth                           docs/images/growth-AXIS.svg, from bench/growth.json
 """
 
+import argparse
 import re
 from pathlib import Path
+
+from bench.kit import growth_charts, growth_results
 
 PAGE = Path(__file__).parents[1] / "docs" / "start" / "performance.md"
 SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b", "etcd, tuned": "#b4bfcd"}
@@ -47,5 +51,24 @@ def draw() -> str:
     return "\n".join([head, *parts, "</svg>"])
 
 
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        "python -m bench.chart", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    growth = parser.add_subparsers(dest="charts").add_parser("growth")
+    growth.add_argument("--results", type=Path, default=growth_results.KEPT, help="the file of `growth --into`")
+    growth.add_argument("--images", type=Path, default=PAGE.parents[1] / "images", help="the directory to write to")
+    options = parser.parse_args()
+    if not options.charts:
+        print(draw())
+        return
+    if not (charts := growth_charts.charts(options.results)):
+        parser.error(f"there are no results in {options.results}; `python -m bench growth --into FILE` writes them")
+    options.images.mkdir(parents=True, exist_ok=True)
+    for name, svg in charts.items():
+        (options.images / name).write_text(svg, encoding="utf-8")
+        print(options.images / name)
+
+
 if __name__ == "__main__":
-    print(draw())
+    main()

@@ -171,6 +171,12 @@ class PeerProxies:
         """End the cut."""
         self.cut(None)
 
+    def delay(self, seconds: float) -> None:
+        """Delay each direction between all nodes."""
+        for proxy in self._proxies.values():
+            for link in (proxy.link, *proxy.links.values()):
+                link.set(Conditions(delay_s=seconds))
+
     def refuse(self, name: str) -> None:
         """Refuse new connections to this node, as a firewall does. Open ones go on."""
         self._proxies[name].refuse()
