@@ -38,9 +38,10 @@ class _Call(Generic[T]):
     def __init__(self, coroutine: Coroutine[Any, Any, T], undo: Callable[[T], object] | None) -> None:
         self._coroutine = coroutine
         self._undo = undo
-        # `_on_done` clears this reference, so that the task is freed in the loop thread. If the waiting thread freed
-        # it, a KeyboardInterrupt could be raised inside a finalizer, where Python ignores exceptions.
-        self._task: asyncio.Task[T] | None = None
+        # `_run` clears this reference, so that the task is freed in the loop thread. If the waiting thread freed it, a
+        # KeyboardInterrupt could be raised inside a finalizer, where Python ignores exceptions.
+        self._task: asyncio.Task[None] | None = None
+        self._has_started = False  # whether `_task` has taken its first step
         self._results: list[T] = []  # holds the single result once the call has succeeded
         self._error: BaseException | None = None  # set if the call failed
         self._completion_lock = threading.Lock()  # locked until the call completes
@@ -54,18 +55,27 @@ class _Call(Generic[T]):
         if self.abandoned:
             return
         running_calls.add(self)
-        self._task = asyncio.get_running_loop().create_task(self._coroutine)
-        self._task.add_done_callback(lambda _: running_calls.discard(self))
-        self._task.add_done_callback(self._on_done)
+        self._task = asyncio.get_running_loop().create_task(self._run(running_calls))
 
-    def _on_done(self, task: asyncio.Task[T]) -> None:
-        self._task = None
-        self._error = CancelledError() if task.cancelled() else task.exception()
-        if self._error is None:
-            self._results.append(task.result())
+    async def _run(self, running_calls: set[_Call[Any]]) -> None:
+        # The task itself wakes the caller. A done callback would run one iteration of the event loop later.
+        self._has_started = True
+        try:
+            if self.abandoned:
+                self._coroutine.close()
+            else:
+                self._results.append(await self._coroutine)
+        except asyncio.CancelledError:
+            self._error = CancelledError()
+            raise
+        except BaseException as error:  # noqa: BLE001 - `result` raises it in the waiting thread
+            self._error = error
+        finally:
+            self._task = None
+            running_calls.discard(self)
+            self._completion_lock.release()
         if self.abandoned:
             self._undo_if_succeeded()
-        self._completion_lock.release()
 
     def _undo_if_succeeded(self) -> None:
         if self._results and self._undo is not None:
@@ -76,11 +86,11 @@ class _Call(Generic[T]):
         if self.abandoned:
             return
         self.abandoned = True
-        if self._task is not None:
-            self._task.cancel()
-        else:
+        if self._task is None:
             self._coroutine.close()  # no effect if the coroutine has finished
             self._undo_if_succeeded()
+        elif self._has_started:  # a task that is cancelled before its first step would skip all of `_run`
+            self._task.cancel()
 
     async def wait(self) -> None:
         """Wait until the call completes."""
