@@ -29,6 +29,10 @@ KEY_BYTES_MAX: Final = 1_024
 
 The stream packs many reads into one message. With longer keys, that message could exceed a node's size limit.
 """
+# Python 3.11 looks up the members of an enum slowly, and each call needs several.
+_READ: Final = RoutingPurpose.READ
+_STALE_READ: Final = RoutingPurpose.STALE_READ
+_WRITE: Final = RoutingPurpose.WRITE
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +84,11 @@ class ClientContext:
         pool = self.pool
         try:
             if self.retry is not None and (
-                (purpose is RoutingPurpose.WRITE and method in STREAM_METHODS)
+                (purpose is _WRITE and method in STREAM_METHODS)
                 or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
             ):
                 pool.ensure_open()
-                pipeline = get_or_create_pipeline(
-                    pool, RoutingPurpose.STALE_READ if purpose is RoutingPurpose.STALE_READ else RoutingPurpose.SESSION
-                )
+                pipeline = get_or_create_pipeline(pool, for_stale_reads=purpose is _STALE_READ)
                 if not pipeline.unsupported:
                     try:
                         response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
@@ -106,7 +108,7 @@ class ClientContext:
     def read_purpose(self, serializable: bool | None) -> RoutingPurpose:
         """Return the routing purpose for a read. If `serializable` is None, use the client's default consistency."""
         allows_stale = self.consistency == "serializable" if serializable is None else serializable
-        return RoutingPurpose.STALE_READ if allows_stale else RoutingPurpose.READ
+        return _STALE_READ if allows_stale else _READ
 
 
 def _keys_of(request: object) -> Iterator[bytes]:

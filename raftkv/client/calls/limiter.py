@@ -36,14 +36,14 @@ class PendingCall:
         payload: bytes,
         deadline: float | None,
         retry: Retry,
-        future: asyncio.Future[bytes],
+        future: asyncio.Future[Any],
     ) -> None:
         self.method = method
         self.is_read = method is RANGE  # a read is safe to retry, so it needs no `session` or `seq`
         self.payload = payload  # the serialized request
         self.deadline = deadline  # in `loop.time()`; None: no deadline
         self.retry = retry  # the backoff settings
-        self.future = future
+        self.future = future  # resolves to the response message
         # The W3C trace header. It is taken from the caller's context here, because another task sends the call.
         self.traceparent = traceparent.get()
         self.id = 0  # the request id of the latest attempt
@@ -83,26 +83,36 @@ class CallLimiter:
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")  # <= every deadline in `_calls_with_deadline`
 
+    def try_enter(self, call: PendingCall) -> bool:
+        """Take a free slot for a call, and return whether there was one. If so, call `leave` later."""
+        if not self._free_slots:
+            return False
+        self._free_slots -= 1
+        deadline = call.deadline
+        if deadline is not None:
+            self._calls_with_deadline.add(call)
+            if deadline < self._timer_at:
+                self._set_timer(deadline)
+        return True
+
     async def enter(self, call: PendingCall) -> None:
         """Acquire a slot for a call, waiting if necessary. The caller must call `leave` later.
 
         Raises:
             DeadlineExceeded: no slot became free before the call's deadline. Do not call `leave` then.
         """
-        if self._free_slots:
-            self._free_slots -= 1
-        else:
+        if not self._free_slots:
             await self._wait_for_slot(call.deadline)
-        deadline = call.deadline
-        if deadline is not None:
-            self._calls_with_deadline.add(call)
-            if deadline < self._timer_at:
-                self._set_timer(deadline)
+            self._free_slots += 1  # the slot that was handed to this call, which takes it at once
+        self.try_enter(call)
 
     def leave(self, call: PendingCall) -> None:
         """Release the call's slot, and stop tracking its deadline."""
         self._calls_with_deadline.discard(call)
-        self._release_slot()
+        if self._slot_waiters:
+            self._release_slot()
+        else:
+            self._free_slots += 1
 
     def _release_slot(self) -> None:
         while self._slot_waiters:

@@ -26,10 +26,10 @@ unary calls.
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import itertools
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -55,7 +55,7 @@ from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import RoutingPurpose  # the kind of request; it determines routing and retries
 from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
 from raftkv.client.options import Timeout
 
 if TYPE_CHECKING:
@@ -119,7 +119,7 @@ class Pipeline:
         self._sessions = ClientSessions()
         self._largest_call: PendingCall | None = None  # the largest call in flight, if it exceeds BATCH_BYTES_MAX
         self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
-        self._next_id = 1
+        self._ids = itertools.count(1)  # request ids
         self._wake_sender = asyncio.Event()  # set when there may be something to send
         self._message_sent = asyncio.Event()  # wakes `_watch_for_silence`
         self._started = False
@@ -127,8 +127,6 @@ class Pipeline:
         self._stream: SessionStream | None = None
         self._endpoint: Endpoint | None = None
         self._connection_epoch = 0  # identifies the connection that `_endpoint` had when the stream was opened
-        # One response from the latest message, as (method, payload). Its header tells us which node is the leader.
-        self._sample_response: tuple[Method[Any, Any], bytes] | None = None
         self.unsupported = False  # whether the servers have no session stream
 
     async def call(
@@ -145,18 +143,20 @@ class Pipeline:
         pool = self._pool
         pool.call_count += 1
         deadline = None if timeout.total is None else self._loop.time() + timeout.total
-        call = PendingCall(method, payload, deadline, retry, self._loop.create_future())
+        future: asyncio.Future[ResponseT] = self._loop.create_future()
+        call = PendingCall(method, payload, deadline, retry, future)
         limiter = self._limiter
         try:
-            await limiter.enter(call)  # waits for one of the CALLS_MAX slots
+            if not limiter.try_enter(call):
+                await limiter.enter(call)  # waits for one of the CALLS_MAX slots
             try:
                 if self._shutdown_error is not None:  # the pipeline stopped while this call waited in the limiter
                     raise self._shutdown_error
                 if not self._started:
                     self._start()
-                self._queue_of(call).append(call)
+                (self._reads if call.is_read else self._queue).append(call)
                 self._wake_sender.set()
-                return method.parse(await call.future)
+                return await future
             finally:
                 limiter.leave(call)
         except RaftkvError as error:
@@ -503,7 +503,7 @@ class Pipeline:
                 # Each session allows a limited number of mutations in flight. Find a session below that limit.
                 session = self._sessions.first_with_capacity()
                 if session is None:
-                    open_request = self._sessions.build_open_request(self._new_id())
+                    open_request = self._sessions.build_open_request(next(self._ids))
                     if open_request is not None:  # None if a session is being opened, or no more are allowed
                         message.requests.append(open_request)
                     break
@@ -528,7 +528,7 @@ class Pipeline:
         self, message: session_pb2.SessionRequests, call: PendingCall, now: float
     ) -> session_pb2.SessionRequest:
         """Add the next attempt of a call to a message."""
-        call.id = id = self._new_id()
+        call.id = id = next(self._ids)
         call.is_in_flight = True
         call.attempts += 1
         self._in_flight[id] = call
@@ -539,13 +539,9 @@ class Pipeline:
         if call.traceparent:
             request.traceparent = call.traceparent
         if call.deadline is not None:
-            request.timeout_ms = max(1, int((call.deadline - now) * 1000))
+            timeout_ms = int((call.deadline - now) * 1000)
+            request.timeout_ms = timeout_ms if timeout_ms > 0 else 1
         return request
-
-    def _new_id(self) -> int:
-        id = self._next_id
-        self._next_id = id + 1
-        return id
 
     # Handling responses.
 
@@ -553,37 +549,40 @@ class Pipeline:
         self._has_ever_responded = True
         endpoint.record_response(connection_epoch)
         self._pool.router.mark_alive(endpoint)
+        sample = None
         for response in message.responses:
-            self._on_response(endpoint, response)
-        if self._sample_response is not None:
-            # One response header is enough to learn which node is the leader. Parsing every response here would more
-            # than double the cost of this method.
-            method, payload = self._sample_response
-            self._sample_response, self._stream_had_success = None, True
-            with contextlib.suppress(DecodeError):  # `Pipeline.call` parses it again and raises the error
-                self._pool.record_response_header(endpoint, method.parse(payload).header)
+            if (result := self._on_response(endpoint, response)) is not None:
+                sample = result
+        if sample is not None:  # one response header is enough to learn which node is the leader
+            self._pool.record_response_header(endpoint, sample.header)
         if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
             self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
 
-    def _on_response(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
-        id = response.id
-        if id in self._sessions.pending_open_ids:
-            self._on_session_opened(endpoint, response)
-            return
-        call = self._in_flight.pop(id, None)
+    def _on_response(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> ResponseWithHeader | None:
+        """Handle one response. Return the result of its call, if the call has succeeded."""
+        call = self._in_flight.pop(response.id, None)
         if call is None:
-            return  # cancelled by its caller
+            if response.id in self._sessions.pending_open_ids:
+                self._on_session_opened(endpoint, response)
+            return None  # otherwise, its caller has cancelled the call
         call.is_in_flight = False
         if call is self._largest_call:
             self._largest_call = None
         payload = response.payload
         if not payload and response.HasField("error"):  # test the payload first, because HasField is slow
             self._on_call_rejected(endpoint, call, fault_from_session_error(response.error))
-            return
-        self._release_seq(call)
-        self._sample_response = (call.method, payload)
+            return None
+        self._stream_had_success = True
+        try:
+            result: ResponseWithHeader = call.method.parse(payload)
+        except DecodeError as error:
+            self._fail(call, error)
+            return None
+        if call.session is not None:
+            call.session.complete(call.seq)
         if not call.future.done():
-            call.future.set_result(payload)
+            call.future.set_result(result)
+        return result
 
     def _on_session_opened(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
         if not response.HasField("error"):
@@ -678,7 +677,7 @@ class Pipeline:
 
     async def close(self) -> None:
         """Try briefly to close our sessions in the cluster. If that fails, the sessions expire on their own."""
-        stream, request = self._stream, self._sessions.build_close_request(self._new_id())
+        stream, request = self._stream, self._sessions.build_close_request(next(self._ids))
         if stream is None or request is None:
             return
         try:
@@ -688,12 +687,12 @@ class Pipeline:
             return
 
 
-def get_or_create_pipeline(pool: Pool, purpose: RoutingPurpose = RoutingPurpose.SESSION) -> Pipeline:
-    """Return the pool's pipeline for this purpose, creating it on first use."""
-    name = "pipeline" if purpose is RoutingPurpose.SESSION else "pipeline of stale reads"
-    pipeline = pool.shared_objects.get(name)
+def get_or_create_pipeline(pool: Pool, *, for_stale_reads: bool = False) -> Pipeline:
+    """Return one of the pool's two pipelines, creating it on first use."""
+    name = "pipeline of stale reads" if for_stale_reads else "pipeline"
+    pipeline: Pipeline | None = pool.shared_objects.get(name)
     if pipeline is None:
+        purpose = RoutingPurpose.STALE_READ if for_stale_reads else RoutingPurpose.SESSION
         pipeline = pool.shared_objects[name] = Pipeline(pool, purpose)
         pool.disconnect_callbacks.append(pipeline.close)
-    assert isinstance(pipeline, Pipeline)
     return pipeline
