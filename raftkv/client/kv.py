@@ -534,7 +534,8 @@ class KV:
         purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
         if guards and not context.pool.is_raftkv_cluster:  # the cluster is etcd, or its kind is not known yet
             return await self._commit_with_guards_as_comparisons(request, guards, timeout)
-        request.guards.extend(guard.to_pb() for guard in guards)
+        for guard in guards:
+            request.guards.append(guard.to_pb())
         response = await context.call(TXN, request, purpose, timeout)
         return txn_result(response, context.namespace, response.header.revision)
 

@@ -6,6 +6,9 @@
 
 This module also converts transactions to protobuf messages, and responses to results. The conversions take the client's
 `Namespace`, a prefix that is added to the keys in requests and stripped from the keys in responses.
+
+A transaction is written straight into its request by the `_fill` methods, which skip the fields that have their default
+values. Passing messages to constructors would copy them once for each level, which takes twice as long.
 """
 
 from __future__ import annotations
@@ -40,8 +43,13 @@ class Comparison:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.Compare:
         """Convert to a protobuf message."""
-        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
-        message = Compare(result=_OPERATORS[self.operator], key=key, range_end=range_end)
+        message = Compare()
+        self._fill(message, namespace)
+        return message
+
+    def _fill(self, message: kv_pb2.Compare, namespace: Namespace) -> None:
+        message.key, message.range_end = namespace.key_range(self.key, self.end, self.prefix)
+        message.result = _OPERATORS[self.operator]
         operand = self.operand
         if isinstance(operand, bytes):
             message.target = Compare.VALUE
@@ -58,7 +66,6 @@ class Comparison:
         else:
             message.target = Compare.LEASE
             message.lease = operand
-        return message
 
 
 class _Field:
@@ -182,14 +189,21 @@ class Put:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.PutRequest:
         """Convert to a protobuf message."""
-        return kv_pb2.PutRequest(
-            key=namespace.prefixed_key(self.key),
-            value=to_bytes(self.value, "value"),
-            lease=lease_id_of(self.lease),
-            prev_kv=self.prev,
-            ignore_value=self.ignore_value,
-            ignore_lease=self.ignore_lease,
-        )
+        message = kv_pb2.PutRequest()
+        self._fill(message, namespace)
+        return message
+
+    def _fill(self, message: kv_pb2.PutRequest, namespace: Namespace) -> None:
+        message.key = namespace.prefixed_key(self.key)
+        message.value = to_bytes(self.value, "value")
+        if lease := lease_id_of(self.lease):
+            message.lease = lease
+        if self.prev:
+            message.prev_kv = self.prev
+        if self.ignore_value:
+            message.ignore_value = self.ignore_value
+        if self.ignore_lease:
+            message.ignore_lease = self.ignore_lease
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,15 +220,20 @@ class Get:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.RangeRequest:
         """Convert to a protobuf message."""
-        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
-        return kv_pb2.RangeRequest(
-            key=key,
-            range_end=range_end,
-            limit=self.limit,
-            keys_only=self.keys_only,
-            count_only=self.count_only,
-            revision=self.revision,
-        )
+        message = kv_pb2.RangeRequest()
+        self._fill(message, namespace)
+        return message
+
+    def _fill(self, message: kv_pb2.RangeRequest, namespace: Namespace) -> None:
+        message.key, message.range_end = namespace.key_range(self.key, self.end, self.prefix)
+        if self.limit:
+            message.limit = self.limit
+        if self.keys_only:
+            message.keys_only = self.keys_only
+        if self.count_only:
+            message.count_only = self.count_only
+        if self.revision:
+            message.revision = self.revision
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,8 +247,14 @@ class Delete:
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.DeleteRangeRequest:
         """Convert to a protobuf message."""
-        key, range_end = namespace.key_range(self.key, self.end, self.prefix)
-        return kv_pb2.DeleteRangeRequest(key=key, range_end=range_end, prev_kv=self.prev)
+        message = kv_pb2.DeleteRangeRequest()
+        self._fill(message, namespace)
+        return message
+
+    def _fill(self, message: kv_pb2.DeleteRangeRequest, namespace: Namespace) -> None:
+        message.key, message.range_end = namespace.key_range(self.key, self.end, self.prefix)
+        if self.prev:
+            message.prev_kv = self.prev
 
 
 @dataclass(frozen=True, slots=True)
@@ -242,31 +267,40 @@ class Branches:
 
     def writes(self) -> bool:
         """Return whether any branch writes. A transaction without writes is a read and is safe to retry."""
-        return any(
-            op.writes() if isinstance(op, Branches) else not isinstance(op, Get) for op in self.then + self.otherwise
-        )
+        for op in self.then + self.otherwise:
+            if op.writes() if isinstance(op, Branches) else not isinstance(op, Get):
+                return True
+        return False
 
     def to_pb(self, namespace: Namespace) -> kv_pb2.TxnRequest:
         """Convert to a protobuf message."""
-        return kv_pb2.TxnRequest(
-            compare=[comparison.to_pb(namespace) for comparison in self.when],
-            success=[_op_to_pb(op, namespace) for op in self.then],
-            failure=[_op_to_pb(op, namespace) for op in self.otherwise],
-        )
+        message = kv_pb2.TxnRequest()
+        self._fill(message, namespace)
+        return message
+
+    def _fill(self, message: kv_pb2.TxnRequest, namespace: Namespace) -> None:
+        for comparison in self.when:
+            comparison._fill(message.compare.add(), namespace)
+        for op in self.then:
+            _fill_op(message.success.add(), op, namespace)
+        for op in self.otherwise:
+            _fill_op(message.failure.add(), op, namespace)
 
 
 Op: TypeAlias = Put | Get | Delete | Branches
 """An operation of a transaction."""
 
 
-def _op_to_pb(op: Op, namespace: Namespace) -> kv_pb2.RequestOp:
+def _fill_op(message: kv_pb2.RequestOp, op: Op, namespace: Namespace) -> None:
     if isinstance(op, Put):
-        return kv_pb2.RequestOp(request_put=op.to_pb(namespace))
-    if isinstance(op, Get):
-        return kv_pb2.RequestOp(request_range=op.to_pb(namespace))
-    if isinstance(op, Delete):
-        return kv_pb2.RequestOp(request_delete_range=op.to_pb(namespace))
-    return kv_pb2.RequestOp(request_txn=op.to_pb(namespace))
+        op._fill(message.request_put, namespace)
+    elif isinstance(op, Get):
+        op._fill(message.request_range, namespace)
+    elif isinstance(op, Delete):
+        op._fill(message.request_delete_range, namespace)
+    else:
+        message.request_txn.SetInParent()  # it may be empty
+        op._fill(message.request_txn, namespace)
 
 
 _CommitResult = TypeVar("_CommitResult")  # a `TxnResult`, or an awaitable of one
@@ -275,41 +309,39 @@ _CommitResult = TypeVar("_CommitResult")  # a `TxnResult`, or an awaitable of on
 class TxnBuilder(Generic[_CommitResult]):
     """Builds a transaction. `commit` sends it; the other methods return the builder."""
 
-    __slots__ = ("_branches", "_send")
+    __slots__ = ("_otherwise", "_send", "_then", "_when")
 
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
         self._send = send  # the client's function that executes a transaction
-        self._branches = Branches()
+        self._when: tuple[Comparison, ...] = ()
+        self._then: tuple[Op, ...] = ()
+        self._otherwise: tuple[Op, ...] = ()
 
     def __repr__(self) -> str:
-        branches = self._branches
-        counts = f"when={len(branches.when)} then={len(branches.then)} otherwise={len(branches.otherwise)}"
+        counts = f"when={len(self._when)} then={len(self._then)} otherwise={len(self._otherwise)}"
         return f"<Txn {counts}, sent by commit()>"
 
     @property
     def branches(self) -> Branches:
         """The transaction built so far, which can be nested in another transaction."""
-        return self._branches
+        return Branches(self._when, self._then, self._otherwise)
 
     def when(self, *comparisons: Comparison) -> Self:
         """Add conditions, all of which must hold. Without conditions, the `then` branch is always executed."""
         for comparison in comparisons:
             if not isinstance(comparison, Comparison):
                 raise TypeError(f"when() takes comparisons of Key(...), not {comparison!r}")
-        branches = self._branches
-        self._branches = Branches(branches.when + comparisons, branches.then, branches.otherwise)
+        self._when += comparisons
         return self
 
     def then(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
         """Add operations to execute if all conditions hold."""
-        branches = self._branches
-        self._branches = Branches(branches.when, branches.then + _to_ops("then", ops), branches.otherwise)
+        self._then += _to_ops("then", ops)
         return self
 
     def otherwise(self, *ops: Op | TxnBuilder[_CommitResult]) -> Self:
         """Add operations to execute if some condition does not hold."""
-        branches = self._branches
-        self._branches = Branches(branches.when, branches.then, branches.otherwise + _to_ops("otherwise", ops))
+        self._otherwise += _to_ops("otherwise", ops)
         return self
 
     def commit(self, *, timeout: TimeoutArg = DEFAULT) -> _CommitResult:
@@ -322,16 +354,16 @@ class TxnBuilder(Generic[_CommitResult]):
             OutcomeUnknown: the transaction contains writes, and its response did not arrive.
             Unavailable: nothing was executed.
         """
-        return self._send(self._branches, timeout)
+        return self._send(self.branches, timeout)
 
 
 def _to_ops(method_name: str, ops: tuple[object, ...]) -> tuple[Op, ...]:
     converted: list[Op] = []
     for op in ops:
-        if isinstance(op, TxnBuilder):
-            converted.append(op.branches)
-        elif isinstance(op, (Put, Get, Delete, Branches)):
+        if isinstance(op, (Put, Get, Delete, Branches)):
             converted.append(op)
+        elif isinstance(op, TxnBuilder):
+            converted.append(op.branches)
         else:
             raise TypeError(f"{method_name}() takes Put, Get, Delete or a transaction, not {op!r}")
     return tuple(converted)
