@@ -59,7 +59,8 @@ class Timeout:
     def __post_init__(self) -> None:
         for name in ("total", "attempt", "connect"):
             value = getattr(self, name)
-            if value is not None:
+            # A lock makes four of these objects, so a valid float skips the general check.
+            if value is not None and not (type(value) is float and 0 < value < math.inf):
                 object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
 
 

@@ -296,8 +296,11 @@ class Contender(Acquisition):
             await asyncio.wait((task,))
         finally:
             remove_callback()
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)  # otherwise, asyncio would log its failure
+            # Retrieve the task's failure, which asyncio would otherwise log.
+            if task.cancel():
+                await asyncio.gather(task, return_exceptions=True)
+            elif not task.cancelled():
+                task.exception()
         if task.cancelled() and self.lease.lost.is_set():
             raise self.not_held_error()
         return task.result()

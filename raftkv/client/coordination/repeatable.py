@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftkv.client.calls.faults import closed_in_flight_error
@@ -45,7 +44,8 @@ class TimeoutBudget:
         """Return the timeout for a call that starts now."""
         if self._deadline is None:
             return self._timeout
-        return replace(self._timeout, total=max(REMAINING_MIN_S, self._deadline - asyncio.get_running_loop().time()))
+        total = max(REMAINING_MIN_S, self._deadline - asyncio.get_running_loop().time())
+        return Timeout(total=total, attempt=self._timeout.attempt, connect=self._timeout.connect)
 
 
 @contextlib.contextmanager
