@@ -10,7 +10,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from raftkv.client import *
+    from raftkv.client.public import *
 
 __version__ = "0.1.0"
 

@@ -197,7 +197,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         timeouts = timeout_from(timeout, DEFAULT_TIMEOUT)
         tracer = None if trace_ratio is None else CallTracer(trace_ratio)
         self._set_context(
-            ClientContext(pool, timeouts, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer)
+            ClientContext(
+                pool, timeouts, retry, Namespace(to_bytes(namespace, "namespace")), consistency, tracer=tracer
+            )
         )
 
     def _set_context(self, context: ClientContext) -> None:

@@ -7,14 +7,12 @@ from typing import Final, Protocol, TypeAlias
 
 from raftkv._pb import common_pb2
 from raftkv.client.errors import ConfigError, InvalidRequest
+from raftkv.client.prefixes import FROM_KEY as FROM_KEY
+from raftkv.client.prefixes import prefix_end as prefix_end
 from raftkv.client.results import KeyValue
 
 Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""
-
-FROM_KEY: Final = b"\0"
-"""A range end that selects all keys from the start key on, as in etcd."""
-
 
 _HINTS: Final = {"value": "; `put_json` and `Json().dumps` encode other values"}
 
@@ -66,14 +64,6 @@ def to_bytes(value: Text, field: str) -> bytes:
 def encoding_error(error: ValueError, message_prefix: str = "") -> InvalidRequest:
     """Return the exception for a number that does not fit into its field, or for text that cannot be encoded."""
     return InvalidRequest(f"the request cannot be encoded: {message_prefix}{error}", code="INVALID_ARGUMENT")
-
-
-def prefix_end(prefix: bytes) -> bytes:
-    """Return the end of the range of all keys that begin with `prefix`."""
-    trimmed = prefix.rstrip(b"\xff")
-    if not trimmed:
-        return FROM_KEY  # `prefix` is empty or all 0xff, so the range has no upper bound
-    return trimmed[:-1] + bytes((trimmed[-1] + 1,))
 
 
 class Namespace:

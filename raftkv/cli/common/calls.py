@@ -2,6 +2,8 @@
 
 Commands work with raw protobuf messages rather than the SDK's result objects, because `-o json` must print every field
 that etcdctl prints.
+
+`call_cluster` does not import `AsyncClient`, which would add a fifth to the time of `raftkv get`.
 """
 
 from __future__ import annotations
@@ -11,22 +13,26 @@ import atexit
 import contextlib
 import functools
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from raftkv.cli.common.options import Settings
-from raftkv.client import AsyncClient
-from raftkv.client.calls import one_node
+from raftkv.client.calls.single_call import call_once
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.endpoint import READY, TRANSIENT_FAILURE
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, ConfigError, RaftkvError, Unavailable
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 
+if TYPE_CHECKING:
+    from raftkv.client import AsyncClient
+
 T = TypeVar("T")
 
 
 def create_client(settings: Settings) -> AsyncClient:
     """Create an SDK client for the cluster configured in `settings`."""
+    from raftkv.client import AsyncClient
+
     return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
 
 
@@ -41,12 +47,8 @@ def call_cluster(
     `purpose` is the kind of request, such as a read or a write. It determines which nodes may serve the request, and
     whether the SDK may retry it.
     """
-
-    async def make_call() -> ResponseT:
-        async with create_client(settings) as client:
-            return await client.call(method, request, purpose)
-
-    return run_coroutine(make_call())
+    timeout_s, arguments = settings.timeout_s, settings.tls_and_login_arguments
+    return run_coroutine(call_once(settings.endpoints, method, request, purpose, timeout_s=timeout_s, **arguments))
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -70,6 +72,8 @@ class NodeClient:
     """A client of one node, for requests that concern that node. It does not wait for a node that is down."""
 
     def __init__(self, settings: Settings, address: str) -> None:
+        from raftkv.client import AsyncClient
+
         self._timeout_s = settings.timeout_s
         self._client = AsyncClient(
             [address], timeout=settings.timeout_s, discover="none", **settings.tls_and_login_arguments
@@ -98,6 +102,8 @@ class NodeClient:
 
     async def call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
         """Make one call."""
+        from raftkv.client.calls import one_node
+
         call = functools.partial(
             one_node.call_endpoint, self._client._context, self.endpoint, method, request, self._timeout_s
         )

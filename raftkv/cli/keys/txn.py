@@ -79,8 +79,8 @@ def txn(settings: Settings, interactive: bool, guards: tuple[Guard, ...]) -> Non
 def _commit(settings: Settings, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
     from raftkv._pb import kv_pb2
     from raftkv.cli.common.calls import call_cluster
-    from raftkv.client import RequestTooLarge
     from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.errors import RequestTooLarge
     from raftkv.client.methods import PUT, TXN
 
     operations = (*request.success, *request.failure)

@@ -43,6 +43,11 @@ def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
     loaded = modules_loaded_by("import raftkv.cli.keys.kv, raftkv.cli.common.calls")
     assert "raftkv.client" in loaded
     assert loaded.isdisjoint(("tempfile", "tomllib", "msgspec", "cronsim", "psutil", "raftkv.local", "raftkv.recipes"))
+    assert loaded.isdisjoint(("raftkv.client.client", "raftkv.client.results", "raftkv.client.txn"))
+
+
+def test_the_modules_of_the_sdk_are_attributes_of_its_package() -> None:
+    assert "raftkv.client.errors" in modules_loaded_by("import raftkv.client\nraftkv.client.errors.Closed")
 
 
 def test_a_node_loads_structlog_without_rich() -> None:
@@ -65,6 +70,7 @@ def test_everything_the_client_offers_is_at_the_top() -> None:
 def test_an_unknown_name_is_an_attribute_error() -> None:
     with pytest.raises(AttributeError, match="no_such_thing"):
         raftkv.no_such_thing  # noqa: B018
+    assert not hasattr(importlib.import_module("raftkv.client"), "no_such_thing")
 
 
 def test_version_is_plain_numbers() -> None:

@@ -1,0 +1,115 @@
+"""`Caller` makes RPCs, each over a session stream or as a unary call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import KW_ONLY, dataclass
+from functools import partial
+from typing import Final
+
+from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
+from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
+from raftkv.client.calls.retry import Retry
+from raftkv.client.calls.session import STREAM_METHODS
+from raftkv.client.calls.tracing import CallTracer
+from raftkv.client.calls.unary import invoke
+from raftkv.client.connections.pool import Pool
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.deadline_scope import current_scope, enforce_deadline
+from raftkv.client.errors import PermissionDenied
+from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.options import DEFAULT, Timeout, TimeoutArg, timeout_from
+
+KEYS_IN_ERROR_MAX: Final = 3
+KEY_BYTES_MAX: Final = 1_024
+"""The longest key that may be read over a session stream (see `Caller.call`).
+
+The stream packs many reads into one message. With longer keys, that message could exceed a node's size limit.
+"""
+# Python 3.11 looks up the members of an enum slowly, and each call needs several.
+_STALE_READ: Final = RoutingPurpose.STALE_READ
+_WRITE: Final = RoutingPurpose.WRITE
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """The connections, and the settings that apply to every call."""
+
+    pool: Pool
+    timeout: Timeout  # for calls without a `timeout` of their own
+    retry: Retry | None  # None: only one attempt
+    _: KW_ONLY
+    tracer: CallTracer | None = None  # wraps each call in a tracing span
+    streams_reads: bool = True  # False: all reads are unary
+
+    async def call(
+        self,
+        method: Method[RequestT, ResponseT],
+        request: RequestT,
+        purpose: RoutingPurpose,
+        timeout: TimeoutArg,
+        *,
+        in_tracer: bool = False,
+    ) -> ResponseT:
+        """Make one call with this client's settings.
+
+        A *pipeline* multiplexes calls over one long-lived gRPC stream, called a session stream. (A *session* lets the
+        cluster execute a retried write only once.) A client has two pipelines:
+
+        - The `STALE_READ` pipeline carries serializable single-key reads.
+        - The `SESSION` pipeline carries all other single-key reads, and the writes listed in `STREAM_METHODS`.
+
+        All other calls are unary RPCs. Range reads are unary because a large response would hold up the stream. A read
+        of a key longer than `KEY_BYTES_MAX` is unary too. If retries are disabled or the server lacks session streams,
+        every call is unary.
+
+        Args:
+            purpose: the kind of request, such as a read or a write. It determines which node gets the request.
+            in_tracer: True when the tracer calls this method again from inside its span. It prevents a second span.
+        """
+        # `current_scope` is set if the caller has limited its time with a `with deadline(...)` block. Inside
+        # `enforce_deadline`, that variable is cleared, so the recursive call skips this branch.
+        if current_scope.get() is not None:
+            async with enforce_deadline():
+                return await self.call(method, request, purpose, timeout)
+        if self.tracer is not None and not in_tracer:
+            return await self.tracer.run(method, partial(self.call, method, request, purpose, timeout, in_tracer=True))
+        # If `timeout` is a number or None, it overrides only `self.timeout.total`.
+        timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
+        pool = self.pool
+        try:
+            if self.retry is not None and (
+                (purpose is _WRITE and method in STREAM_METHODS)
+                or (
+                    isinstance(request, RangeRequest)
+                    and not request.range_end
+                    and len(request.key) <= KEY_BYTES_MAX
+                    and self.streams_reads
+                )
+            ):
+                pool.ensure_open()
+                pipeline = get_or_create_pipeline(pool, for_stale_reads=purpose is _STALE_READ)
+                if not pipeline.unsupported:
+                    try:
+                        response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
+                    except SessionsUnsupported:
+                        pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
+                    else:
+                        # For read-your-writes consistency. The pipeline reports only some headers to the pool.
+                        revision = response.header.revision
+                        if revision > pool.highest_revision:
+                            pool.highest_revision = revision
+                        return response
+            return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
+        except PermissionDenied as error:
+            error.keys = tuple(dict.fromkeys(_keys_of(request)))[:KEYS_IN_ERROR_MAX]
+            raise
+
+
+def _keys_of(request: object) -> Iterator[bytes]:
+    if isinstance(request, TxnRequest):
+        yield from (compare.key for compare in request.compare)
+        for op in (*request.success, *request.failure):
+            yield from _keys_of(getattr(op, op.WhichOneof("request") or "", None))
+    elif isinstance(key := getattr(request, "key", None), bytes):
+        yield key
