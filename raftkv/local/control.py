@@ -238,20 +238,3 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
 def fetch_status(directory: Path) -> list[NodeRow]:
     """Return the status of each node of the cluster in `directory`. Raise the same errors as `ask_cluster`."""
     return [NodeRow.from_dict(row) for row in ask_cluster(directory, "status")]
-
-
-def running_endpoints() -> list[str]:
-    """Return the client addresses of the cluster running in the default directory, or []. Never raises."""
-    layout = running_layout()
-    return [] if layout is None else [layout.client(node) for node in layout.nodes]
-
-
-def running_layout(directory: Path | None = None) -> layouts.Layout | None:
-    """Return the nodes and ports of the cluster running in `directory` or the default one, or None. Never raises."""
-    try:
-        layout, supervisor = layouts.read_state_file(directory or layouts.default_directory())
-        if layout is None or not supervisor or not supervisor_record.is_alive(supervisor):
-            return None
-    except (OSError, LocalClusterError, ValueError, KeyError, TypeError, AttributeError):
-        return None
-    return layout

@@ -227,7 +227,7 @@ def _default_connection() -> tuple[tuple[str, ...], Mapping[str, str]]:
 
     The TLS files are keyed by option name: "cacert", "cert" and "key".
     """
-    from raftkv.local.control import running_endpoints, running_layout
+    from raftkv.local.running import running_endpoints, running_layout
 
     layout = running_layout()  # describes the running local cluster's nodes, ports and files
     tls_files = {} if layout is None else layout.client_files()

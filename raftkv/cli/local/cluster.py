@@ -118,7 +118,7 @@ def up(
     dashboard.
     """
     from raftkv.local import layout as layouts
-    from raftkv.local.control import running_layout
+    from raftkv.local.running import running_layout
 
     directory = _resolve_directory(directory)
     if open_page and ready_fd is None and running_layout(directory) is not None:

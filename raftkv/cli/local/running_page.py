@@ -13,8 +13,8 @@ import click
 
 from raftkv.cli.local import dashboard
 from raftkv.cli.local.detached import start_supervisor
-from raftkv.local.control import running_layout
 from raftkv.local.layout import SUPERVISOR_LOG_FILE, command_text
+from raftkv.local.running import running_layout
 
 POLL_INTERVAL_S = 0.5
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.local.control import running_endpoints
 from raftkv.local.layout import Layout, nodes_from_port
+from raftkv.local.running import running_endpoints
 from raftkv.local.supervisor_record import is_alive, of_this_process
 
 

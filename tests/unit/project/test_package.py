@@ -46,6 +46,11 @@ def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
     assert loaded.isdisjoint(("raftkv.client.client", "raftkv.client.results", "raftkv.client.txn"))
 
 
+def test_looking_for_the_local_cluster_does_not_load_its_supervisor() -> None:
+    code = "from raftkv.cli.common.options import _default_connection\n_default_connection()"
+    assert "raftkv.local.supervisor" not in modules_loaded_by(code)
+
+
 def test_the_modules_of_the_sdk_are_attributes_of_its_package() -> None:
     assert "raftkv.client.errors" in modules_loaded_by("import raftkv.client\nraftkv.client.errors.Closed")
 
