@@ -10,8 +10,6 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from raftkv.client import forking as _forking  # noqa: F401 - must be first: imports gRPC without its fork handlers
-
 if TYPE_CHECKING:
     from raftkv.client.public import *  # noqa: F403
 

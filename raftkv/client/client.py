@@ -22,8 +22,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Final, Self
 
-import grpc.aio
-
 from raftkv.client.auth import Auth
 from raftkv.client.calls.authenticate import authenticate
 from raftkv.client.calls.context import ClientContext
@@ -64,6 +62,10 @@ from raftkv.client.options import (
     timeout_from,
 )
 from raftkv.client.quotas import Quotas
+from raftkv.rpc import grpc_library
+from raftkv.rpc.grpc_library import grpc
+
+grpc_library.load()  # now, instead of in the event loop when a call first fails
 
 DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()

@@ -35,5 +35,6 @@ The modules are:
     opening       sets up an accepted connection: TLS, then HTTP/2 or HTTP/1.1
     tls           PEM files, certificates, and error messages for failed handshakes
     resolving     resolves host names, each in its own thread
+    grpc_library  the grpc library, for its status codes and errors; imported on first use
     trailers      names of the trailing metadata that explains a failed call
 """

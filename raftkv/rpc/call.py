@@ -13,14 +13,13 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Final, Protocol
-
-import grpc
 
 from raftkv.host_port import split_host_port
 from raftkv.rpc.buffers import Buffers, ConnectionRoom, Payload, Pieces
 from raftkv.rpc.frames import Window
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.trailers import EXECUTED_TRAILER, RETRY_AFTER_TRAILER
 
 Metadata = Sequence[tuple[str, str]]
@@ -43,18 +42,27 @@ class CallStatus(Exception):
     """The final status of a call. A handler can raise it to finish the call with that status.
 
     Attributes:
+        code_name: the name of `code`. Code that runs when calls succeed uses names, so that it does not load `grpc`.
         reason: gRPC's status message; empty if the call succeeded.
         trailers: the metadata sent with the status.
     """
 
-    def __init__(self, code: grpc.StatusCode, reason: str = "", trailers: Metadata = ()) -> None:
-        super().__init__(f"{code.name}: {reason}")
-        self.code = code
+    def __init__(self, code: grpc.StatusCode | str, reason: str = "", trailers: Metadata = ()) -> None:
+        if isinstance(code, str):
+            self.code_name = code
+        else:
+            self.code_name, self.code = code.name, code
+        super().__init__(f"{self.code_name}: {reason}")
         self.reason = reason
         self.trailers = trailers
 
+    @cached_property
+    def code(self) -> grpc.StatusCode:
+        """gRPC's status code."""
+        return grpc.StatusCode[self.code_name]
 
-OK: Final = CallStatus(grpc.StatusCode.OK)
+
+OK: Final = CallStatus("OK")
 
 
 def internal_error(error: Exception) -> CallStatus:
@@ -351,7 +359,7 @@ class Call:
             CallStatus: the call has failed.
         """
         while not self._inbox:
-            if self.remote_closed and (self.final_status is None or self.final_status.code is grpc.StatusCode.OK):
+            if self.remote_closed and (self.final_status is None or self.final_status.code_name == "OK"):
                 return None
             await self._wait_unless_ended()
         message = self._inbox.popleft()

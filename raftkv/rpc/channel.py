@@ -20,18 +20,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import random
 import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-import grpc
-import grpc.aio
-
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.trailers import EXECUTED_TRAILER
 
@@ -46,11 +45,22 @@ REFUSALS_MAX: Final = 5
 """How many times to retry a call that the server refused without processing it."""
 REFUSAL_PAUSE_S: Final = 0.01  # the delay before each such retry
 
-IDLE: Final = grpc.ChannelConnectivity.IDLE
-CONNECTING: Final = grpc.ChannelConnectivity.CONNECTING
-READY: Final = grpc.ChannelConnectivity.READY
-TRANSIENT_FAILURE: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
-SHUTDOWN: Final = grpc.ChannelConnectivity.SHUTDOWN
+
+class ChannelState(enum.Enum):
+    """The states of a channel, named like those of `grpc.ChannelConnectivity`."""
+
+    IDLE = enum.auto()
+    CONNECTING = enum.auto()
+    READY = enum.auto()
+    TRANSIENT_FAILURE = enum.auto()
+    SHUTDOWN = enum.auto()
+
+
+IDLE: Final = ChannelState.IDLE
+CONNECTING: Final = ChannelState.CONNECTING
+READY: Final = ChannelState.READY
+TRANSIENT_FAILURE: Final = ChannelState.TRANSIENT_FAILURE
+SHUTDOWN: Final = ChannelState.SHUTDOWN
 
 
 class Channel:
@@ -88,13 +98,13 @@ class Channel:
 
     # The interface of `grpc.aio.Channel`.
 
-    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+    def get_state(self, try_to_connect: bool = False) -> ChannelState:
         """Return the current state. With `try_to_connect`, an idle channel starts connecting."""
         if try_to_connect and self._state is IDLE:
             self._start()
         return self._state
 
-    async def wait_for_state_change(self, last_observed_state: grpc.ChannelConnectivity) -> None:
+    async def wait_for_state_change(self, last_observed_state: ChannelState) -> None:
         """Wait until the state differs from `last_observed_state`."""
         while self._state is last_observed_state:
             changed = asyncio.get_running_loop().create_future()
@@ -227,7 +237,7 @@ class Channel:
             if self._state is not SHUTDOWN:  # `close` was not called, so the event loop is shutting down
                 self._set_state(SHUTDOWN)
             while self._waiting_calls:
-                self._waiting_calls.popleft().fail(CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed"))
+                self._waiting_calls.popleft().fail(CallStatus("CANCELLED", "the channel was closed"))
 
     def _start_waiting_calls(self) -> None:
         while self._waiting_calls and self._connection is not None and self._connection.has_free_stream:
@@ -235,10 +245,10 @@ class Channel:
 
     def _not_connected_status(self) -> CallStatus:
         if self._state is SHUTDOWN:
-            return CallStatus(grpc.StatusCode.CANCELLED, "the channel was closed")
+            return CallStatus("CANCELLED", "the channel was closed")
         return CallStatus(grpc.StatusCode.UNAVAILABLE, f"cannot connect to {self._address}: {self.connect_error}")
 
-    def _set_state(self, state: grpc.ChannelConnectivity) -> None:
+    def _set_state(self, state: ChannelState) -> None:
         if state is not self._state:
             self._state = state
             waiters, self._state_waiters = self._state_waiters, []
@@ -337,7 +347,7 @@ class UnaryCall(Generic[ResponseT]):
         assert self._call is not None
         status = self._call.final_status
         assert status is not None
-        if status.code is not grpc.StatusCode.OK:
+        if status.code_name != "OK":
             if _was_refused_unprocessed(status) and self._refusal_count < REFUSALS_MAX:
                 self._refusal_count += 1
                 self._call = None
@@ -412,15 +422,18 @@ class StreamCall(Generic[RequestT, ResponseT]):
 
     async def read(self) -> Any:
         """Return the next response, or `grpc.aio.EOF` at the end of the stream."""
+        message = await self._read_message()
+        return grpc.aio.EOF if message is None else self._parse(message)
+
+    async def _read_message(self) -> bytes | None:
         call = await self._wait_started()
         try:
             message = await call.read()
         except CallStatus as status:
             raise self._exception_for(status) from None
         if message is None:
-            self._finish(CallStatus(grpc.StatusCode.OK))
-            return grpc.aio.EOF
-        return self._parse(message)
+            self._finish(CallStatus("OK"))
+        return message
 
     async def write(self, request: RequestT) -> None:
         """Send a request, and wait while flow control blocks it.
@@ -448,17 +461,16 @@ class StreamCall(Generic[RequestT, ResponseT]):
         return self
 
     async def __anext__(self) -> ResponseT:
-        response = await self.read()
-        if response is grpc.aio.EOF:
+        message = await self._read_message()
+        if message is None:
             raise StopAsyncIteration
-        typed_response: ResponseT = response
-        return typed_response
+        return self._parse(message)
 
     def cancel(self) -> None:
         """Cancel the call if it is still in flight."""
         if self._status is None:
             self._is_cancelled = True
-            self._finish(CallStatus(grpc.StatusCode.CANCELLED, "the call was cancelled locally"))
+            self._finish(CallStatus("CANCELLED", "the call was cancelled locally"))
 
     def cancelled(self) -> bool:
         """Return whether the call was cancelled with `cancel`."""

@@ -27,7 +27,6 @@ from dataclasses import dataclass
 from typing import Final, TypeVar, cast
 from urllib.parse import unquote
 
-import grpc
 from h2 import events
 from h2.errors import ErrorCodes
 from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, StreamIDTooLowError
@@ -49,12 +48,14 @@ from raftkv.rpc.frames import (
     Window,
     frame_header,
 )
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.header_codec import encode_block
 from raftkv.rpc.headers import (
     RESPONSE_HEADERS,
     HeadersTooLong,
     code_for_http_status,
     code_for_reset,
+    code_name_for,
     headers_as_text,
     is_grpc,
     percent_encoded,
@@ -94,7 +95,6 @@ INITIAL_WINDOW_BYTES: Final = 65_535  # fixed by HTTP/2
 STREAM_ID_MAX: Final = (1 << 31) - 100_000
 """Above this stream id, new calls should use a new connection, because HTTP/2 stream ids run out at 2^31."""
 _STREAM_CLOSED_ERRORS: Final = (StreamClosedError, StreamIDTooLowError)
-_STATUS_CODE_BY_TEXT: Final = {str(code.value[0]): code for code in grpc.StatusCode}
 _PING_PAYLOAD: Final = b"raftkv??"  # any eight bytes
 
 
@@ -456,9 +456,7 @@ class Connection(asyncio.Protocol):
 
     def reset(self, call: Call) -> None:
         """Cancel the call locally and send RST_STREAM to the peer."""
-        self._reset_call(
-            call, ErrorCodes.CANCEL, CallStatus(grpc.StatusCode.CANCELLED, "the call was cancelled locally")
-        )
+        self._reset_call(call, ErrorCodes.CANCEL, CallStatus("CANCELLED", "the call was cancelled locally"))
 
     def evict(self, call: Call) -> None:
         """End a call whose client does not take its responses. A status would have to wait behind them."""
@@ -666,7 +664,7 @@ class Connection(asyncio.Protocol):
         http_status = headers.get(":status", "")
         content_type = headers.get("content-type", "")
         if "grpc-status" in headers:
-            code = _STATUS_CODE_BY_TEXT.get(headers["grpc-status"], grpc.StatusCode.UNKNOWN)
+            code = code_name_for(headers["grpc-status"])
             status = CallStatus(code, unquote(headers.get("grpc-message", "")), tuple(headers.items()))
         elif isinstance(event, events.TrailersReceived):
             return  # the trailers lack a status, so `_on_stream_ended` will fail the call
@@ -792,7 +790,7 @@ class Connection(asyncio.Protocol):
         self._pings.stop()
         if self._reader.held_calls is not None:
             self._reader.held_calls.close()
-        self._close_status = self._close_status or CallStatus(grpc.StatusCode.UNAVAILABLE, reason)
+        self._close_status = self._close_status or CallStatus("UNAVAILABLE", reason)
         self.handshake_ended.set()
         self.closed_to_new_calls.set()
         for call in list(self._calls.values()):

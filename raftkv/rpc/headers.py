@@ -5,12 +5,14 @@ The rules come from gRPC's PROTOCOL-HTTP2.md and http-grpc-status-mapping.md.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping
 from typing import Final
 from urllib.parse import quote
 
-import grpc
 from h2.errors import ErrorCodes
+
+from raftkv.rpc.grpc_library import grpc
 
 RESPONSE_HEADERS: Final = ((":status", "200"), ("content-type", "application/grpc"))
 HEADERS_BYTES_MAX: Final = 1 << 16
@@ -21,21 +23,21 @@ the oversized headers instead of the call's error."""
 _UNESCAPED_CHARACTERS: Final = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 _ENTRY_BYTES: Final = 32  # the overhead that each header adds to the total size (RFC 9113, 6.5.2)
 _CODE_BY_HTTP_STATUS: Final = {
-    "400": grpc.StatusCode.INTERNAL,
-    "401": grpc.StatusCode.UNAUTHENTICATED,
-    "403": grpc.StatusCode.PERMISSION_DENIED,
-    "404": grpc.StatusCode.UNIMPLEMENTED,
-    "429": grpc.StatusCode.UNAVAILABLE,
-    "502": grpc.StatusCode.UNAVAILABLE,
-    "503": grpc.StatusCode.UNAVAILABLE,
-    "504": grpc.StatusCode.UNAVAILABLE,
+    "400": "INTERNAL",
+    "401": "UNAUTHENTICATED",
+    "403": "PERMISSION_DENIED",
+    "404": "UNIMPLEMENTED",
+    "429": "UNAVAILABLE",
+    "502": "UNAVAILABLE",
+    "503": "UNAVAILABLE",
+    "504": "UNAVAILABLE",
 }
-_CODE_BY_RESET_ERROR: Final = {  # by the error code of an RST_STREAM frame
-    ErrorCodes.REFUSED_STREAM: grpc.StatusCode.UNAVAILABLE,
-    ErrorCodes.NO_ERROR: grpc.StatusCode.CANCELLED,
-    ErrorCodes.CANCEL: grpc.StatusCode.CANCELLED,
-    ErrorCodes.ENHANCE_YOUR_CALM: grpc.StatusCode.RESOURCE_EXHAUSTED,
-    ErrorCodes.INADEQUATE_SECURITY: grpc.StatusCode.PERMISSION_DENIED,
+_CODE_BY_RESET_ERROR: Final[Mapping[int, str]] = {  # by the error code of an RST_STREAM frame
+    ErrorCodes.REFUSED_STREAM: "UNAVAILABLE",
+    ErrorCodes.NO_ERROR: "CANCELLED",
+    ErrorCodes.CANCEL: "CANCELLED",
+    ErrorCodes.ENHANCE_YOUR_CALM: "RESOURCE_EXHAUSTED",
+    ErrorCodes.INADEQUATE_SECURITY: "PERMISSION_DENIED",
 }
 
 
@@ -74,11 +76,23 @@ def replace_unprintable(text: str) -> str:
     return text if text.isprintable() else "".join(char if char.isprintable() else " " for char in text)
 
 
+def code_name_for(grpc_status: str) -> str:
+    """Return the name of the status code in a `grpc-status` header."""
+    if grpc_status == "0":
+        return "OK"  # without loading `grpc`
+    return _code_names().get(grpc_status, "UNKNOWN")
+
+
+@functools.cache
+def _code_names() -> Mapping[str, str]:
+    return {str(code.value[0]): code.name for code in grpc.StatusCode}
+
+
 def code_for_http_status(status: str) -> grpc.StatusCode:
     """Return the gRPC status for a response that has only an HTTP status, such as an error from a proxy."""
-    return _CODE_BY_HTTP_STATUS.get(status, grpc.StatusCode.UNKNOWN)
+    return grpc.StatusCode[_CODE_BY_HTTP_STATUS.get(status, "UNKNOWN")]
 
 
 def code_for_reset(code: int) -> grpc.StatusCode:
     """Return the gRPC status for a call that the server has reset with this HTTP/2 error code."""
-    return _CODE_BY_RESET_ERROR.get(code, grpc.StatusCode.INTERNAL)  # type: ignore[call-overload, no-any-return]
+    return grpc.StatusCode[_CODE_BY_RESET_ERROR.get(code, "INTERNAL")]

@@ -3,7 +3,7 @@
 Commands work with raw protobuf messages rather than the SDK's result objects, because `-o json` must print every field
 that etcdctl prints.
 
-`call_cluster` does not import `AsyncClient`, which would add a fifth to the time of `raftkv get`.
+`call_cluster` does not import `AsyncClient`, which would add a quarter to the time of `raftkv get`.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from raftkv.cli.common.options import Settings
 from raftkv.client.calls.single_call import call_once
 from raftkv.client.connections.addresses import resolve_endpoints
-from raftkv.client.connections.endpoint import READY, TRANSIENT_FAILURE
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, ConfigError, RaftkvError, Unavailable
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
+from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
 if TYPE_CHECKING:
     from raftkv.client import AsyncClient
@@ -87,7 +87,7 @@ class NodeClient:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout_s):
                     while (state := self.endpoint.connectivity()) not in (READY, TRANSIENT_FAILURE):
-                        await self.endpoint.channel.wait_for_state_change(state)
+                        await self.endpoint.wait_for_state_change(state)
             if not self.endpoint.is_ready():
                 await self.endpoint.fetch_connect_error()
                 reason = self.endpoint.connect_error or f"no answer within {self._timeout_s:g} s"

@@ -14,8 +14,6 @@ import math
 import time
 from collections.abc import Iterator
 
-import grpc.aio
-
 from raftkv._pb import lease_pb2
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, run_coroutine
 from raftkv.cli.common.options import Settings
@@ -25,6 +23,7 @@ from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.coordination.keepalive import RENEW_INTERVAL_FRACTION, RENEW_TIMEOUT_FRACTION, REOPEN_DELAY_S
 from raftkv.client.errors import ConditionFailed, InvalidRequest, RaftkvError, Unavailable
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.rpc.grpc_library import grpc
 
 # The timeout of a call to one node is at least the minimum. When all nodes time out, it doubles, up to the maximum.
 CALL_TIMEOUT_MIN_S = 1.0

@@ -16,8 +16,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self, TypeAlias
 
-import grpc.aio
-
 from raftkv._pb import maintenance_pb2
 from raftkv.client.blocking.access import BlockingAuth, BlockingQuotas
 from raftkv.client.blocking.coordination import BlockingCoordination
@@ -62,6 +60,7 @@ from raftkv.client.txn import (
     Guard,  # makes a write fail unless a given lock is still held
     TxnBuilder,
 )
+from raftkv.rpc.grpc_library import grpc
 
 BlockingTxn: TypeAlias = TxnBuilder[TxnResult]
 """The return type of `Client.txn()`. Its `commit` blocks and returns the result."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-import grpc.aio
-
 from raftkv._pb import auth_pb2
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.unary import invoke
@@ -15,6 +13,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.methods import AUTHENTICATE
 from raftkv.client.options import Timeout
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.trailers import ERROR_TRAILER
 
 # Seconds for the whole login, and for its first attempt. Checking a password is slow, so these timeouts are longer

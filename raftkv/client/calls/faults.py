@@ -15,9 +15,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import session_pb2
 from raftkv.client.errors import (
     Closed,
@@ -41,6 +38,8 @@ from raftkv.client.errors import (
     Unauthenticated,
     Unavailable,
 )
+from raftkv.rpc.grpc_library import grpc
+from raftkv.rpc.headers import code_name_for
 from raftkv.rpc.trailers import (
     COMPACT_REVISION_TRAILER,
     ERROR_TRAILER,
@@ -214,23 +213,22 @@ _ETCD_SYNONYMS: Final = {
 }
 # Go's context errors, which etcd passes on as UNKNOWN when it notices the end of a call before gRPC does.
 _CODE_BY_CONTEXT_ERROR: Final = {
-    "context deadline exceeded": grpc.StatusCode.DEADLINE_EXCEEDED,
-    "context canceled": grpc.StatusCode.CANCELLED,
+    "context deadline exceeded": "DEADLINE_EXCEEDED",
+    "context canceled": "CANCELLED",
 }
-_GRPC_CODES: Final[dict[int, grpc.StatusCode]] = {code.value[0]: code for code in grpc.StatusCode}
 
 # The gRPC codes below imply that nothing was changed. Either the request was never proposed to Raft, or it was applied
 # without effect. This holds for both raftkv and etcd.
 _INVALID_REQUEST_CODES: Final = frozenset(
     {
-        grpc.StatusCode.INVALID_ARGUMENT,
-        grpc.StatusCode.NOT_FOUND,
-        grpc.StatusCode.ALREADY_EXISTS,
-        grpc.StatusCode.PERMISSION_DENIED,
-        grpc.StatusCode.UNAUTHENTICATED,
-        grpc.StatusCode.FAILED_PRECONDITION,
-        grpc.StatusCode.OUT_OF_RANGE,
-        grpc.StatusCode.UNIMPLEMENTED,
+        "INVALID_ARGUMENT",
+        "NOT_FOUND",
+        "ALREADY_EXISTS",
+        "PERMISSION_DENIED",
+        "UNAUTHENTICATED",
+        "FAILED_PRECONDITION",
+        "OUT_OF_RANGE",
+        "UNIMPLEMENTED",
     }
 )
 
@@ -259,8 +257,8 @@ def fault_from_status(code: grpc.StatusCode, text: str, trailers: Iterable[tuple
     if etcd_error is not None:
         kind, error_code, not_executed = etcd_error
         return Fault(kind, error_code, text, not_executed, _retry_after_s(trailer_texts))
-    if code is grpc.StatusCode.UNKNOWN:
-        code = _CODE_BY_CONTEXT_ERROR.get(text, code)
+    if code is grpc.StatusCode.UNKNOWN and text in _CODE_BY_CONTEXT_ERROR:
+        code = grpc.StatusCode[_CODE_BY_CONTEXT_ERROR[text]]
     return _fault_from_grpc_code(code, text, trailer_texts)
 
 
@@ -280,7 +278,7 @@ def fault_from_session_error(error: session_pb2.SessionError) -> Fault:
         trailers += [(ERROR_TRAILER, error.reason), (EXECUTED_TRAILER, error.executed)]
     if error.retry_after_ms:
         trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
-    return fault_from_status(_GRPC_CODES.get(error.code, grpc.StatusCode.UNKNOWN), error.message, trailers)
+    return fault_from_status(grpc.StatusCode[code_name_for(str(error.code))], error.message, trailers)
 
 
 def fault_from_cancel_reason(reason: str) -> Fault:
@@ -295,12 +293,16 @@ def _fault_from_grpc_code(code: grpc.StatusCode, text: str, trailer_texts: dict[
         return Fault(FaultKind.TOO_LARGE, "REQUEST_TOO_LARGE", text, not_executed="CLIENT: Received" not in text)
     kind = _kind_of_grpc_code(code)
     return Fault(
-        kind, code.name, text, not_executed=code in _INVALID_REQUEST_CODES, retry_after_s=_retry_after_s(trailer_texts)
+        kind,
+        code.name,
+        text,
+        not_executed=code.name in _INVALID_REQUEST_CODES,
+        retry_after_s=_retry_after_s(trailer_texts),
     )
 
 
 def _kind_of_grpc_code(code: grpc.StatusCode) -> FaultKind:
-    if code in _INVALID_REQUEST_CODES:
+    if code.name in _INVALID_REQUEST_CODES:
         return FaultKind.INVALID
     if code is grpc.StatusCode.UNAVAILABLE:
         return FaultKind.UNREACHABLE

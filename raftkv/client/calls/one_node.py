@@ -11,8 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 
-import grpc.aio
-
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.faults import FaultKind, error_from_fault, fault_from_rpc_error
 from raftkv.client.calls.learning import update_routing_after_fault
@@ -24,6 +22,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, next_within_deadline
 from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
 from raftkv.client.options import TimeoutArg, timeout_from
+from raftkv.rpc.grpc_library import grpc
 
 
 class NodeCall:

@@ -31,7 +31,6 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import grpc
 from google.protobuf.message import DecodeError
 
 from raftkv._pb import session_pb2
@@ -57,6 +56,7 @@ from raftkv.client.connections.routing import RoutingPurpose  # the kind of requ
 from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
 from raftkv.client.options import Timeout
+from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool

@@ -16,9 +16,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import session_pb2
 from raftkv.client.calls.faults import Fault, fault_from_rpc_error, fault_from_status
 from raftkv.client.cancelling import being_cancelled
@@ -30,6 +27,7 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.channel import CONNECT_TIMEOUT_S
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import connect, connect_error_text
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
 
 DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's main channel has already connected to this node
@@ -187,7 +185,7 @@ class DirectStream:
         self._connection.abort("the stream has ended")
 
     def _exception_for(self, status: CallStatus) -> StreamBroken | EOFError:
-        if self._cancelled or status.code is grpc.StatusCode.OK:
+        if self._cancelled or status.code_name == "OK":
             return EOFError()
         return StreamBroken(status.code, fault_from_status(status.code, status.reason, status.trailers))
 

@@ -15,9 +15,6 @@ import asyncio
 from dataclasses import replace
 from typing import Any, NoReturn
 
-import grpc
-import grpc.aio
-
 from raftkv.client.calls.faults import (
     Fault,
     FaultKind,
@@ -38,6 +35,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
+from raftkv.rpc.grpc_library import grpc, rpc_errors
 
 
 class _RetryState:
@@ -105,7 +103,7 @@ async def invoke(
             endpoint.unary_calls_in_flight += 1
             try:
                 response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + trace_metadata)
-            except grpc.aio.AioRpcError as error:
+            except rpc_errors() as error:
                 failure = error
             except asyncio.CancelledError:
                 endpoint.breaker.release_trial(connection_epoch)  # lets a half-open breaker admit another trial call

@@ -13,10 +13,8 @@ handles failed calls.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final, Protocol, cast
-
-import grpc
-import grpc.aio
 
 from raftkv.client.connections import health
 from raftkv.client.connections.addresses import is_loopback, proxy_for
@@ -24,12 +22,11 @@ from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerSta
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import Method, RequestT, ResponseT, StreamedT, StreamMethod
-from raftkv.rpc.channel import Channel
+from raftkv.rpc.channel import READY, Channel, ChannelState
 from raftkv.rpc.dialing import ClientTls
+from raftkv.rpc.grpc_library import grpc, rpc_errors
 from raftkv.rpc.limits import Limits
 
-READY: Final = grpc.ChannelConnectivity.READY
-TRANSIENT_FAILURE: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE
 CONNECT_ERROR_TIMEOUT_S: Final = 1.0  # the timeout of the call that finds out why a channel cannot connect
 
 KEEPALIVE_S: Final = 10.0  # the interval between keepalive pings
@@ -140,7 +137,9 @@ class Endpoint:
             if self.uses_builtin_rpc
             else _grpc_channel(address, options, interceptors, tls)
         )
-        self._get_state = self.channel.get_state
+        self._get_state: Callable[..., ChannelState] = (
+            cast("Channel", self.channel).get_state if self.uses_builtin_rpc else partial(_state_of, self.channel)
+        )
         self._unary: dict[Method[Any, Any], MultiCallable] = {}
         self._bidi_streams: dict[StreamMethod[Any, Any], MultiCallable] = {}
         self._server_streams: dict[Method[Any, Any], MultiCallable] = {}
@@ -170,9 +169,16 @@ class Endpoint:
         """Return whether the channel is connected. This check takes only 0.1 µs."""
         return self._get_state() is READY
 
-    def connectivity(self, *, connect: bool = False) -> grpc.ChannelConnectivity:
+    def connectivity(self, *, connect: bool = False) -> ChannelState:
         """Return the channel's state. With `connect`, an idle channel starts to connect."""
         return self._get_state(connect)
+
+    async def wait_for_state_change(self, state: ChannelState) -> None:
+        """Wait until the channel's state differs from `state`."""
+        if self.uses_builtin_rpc:
+            await cast("Channel", self.channel).wait_for_state_change(state)
+        else:
+            await self.channel.wait_for_state_change(grpc.ChannelConnectivity[state.name])
 
     def unary(self, method: Method[RequestT, ResponseT]) -> Callable[..., grpc.aio.UnaryUnaryCall[RequestT, ResponseT]]:
         """Return the function that starts calls of `method`; created on first use."""
@@ -249,7 +255,7 @@ class Endpoint:
             return
         try:
             await self.health_check(health.KV_SERVICE, timeout=CONNECT_ERROR_TIMEOUT_S)
-        except grpc.aio.AioRpcError as error:
+        except rpc_errors() as error:
             if error.code() is grpc.StatusCode.UNAVAILABLE:
                 self.connect_error = (error.details() or "").rpartition("last error: ")[2]
 
@@ -263,7 +269,7 @@ class Endpoint:
         read_count_before = connection.socket_read_count if connection else 0
         try:
             await self.health_check(health.LIVENESS, timeout=timeout_s)  # LIVENESS names the server as a whole
-        except grpc.aio.AioRpcError as error:
+        except rpc_errors() as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 return connection is not None and connection.socket_read_count > read_count_before
             return error.code() is not grpc.StatusCode.UNAVAILABLE
@@ -295,6 +301,10 @@ class Endpoint:
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"
+
+
+def _state_of(channel: grpc.aio.Channel, try_to_connect: bool = False) -> ChannelState:
+    return ChannelState[channel.get_state(try_to_connect).name]
 
 
 def _grpc_channel(

@@ -13,8 +13,6 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
-import grpc.aio
-
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
@@ -23,6 +21,7 @@ from raftkv.client.connections.monitor import BAD_TOKEN_CODES
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import MEMBER_LIST
 from raftkv.client.options import Discovery
+from raftkv.rpc.grpc_library import rpc_errors
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -137,8 +136,8 @@ class MemberTracker:
         for metadata in dict.fromkeys(((), pool.login.metadata if may_get_token else ())):
             try:
                 response = await endpoint.unary(MEMBER_LIST)(request, timeout=TIMEOUT_S, metadata=metadata)
-            except grpc.aio.AioRpcError as error:
-                if error.code() not in BAD_TOKEN_CODES:
+            except rpc_errors() as error:
+                if error.code().name not in BAD_TOKEN_CODES:
                     break
             else:
                 if response.header.cluster_id != pool.cluster_id or not response.members:

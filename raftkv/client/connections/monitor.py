@@ -24,14 +24,13 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import maintenance_pb2
 from raftkv.client.connections import health
-from raftkv.client.connections.endpoint import READY, TRANSIENT_FAILURE, Endpoint
+from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.methods import STATUS
+from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
+from raftkv.rpc.grpc_library import grpc, rpc_errors
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -53,7 +52,7 @@ DISCOVERY_TIMEOUT_S: Final = 1.0  # the timeout for each node
 DISCOVERY_PAUSE_S: Final = 0.05  # the delay between rounds, which is about the duration of an election
 DISCOVERY_PAUSE_MAX_S: Final = 2.0  # the pause doubles after each round that finds no leader
 # The gRPC codes with which a node rejects a status request whose auth token is expired or missing.
-BAD_TOKEN_CODES: Final = (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.INVALID_ARGUMENT)
+BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")
 
 
 class ClusterMonitor:
@@ -175,7 +174,7 @@ class ClusterMonitor:
                 pool.connection_changed(endpoint, was_ready)
             if state is TRANSIENT_FAILURE:
                 await endpoint.fetch_connect_error()  # records why the channel cannot connect
-            await endpoint.channel.wait_for_state_change(state)
+            await endpoint.wait_for_state_change(state)
 
     async def _watch_health(self, endpoint: Endpoint) -> None:
         """Stream the connected node's health, to learn immediately if it loses its quorum or is stopping."""
@@ -187,7 +186,7 @@ class ClusterMonitor:
             try:
                 async for status in call:
                     pool.set_health(endpoint, status)
-            except grpc.aio.AioRpcError as error:
+            except rpc_errors() as error:
                 if error.code() is grpc.StatusCode.UNIMPLEMENTED:
                     # A server without a health service counts as serving. Ask again only after a reconnect.
                     await self._wait_until_disconnected(endpoint)
@@ -197,7 +196,7 @@ class ClusterMonitor:
 
     async def _wait_until_disconnected(self, endpoint: Endpoint) -> None:
         while endpoint.is_ready():
-            await endpoint.channel.wait_for_state_change(READY)
+            await endpoint.wait_for_state_change(READY)
 
     async def _probe(self, endpoint: Endpoint) -> None:
         """Probe the node whenever its `_probe_requested` event is set.
@@ -302,9 +301,9 @@ class ClusterMonitor:
         request, metadata = maintenance_pb2.StatusRequest(), pool.login.metadata
         try:
             status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
-        except grpc.aio.AioRpcError as error:
+        except rpc_errors() as error:
             # `request_relogin` marks the token as rejected, and returns whether the client has credentials.
-            if error.code() in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
+            if error.code().name in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
                 pool.login.start_if_required()
             return  # the next round retries
         header = status.header

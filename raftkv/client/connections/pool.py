@@ -31,9 +31,6 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import common_pb2
 from raftkv.client.connections.addresses import proxy_variable
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
@@ -48,6 +45,7 @@ from raftkv.client.connections.tls import TLS
 from raftkv.client.errors import Closed, ConfigError, DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.options import Discovery, Routing
 from raftkv.rpc.dialing import ClientTls
+from raftkv.rpc.grpc_library import grpc
 
 LOG: Final = logging.getLogger("raftkv")
 

@@ -18,12 +18,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-import grpc
-
 from raftkv.client.connections.addresses import ENDPOINT_VARIABLES
 from raftkv.client.connections.credentials import VARIABLE_PREFIXES
 from raftkv.client.errors import ConfigError
+from raftkv.rpc import grpc_library
 from raftkv.rpc.dialing import ClientTls
+from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.tls import CERTIFICATE, PRIVATE_KEY, load_certificate, read_pem
 from raftkv.user_text import read_env_variable
 
@@ -32,7 +32,6 @@ Pem = str | os.PathLike[str] | bytes
 
 LOG: Final = logging.getLogger("raftkv")
 _MARKERS: Final = {"ca": CERTIFICATE, "cert": CERTIFICATE, "key": PRIVATE_KEY}
-GRPC_ROOT_CERTS: Final = Path(grpc.__file__).with_name("_cython") / "_credentials" / "roots.pem"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,8 +80,9 @@ class TLS:
         try:
             if self.ca is None:
                 context = ssl.create_default_context()
-                if GRPC_ROOT_CERTS.exists():
-                    context.load_verify_locations(GRPC_ROOT_CERTS)
+                roots = Path(grpc_library.load().__file__ or "").with_name("_cython") / "_credentials" / "roots.pem"
+                if roots.exists():
+                    context.load_verify_locations(roots)
             else:
                 assert isinstance(self.ca, bytes)
                 context = ssl.create_default_context(cadata=self.ca.decode("ascii", "ignore"))  # from comments

@@ -25,9 +25,6 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import common_pb2, kv_pb2, lock_pb2, watch_pb2
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.learning import update_routing_after_fault
@@ -56,6 +53,7 @@ from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
 from raftkv.lock_keys import is_contender
+from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext

@@ -24,9 +24,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error  # a fault is a classified gRPC error
@@ -36,6 +33,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool

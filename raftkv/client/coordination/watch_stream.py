@@ -30,9 +30,6 @@ import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
-import grpc
-import grpc.aio
-
 from raftkv._pb import common_pb2, kv_pb2, watch_pb2
 from raftkv.client.calls.faults import (
     Fault,
@@ -53,6 +50,7 @@ from raftkv.client.keys import Namespace
 from raftkv.client.methods import RANGE, WATCH
 from raftkv.client.options import Timeout
 from raftkv.client.results import Event, KeyValue, WatchBatch
+from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool

@@ -85,6 +85,22 @@ def test_an_empty_transaction_and_an_empty_member_are_refused(endpoint: str) -> 
         assert (code, "must not be empty" in error) == (2, True), words
 
 
+def test_key_commands_that_succeed_load_neither_grpc_nor_the_whole_sdk(endpoint: str) -> None:
+    code = """
+import sys
+from raftkv.cli import run
+for command in ("put light 1", "get light", "get light --prefix", "del light"):
+    assert run(command.split()) == 0
+assert sys.modules.keys().isdisjoint(("grpc", "raftkv.client.results"))
+assert run(["get", "light", "--rev", "1000000"]) == 1
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", code], env=raftkv_environment(endpoint), capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    assert "future revision" in done.stderr
+
+
 def test_raw_is_one_value_and_nothing_else(endpoint: str) -> None:
     code, out, error = run(endpoint, "get", "nope", "--raw")
     assert (code, out, error) == (1, b"", "Error: there is no key 'nope'\n")

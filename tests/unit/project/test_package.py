@@ -51,6 +51,23 @@ def test_looking_for_the_local_cluster_does_not_load_its_supervisor() -> None:
     assert "raftkv.local.supervisor" not in modules_loaded_by(code)
 
 
+@pytest.mark.parametrize("module", ["raftkv.client.public", "raftkv.client.client", "raftkv.recipes.blocking"])
+def test_a_client_loads_grpc_at_once_and_without_its_fork_handlers(module: str) -> None:
+    code = f"""
+import os, sys
+os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+seen = []
+def note(event, arguments):
+    if event == "import" and arguments[0] == "grpc._cython.cygrpc":
+        seen.append(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
+sys.addaudithook(note)
+import {module}
+assert set(seen) == {{"0"}}
+assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
+"""
+    assert "grpc" in modules_loaded_by(code)
+
+
 def test_the_modules_of_the_sdk_are_attributes_of_its_package() -> None:
     assert "raftkv.client.errors" in modules_loaded_by("import raftkv.client\nraftkv.client.errors.Closed")
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.rpc import channel as module
 from raftkv.rpc import dialing
-from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel
+from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, Channel, ChannelState
 from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.http2 import CLEANUP_THRESHOLD_MIN
 from raftkv.rpc.limits import Limits
@@ -105,7 +105,7 @@ def echo(channel: Channel) -> Callable[..., Awaitable[bytes]]:
     return channel.unary_unary("/T/Echo", bytes, bytes)
 
 
-async def reach(channel: Channel, *states: grpc.ChannelConnectivity) -> None:
+async def reach(channel: Channel, *states: ChannelState) -> None:
     async with asyncio.timeout(20):
         while (state := channel.get_state(try_to_connect=True)) not in states:
             await channel.wait_for_state_change(state)

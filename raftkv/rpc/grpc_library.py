@@ -1,0 +1,58 @@
+"""`grpc`: the library of that name, imported on first use and without its fork handlers.
+
+A call that succeeds needs nothing of the library, whose import would add an eighth to the time of `raftkv get`.
+`AsyncClient` loads it at once, so that a program's first failure does not hold up its event loop.
+
+The fork handlers are designed for the synchronous gRPC stack. With grpc.aio, the handlers run only partially. As a
+result, about a third of forked children segfault before running any of their own code. (Measured with grpcio 1.85.1: 7
+of 20 children crashed with the handlers, and none of about 50 crashed without them.) This even affects
+`multiprocessing` children that never use raftkv. A child that uses its parent's client must also survive the fork, so
+that the client can raise a clear error.
+
+gRPC reads GRPC_ENABLE_FORK_SUPPORT once, at import. If the user has set that variable, `load` leaves it alone.
+Otherwise `load` sets the variable during the import and then removes it, so that subprocesses do not inherit it.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import TYPE_CHECKING, Final
+
+FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
+
+
+def load() -> ModuleType:
+    """Import the library, unless the process has imported it already."""
+    sets_variable = "grpc" not in sys.modules and FORK_SUPPORT_VARIABLE not in os.environ
+    if sets_variable:
+        os.environ[FORK_SUPPORT_VARIABLE] = "0"
+    try:
+        import_module("grpc.aio")
+    finally:
+        if sets_variable:
+            os.environ.pop(FORK_SUPPORT_VARIABLE, None)
+    return sys.modules["grpc"]
+
+
+def rpc_errors() -> tuple[type[grpc.aio.AioRpcError], ...]:
+    """For `except rpc_errors()`. Unlike `except grpc.aio.AioRpcError`, it loads nothing when a task is cancelled."""
+    return (grpc.aio.AioRpcError,) if "grpc" in sys.modules else ()
+
+
+class _OnFirstUse:
+    def __getattr__(self, name: str) -> object:
+        if name.startswith("_"):  # tools such as doctest probe every object of a module
+            raise AttributeError(name)
+        value = getattr(load(), name)
+        setattr(self, name, value)
+        return value
+
+
+if TYPE_CHECKING:
+    import grpc as grpc
+    import grpc.aio
+else:
+    grpc = _OnFirstUse()
