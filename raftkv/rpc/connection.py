@@ -2,7 +2,7 @@
 
 h2's header validation is disabled, because it would take half the time of a small call. Code that reads a header must
 therefore cope with a missing or invalid value. Also for speed, the most common frames bypass h2: DATA frames without
-flags, pings, and the frames of a successful unary call on the server.
+flags, pings, updates of the connection's window, and the frames of a successful unary call on the server.
 
 A stream error fails only the affected call. After a connection error, we send a GOAWAY with the reason and close the
 connection.
@@ -44,6 +44,7 @@ from raftkv.rpc.frames import (
     HEADERS,
     PING,
     PREFACE_BYTES,
+    WINDOW_UPDATE,
     FrameReader,
     Window,
     frame_header,
@@ -521,7 +522,7 @@ class Connection(asyncio.Protocol):
     # Incoming frames and h2 events.
 
     def _handle_without_h2(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> bool:
-        """Handle a PING, or a request's HEADERS or final DATA frame. Return False to leave the frame to h2."""
+        """Handle a PING, a WINDOW_UPDATE, or a request's HEADERS or final DATA. Return False to leave it to h2."""
         if self._close_status is not None:
             return False
         if frame_type == HEADERS:
@@ -539,6 +540,9 @@ class Connection(asyncio.Protocol):
             call.remote_closed = True
             self._on_call_data(call, payload, len(payload))
             call.wake()
+        elif frame_type == WINDOW_UPDATE:
+            # No data can be waiting for the window of a light stream, on which nothing has been sent.
+            return not self._sender.queued_calls and self._h2.grow_window(stream_id, payload)
         elif stream_id or len(payload) != len(_PING_PAYLOAD):
             return False  # a malformed ping
         elif flags & ACK:

@@ -1,7 +1,7 @@
 """Splits received bytes into HTTP/2 frames, so that the most common frames can bypass the h2 library.
 
     bytes ──► FrameReader ──► yields (call, data)    DATA frames without flags; `data` is the payload
-                         ├──► invokes `fast_path`    HEADERS, PING, and DATA frames with flags
+                         ├──► invokes `fast_path`    HEADERS, PING, WINDOW_UPDATE, and DATA frames with flags
                          └──► yields (None, bytes)   all remaining frames, in their original order, for h2
 
 A *call* is one gRPC call, which occupies one HTTP/2 stream.
@@ -47,9 +47,10 @@ HEADERS: Final = 1
 _SETTINGS: Final = 4
 _PUSH_PROMISE: Final = 5
 PING: Final = 6
-_WINDOW_UPDATE: Final = 8
+WINDOW_UPDATE: Final = 8
 _CONTINUATION: Final = 9
 _HEADER_BLOCK_TYPES: Final = (HEADERS, _PUSH_PROMISE, _CONTINUATION)
+_FAST_PATH_TYPES: Final = (HEADERS, WINDOW_UPDATE, PING)
 END_STREAM: Final = 1
 """The flag with which a sender closes its side of a stream."""
 END_HEADERS: Final = 4
@@ -59,7 +60,7 @@ ACK: Final = 1
 _HEADER: Final = Struct(">HBBBL")  # upper 16 bits of the length, lower 8 bits, frame type, flags, stream id
 _HEADER_BYTES: Final = _HEADER.size
 _WINDOW_UPDATE_FRAME: Final = Struct(">HBBBLL")  # a header, and the increment of the window
-_INCREMENT_BYTES: Final = 4  # the length of a WINDOW_UPDATE frame without its header
+INCREMENT_BYTES: Final = 4  # the length of a WINDOW_UPDATE frame without its header
 
 
 def frame_header(size: int, kind: int, flags: int, stream_id: int) -> bytes:
@@ -87,7 +88,7 @@ class FrameReader:
         """An optional buffer that holds new calls while the server is too busy to start them. Its `frames` maps the
         stream id of each held call to the bytes of that call's frames."""
         self.fast_path: Callable[[int, int, int, bytes], bool] | None = None
-        """An optional fast path for HEADERS frames, PING frames, and DATA frames with flags. It is called with (type,
+        """An optional fast path for HEADERS, PING, WINDOW_UPDATE, and DATA frames with flags. It is called with (type,
         flags, stream id, payload), and returns True if it has handled the frame. Otherwise the frame goes to h2."""
         self._newest_stream_id = 0  # the highest id in a HEADERS frame; only tracked if `held_calls` is set
         self._calls = calls
@@ -151,9 +152,8 @@ class FrameReader:
                 if frame_type == HEADERS and held_calls.frames:
                     yield None, data[h2_start:offset] + held_calls.release(len(held_calls.frames))
                     h2_start = offset
-            # Offer the frame to `fast_path` if it is HEADERS, PING, or DATA with flags.
             if (
-                (flags if frame_type == DATA else frame_type in (HEADERS, PING))
+                (flags if frame_type == DATA else frame_type in _FAST_PATH_TYPES)
                 and self.fast_path
                 and not self._in_headers
             ):
@@ -210,4 +210,4 @@ class Window:
         if self._released_bytes < self._update_threshold:
             return b""
         increment, self._released_bytes = self._released_bytes, 0
-        return _WINDOW_UPDATE_FRAME.pack(0, _INCREMENT_BYTES, _WINDOW_UPDATE, 0, self._stream_id, increment)
+        return _WINDOW_UPDATE_FRAME.pack(0, INCREMENT_BYTES, WINDOW_UPDATE, 0, self._stream_id, increment)

@@ -37,7 +37,7 @@ from hyperframe.frame import (
 )
 
 from raftkv.rpc.call import PREFIX_BYTES, Metadata
-from raftkv.rpc.frames import END_HEADERS, END_STREAM, data_header, frame_header
+from raftkv.rpc.frames import END_HEADERS, END_STREAM, INCREMENT_BYTES, data_header, frame_header
 from raftkv.rpc.header_codec import HeaderDecoder, HeaderEncoder, encode_block
 from raftkv.rpc.headers import HEADERS_BYTES_MAX, RESPONSE_HEADERS, HeadersTooLong, headers_as_text, is_grpc
 from raftkv.rpc.light_stream import LightStream
@@ -54,6 +54,7 @@ SERVER_RESETS_KEPT: Final = 200
 _RESPONSE_HEADERS_BLOCK: Final = encode_block(RESPONSE_HEADERS)
 _OK_TRAILERS_BLOCK: Final = encode_block([("grpc-status", "0"), ("grpc-message", "")])
 _STREAM_ID_MAX: Final = (1 << 31) - 1
+_WINDOW_BYTES_MAX: Final = (1 << 31) - 1
 _NORMAL_ENDS: Final = (StreamClosedBy.SEND_END_STREAM, StreamClosedBy.RECV_END_STREAM)
 
 
@@ -136,6 +137,20 @@ class Http2(H2Connection):
         if not isinstance(stream, LightStream) or stream.is_request_complete:
             return False
         stream.is_request_complete = True
+        return True
+
+    def grow_window(self, stream_id: int, payload: bytes) -> bool:
+        """Apply a WINDOW_UPDATE for the connection or a `LightStream`. Return False to leave it to `receive_data`.
+
+        gRPC's C core, and so every Python client of etcd, sends both with each call. In h2, they would double its cost.
+        """
+        owner = self._streams_of_both_types.get(stream_id) if stream_id else self
+        if len(payload) != INCREMENT_BYTES or not isinstance(owner, (LightStream, Http2)):
+            return False
+        increment = int.from_bytes(payload)
+        if not 0 < increment <= _WINDOW_BYTES_MAX - owner.outbound_flow_control_window or increment > _WINDOW_BYTES_MAX:
+            return False
+        owner.outbound_flow_control_window += increment
         return True
 
     def close_light_stream(self, stream_id: int, response: bytes) -> bytes:

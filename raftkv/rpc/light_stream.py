@@ -2,7 +2,7 @@
 
 A server uses the stand-in as long as a gRPC call follows this sequence of frames:
 
-    client:  HEADERS, DATA ..., DATA with END_STREAM
+    client:  HEADERS, DATA ..., DATA with END_STREAM      (and WINDOW_UPDATE at any time)
     server:  HEADERS, DATA, HEADERS with END_STREAM       (all at once, after the request is complete)
 
 Creating h2's stream object and passing these frames through its state machine costs more than serving a small request.

@@ -43,7 +43,7 @@ class Sender:
         self._flush = flush
         self._on_sent = on_sent
         self._frames = bytearray()  # outgoing frames, which are written before any frames still queued in h2
-        self._queued_calls: deque[Call] = deque()  # calls with unsent bytes that are waiting for their turn
+        self.queued_calls: deque[Call] = deque()  # calls with unsent bytes that are waiting for their turn
         self._is_running = False  # whether `run` is active
         self._is_round_scheduled = False  # whether `_next_round` will be called
 
@@ -66,14 +66,14 @@ class Sender:
             return
         # If no other call is queued and the socket is writable, send the first part right away. Queue the call if
         # bytes remain. But if that part has exhausted the stream's window, leave it to `resume` to queue the call.
-        if self._queued_calls or self.is_paused or (self._send_part(call) and call.unsent):
+        if self.queued_calls or self.is_paused or (self._send_part(call) and call.unsent):
             call.is_queued = True
-            self._queued_calls.append(call)
+            self.queued_calls.append(call)
             self.run()
 
     def send_response(self, stream_id: int, response: bytes) -> bool:
         """Try to queue a small unary response with its headers and trailers. Return False if nothing was queued."""
-        if self._queued_calls or self.is_paused or len(response) > PART_BYTES:
+        if self.queued_calls or self.is_paused or len(response) > PART_BYTES:
             return False
         # A *light stream* is a cheap stand-in for h2's stream object. `close_light_stream` ends such a stream and
         # returns the response's frames. It returns no frames if this shortcut does not apply.
@@ -90,7 +90,7 @@ class Sender:
         """Queue a blocked call again, because its stream's flow-control window may have grown."""
         if call.unsent and not call.is_queued:
             call.is_queued = True
-            self._queued_calls.append(call)
+            self.queued_calls.append(call)
             self.run()
 
     def run(self) -> None:
@@ -104,7 +104,7 @@ class Sender:
             self._is_running = False
 
     def _run(self) -> None:
-        queued_calls = self._queued_calls
+        queued_calls = self.queued_calls
         remaining_bytes = ROUND_BYTES
         while queued_calls and not self.is_paused and self._h2.outbound_flow_control_window > 0:
             if remaining_bytes <= 0:

@@ -16,11 +16,14 @@ from h2.settings import SettingCodes
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import Connection
+from raftkv.rpc.frames import WINDOW_UPDATE
 from raftkv.rpc.header_codec import HeaderDecoder
 from raftkv.rpc.held_calls import CallBudgets
 from raftkv.rpc.http2 import Http2
+from raftkv.rpc.light_stream import LightStream
 from raftkv.rpc.limits import Limits
 from tests.unit.rpc.raw_client import ECHO, Wire, head, message
+from tests.unit.rpc.raw_frames import raw
 
 LIMITS = Limits(calls_max=6, keepalive_s=600, window_bytes=1 << 16, call_window_bytes=1 << 16)
 
@@ -61,8 +64,11 @@ class Conversation:
                 await asyncio.sleep(0)
             output, self.wire.written = bytes(self.wire.written), bytearray()
             for event in self.client.receive_data(output):
-                if not isinstance(event, events.WindowUpdated):  # the two paths acknowledge at different thresholds
-                    fields = [getattr(event, name, None) for name in ("headers", "data", "error_code", "ping_data")]
+                if isinstance(event, events.DataReceived):  # frames end where the window ended when they were sent
+                    seen = self.observations[event.stream_id]
+                    seen.append((seen.pop() if type(seen[-1]) is bytearray else bytearray()) + event.data)
+                elif not isinstance(event, events.WindowUpdated):  # the two paths acknowledge at different thresholds
+                    fields = [getattr(event, name, None) for name in ("headers", "error_code", "ping_data")]
                     self.observations[getattr(event, "stream_id", 0)].append((type(event), *fields))
 
     def send_request(self) -> None:
@@ -82,6 +88,9 @@ class Conversation:
         client.send_headers(stream_id, head(ECHO, *extra_headers))
         if extra_headers[:1] == [("content-type", "text/plain")]:
             return  # the server rejects the request without reading a body
+        if rng.random() < 0.5:  # as gRPC's C core does
+            client.increment_flow_control_window(5, stream_id)
+            client.increment_flow_control_window(5)
         cut = rng.choice((0, 0, 3, len(request)))
         if cut:
             client.send_data(stream_id, request[:cut])
@@ -141,6 +150,40 @@ async def test_unary_calls_behave_as_with_plain_h2(monkeypatch: pytest.MonkeyPat
         actual = await Conversation(seed, uses_shortcuts=True, holds_calls=seed % 2 == 1).run()
         assert actual == expected, f"seed {seed}"
     assert len(fast_responses) > 16
+
+
+async def conversation_with_open_call(*, uses_shortcuts: bool) -> Conversation:
+    conversation = Conversation(0, uses_shortcuts=uses_shortcuts)
+    conversation.client.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 10})
+    conversation.client.send_headers(1, head(ECHO))
+    await conversation.exchange()
+    return conversation
+
+
+async def test_window_updates_leave_a_unary_call_on_its_light_stream() -> None:
+    conversation = await conversation_with_open_call(uses_shortcuts=True)
+    conversation.client.increment_flow_control_window(5, 1)
+    conversation.client.send_data(1, message(3), end_stream=True)
+    await conversation.exchange()
+    stream = conversation.server._h2.streams[1]
+    assert isinstance(stream, LightStream)
+    assert stream.outbound_flow_control_window == 15
+    conversation.server.abort("the test has finished")
+
+
+@pytest.mark.parametrize(("stream_id", "window"), [(0, 65_535), (1, 10), (3, 0)])
+async def test_window_updates_at_the_limits_are_treated_as_by_plain_h2(stream_id: int, window: int) -> None:
+    increments = (0, 1, (1 << 31) - 1 - window, (1 << 31) - window, (1 << 31) + 1)
+    for payload in (b"", b"\0\0\1", b"\0\0\0\0\1", *(increment.to_bytes(4) for increment in increments)):
+        outcomes = []
+        for uses_shortcuts in (False, True):
+            conversation = await conversation_with_open_call(uses_shortcuts=uses_shortcuts)
+            server = conversation.server
+            server.data_received(raw(WINDOW_UPDATE, 0, stream_id, payload))
+            windows = [owner.outbound_flow_control_window for owner in (server._h2, server._h2.streams[1])]
+            outcomes.append((windows, bytes(conversation.wire.written), str(conversation.calls[0].final_status)))
+            server.abort("the test has finished")
+        assert outcomes[0] == outcomes[1], payload
 
 
 def decode_or_none(decoder: hpack.Decoder, block: bytes) -> list[Any] | None:
