@@ -11,9 +11,8 @@ Citations such as "Ongaro 9.6" refer to sections of Ongaro's Raft dissertation.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 from raftkv.raft.types import Entry, Index, SnapshotMeta, Term
+from raftkv.raft.values import value_class
 
 __all__ = [
     "Append",
@@ -32,7 +31,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class PreVote:
     """Asks whether the receiver would vote for the sender in `term`, the sender's next term (Ongaro 9.6).
 
@@ -44,7 +43,7 @@ class PreVote:
     last_term: Term
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class PreVoteReply:
     """The response to a `PreVote`. A granted reply echoes `PreVote.term`. A rejection carries the voter's own term.
 
@@ -62,7 +61,7 @@ class PreVoteReply:
     disk_ticks: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Vote:
     """Requests a vote (Ongaro 3.4). The last entry of the sender's log is (last_index, last_term).
 
@@ -76,7 +75,7 @@ class Vote:
     transfer: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class VoteReply:
     """The response to a `Vote`.
 
@@ -90,7 +89,7 @@ class VoteReply:
     commit_term: Term = 0
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Append:
     """Entries that follow the entry (prev_index, prev_term), and the leader's commit index.
 
@@ -104,7 +103,7 @@ class Append:
     commit: Index
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class AppendReply:
     """The response to an `Append`.
 
@@ -127,7 +126,7 @@ class AppendReply:
     hint_term: Term = 0
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Heartbeat:
     """The leader's periodic keepalive, with a commit index that the follower can safely adopt.
 
@@ -140,7 +139,7 @@ class Heartbeat:
     token: int
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class HeartbeatReply:
     """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
@@ -157,7 +156,7 @@ class HeartbeatReply:
     disk_ticks: int = 0
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class InstallSnapshot:
     """Reports that a snapshot has been received, verified and written to disk.
 
@@ -169,7 +168,7 @@ class InstallSnapshot:
     meta: SnapshotMeta
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class TimeoutNow:
     """Asks the receiver to campaign at once (Ongaro 3.10).
 
@@ -180,7 +179,7 @@ class TimeoutNow:
     last_index: Index
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class ReadIndex:
     """A follower requests a read index for a batch of reads (Ongaro 6.4). `context` identifies the batch."""
 
@@ -188,7 +187,7 @@ class ReadIndex:
     context: int
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class ReadIndexReply:
     """The response to a `ReadIndex`: the reads of batch `context` may be served once `index` is applied."""
 

@@ -25,6 +25,7 @@ from dataclasses import dataclass
 
 from raftkv.raft.messages import Message
 from raftkv.raft.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term
+from raftkv.raft.values import value_class
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,7 @@ EVENT_KINDS = frozenset(
 )
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Ready:
     """One batch of work for the driver. The module docstring specifies the processing order."""
 

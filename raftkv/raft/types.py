@@ -14,6 +14,8 @@ import zlib
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from raftkv.raft.values import value_class
+
 NodeId = int
 """1 .. 2^64-1; 0 means "none"."""
 
@@ -40,7 +42,7 @@ class EntryKind(enum.IntEnum):
     """An encoded `ConfChange`. It takes effect when it is applied."""
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Entry:
     """One entry of the log. Two entries with the same index and term are equal (log matching, Ongaro 3.5)."""
 
@@ -77,7 +79,7 @@ class TermStart(NamedTuple):
         return EntryMark(self.log_index - 1, self.previous_term), EntryMark(self.log_index, self.term, self.checksum)
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class HardState:
     """Term, vote and commit index, as written to disk.
 

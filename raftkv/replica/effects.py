@@ -15,10 +15,11 @@ from dataclasses import dataclass
 from raftkv.raft.messages import Message
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import Entry, HardState, NodeId, SnapshotMeta
+from raftkv.raft.values import value_class
 from raftkv.state.commands import Command, Group
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Forward:
     """Commands that a node has received from its clients and sends to the leader.
 
@@ -38,7 +39,7 @@ class Forward:
 PeerMessage = Message | Forward
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Persist:
     """One write to the log. It must be atomic (rule Z4 in docs/internals/invariants.md)."""
 

@@ -39,6 +39,7 @@ from google_crc32c import extend as crc32c_extend
 from google_crc32c import value as crc32c
 
 from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord, TermStart
+from raftkv.raft.values import value_class
 
 FORMAT_VERSION = 3
 PREVIOUS_FORMAT_VERSION = 2
@@ -102,7 +103,7 @@ class Identity:
     format_version: int = PREVIOUS_FORMAT_VERSION  # a log is upgraded only once it must store a newer field
 
 
-@dataclass(frozen=True, slots=True)
+@value_class
 class Tail:
     """The hard state and the end of the log, as of one write batch.
 
