@@ -371,7 +371,9 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Write all queued frames to the socket."""
         self._is_flush_pending = False
-        data = self._sender.take_frames()
+        if not self._h2.output and not self._sender.is_paused:
+            return  # as after most reads
+        data = self._h2.data_to_send()
         transport = self._transport
         if transport is None or self._eof_sent or transport.is_closing():
             return
@@ -549,7 +551,7 @@ class Connection(asyncio.Protocol):
             if self.on_round_trip is not None:
                 self.on_round_trip(time.monotonic() - self._pinged_at)
         else:
-            self._sender.write(self._h2.data_to_send() + frame_header(len(payload), PING, ACK, stream_id) + payload)
+            self._sender.write(frame_header(len(payload), PING, ACK, stream_id) + payload)
             self._count_ping()
         return True
 

@@ -90,6 +90,14 @@ class Http2(H2Connection):
         self._cleanup_threshold = CLEANUP_THRESHOLD_MIN  # with more streams than this, remove the closed streams
         # This is h2's `streams` dict, with a type that also allows light streams.
         self._streams_of_both_types = cast("dict[int, H2Stream | LightStream]", self.streams)
+        self.output: Final = self._data_to_send
+        """The frames for the socket, in order: those of h2, and those that bypass it."""
+
+    def data_to_send(self) -> bytes:  # type: ignore[override]
+        """Remove and return all of `output`. The base class would replace the buffer with a new one."""
+        data = bytes(self.output)
+        self.output.clear()
+        return data
 
     def open_light_stream(self, stream_id: int, block: bytes) -> Mapping[str, str] | None:
         """Open a `LightStream` for a request's HEADERS frame, and return the decoded headers. Server only.
@@ -176,7 +184,6 @@ class Http2(H2Connection):
         del self.streams[stream_id]
         return b"".join(
             (
-                self.data_to_send() if self._data_to_send else b"",  # frames that h2 queued earlier must go first
                 frame_header(len(_RESPONSE_HEADERS_BLOCK), HeadersFrame.type, END_HEADERS, stream_id),
                 _RESPONSE_HEADERS_BLOCK,
                 data_header(stream_id, size),
@@ -199,9 +206,7 @@ class Http2(H2Connection):
         del self.streams[stream_id]
         # The connection's first header block must begin with the encoded HPACK table size update.
         block, self.encoder.pending_table_size_update = self.encoder.pending_table_size_update + block, b""
-        # Frames that h2 queued earlier must go first.
-        earlier_frames = self.data_to_send() if self._data_to_send else b""
-        return earlier_frames + frame_header(len(block), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id) + block
+        return frame_header(len(block), HeadersFrame.type, END_HEADERS | END_STREAM, stream_id) + block
 
     def _h2_stream(self, stream_id: int) -> H2Stream | None:
         """Return the stream with this id, if any. A `LightStream` is first replaced with a real stream."""

@@ -27,7 +27,7 @@ ROUND_BYTES: Final = 1 << 20
 
 
 class Sender:
-    """Holds the queue of calls with data to send, and the frames that have not been written to the socket yet."""
+    """Holds the queue of calls with data to send, and turns that data into frames."""
 
     def __init__(self, h2: Http2, flush: Callable[[], None], on_sent: Callable[[Call], None]) -> None:
         """
@@ -42,7 +42,7 @@ class Sender:
         self._h2 = h2
         self._flush = flush
         self._on_sent = on_sent
-        self._frames = bytearray()  # outgoing frames, which are written before any frames still queued in h2
+        self._frames = h2.output
         self.queued_calls: deque[Call] = deque()  # calls with unsent bytes that are waiting for their turn
         self._is_running = False  # whether `run` is active
         self._is_round_scheduled = False  # whether `_next_round` will be called
@@ -50,15 +50,6 @@ class Sender:
     def write(self, frame: bytes) -> None:
         """Queue a frame that bypasses h2."""
         self._frames += frame
-
-    def take_frames(self) -> bytes:
-        """Remove and return all queued frames, including h2's."""
-        data = self._h2.data_to_send()
-        if self._frames:
-            self._frames += data
-            data = bytes(self._frames)
-            self._frames.clear()
-        return data
 
     def send(self, call: Call) -> None:
         """Send the call's buffered bytes. Bytes that flow control or the socket cannot take now are sent later."""
@@ -147,7 +138,6 @@ class Sender:
             h2.outbound_flow_control_window -= size
             stream.outbound_flow_control_window -= size
             frames = self._frames
-            frames += h2.data_to_send()  # frames that h2 queued earlier must go first
             frames += data_header(call.stream_id, size)
             if size == len(unsent):
                 frames += unsent
