@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import asdict
+from typing import Any
 
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as raft_messages
@@ -50,24 +51,17 @@ def _encode_append(out: pb.PeerMessage, message: raft_messages.Append) -> None:
     append.prev_index = message.prev_index
     append.prev_term = message.prev_term
     append.commit = message.commit
-    append.entries.extend(
-        [
-            pb.RaftEntry(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
-            for entry in message.entries
-        ]
-    )
+    for entry in message.entries:
+        append.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
 
 
 def _encode_append_reply(out: pb.PeerMessage, message: raft_messages.AppendReply) -> None:
-    out.append_reply.CopyFrom(
-        pb.RaftAppendReply(
-            term=message.term,
-            index=message.index,
-            rejected=message.rejected,
-            hint_index=message.hint_index,
-            hint_term=message.hint_term,
-        )
-    )
+    reply = out.append_reply
+    reply.term = message.term
+    reply.index = message.index
+    reply.rejected = message.rejected
+    reply.hint_index = message.hint_index
+    reply.hint_term = message.hint_term
 
 
 def _encode_heartbeat(out: pb.PeerMessage, message: raft_messages.Heartbeat) -> None:
@@ -78,12 +72,13 @@ def _encode_heartbeat(out: pb.PeerMessage, message: raft_messages.Heartbeat) -> 
 
 
 def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.HeartbeatReply) -> None:
-    out.heartbeat_reply.term = message.term
-    out.heartbeat_reply.token = message.token
+    reply = out.heartbeat_reply
+    reply.term = message.term
+    reply.token = message.token
     if message.wants_commit_notice:
-        out.heartbeat_reply.eager = True
+        reply.eager = True
     if message.disk_ticks:  # the sender's disk write latency, in Raft ticks
-        out.heartbeat_reply.disk_ticks = message.disk_ticks
+        reply.disk_ticks = message.disk_ticks
 
 
 def _encode_pre_vote(out: pb.PeerMessage, message: raft_messages.PreVote) -> None:
@@ -264,67 +259,33 @@ def _decode_lease_reply(proto: pb.LeaseAnswer) -> LeaseReply:
     return LeaseReply(proto.term, proto.context, leases)
 
 
-# Decoders, keyed by the name of the `oneof` field that is set in `pb.PeerMessage`.
-_FROM_WIRE: dict[str, Callable[[pb.PeerMessage], PeerMessage]] = {
-    "append": lambda proto: _decode_append(proto.append),
+# Decoders, keyed by the name of the `oneof` field that is set in `pb.PeerMessage`. Each takes that field.
+_FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
+    "append": _decode_append,
     "append_reply": lambda proto: raft_messages.AppendReply(
-        proto.append_reply.term,
-        proto.append_reply.index,
-        proto.append_reply.rejected,
-        proto.append_reply.hint_index,
-        proto.append_reply.hint_term,
+        proto.term, proto.index, proto.rejected, proto.hint_index, proto.hint_term
     ),
-    "heartbeat": lambda proto: raft_messages.Heartbeat(
-        proto.heartbeat.term, proto.heartbeat.commit, proto.heartbeat.token
-    ),
+    "heartbeat": lambda proto: raft_messages.Heartbeat(proto.term, proto.commit, proto.token),
     "heartbeat_reply": lambda proto: raft_messages.HeartbeatReply(
-        proto.heartbeat_reply.term,
-        proto.heartbeat_reply.token,
-        proto.heartbeat_reply.eager,
-        proto.heartbeat_reply.disk_ticks,
+        proto.term, proto.token, proto.eager, proto.disk_ticks
     ),
-    "pre_vote": lambda proto: raft_messages.PreVote(
-        proto.pre_vote.term, proto.pre_vote.last_index, proto.pre_vote.last_term
-    ),
+    "pre_vote": lambda proto: raft_messages.PreVote(proto.term, proto.last_index, proto.last_term),
     "pre_vote_reply": lambda proto: raft_messages.PreVoteReply(
-        proto.pre_vote_reply.term,
-        proto.pre_vote_reply.granted,
-        proto.pre_vote_reply.commit,
-        proto.pre_vote_reply.commit_term,
-        proto.pre_vote_reply.disk_ticks,
+        proto.term, proto.granted, proto.commit, proto.commit_term, proto.disk_ticks
     ),
-    "vote": lambda proto: raft_messages.Vote(
-        proto.vote.term, proto.vote.last_index, proto.vote.last_term, proto.vote.transfer
-    ),
-    "vote_reply": lambda proto: raft_messages.VoteReply(
-        proto.vote_reply.term, proto.vote_reply.granted, proto.vote_reply.commit, proto.vote_reply.commit_term
-    ),
-    "timeout_now": lambda proto: raft_messages.TimeoutNow(proto.timeout_now.term, proto.timeout_now.last_index),
-    "read_index": lambda proto: raft_messages.ReadIndex(proto.read_index.term, proto.read_index.context),
-    "read_index_reply": lambda proto: raft_messages.ReadIndexReply(
-        proto.read_index_reply.term, proto.read_index_reply.context, proto.read_index_reply.index
-    ),
-    "forward": lambda proto: _decode_forward(proto.forward),
-    "lease_ask": lambda proto: LeaseRequest(
-        proto.lease_ask.term, proto.lease_ask.context, tuple(proto.lease_ask.renew), tuple(proto.lease_ask.look)
-    ),
-    "lease_answer": lambda proto: _decode_lease_reply(proto.lease_answer),
-    "hash_ask": lambda proto: StateHashRequest(
-        proto.hash_ask.term, proto.hash_ask.round, proto.hash_ask.index, proto.hash_ask.format
-    ),
-    "hash_answer": lambda proto: StateHashReply(
-        proto.hash_answer.term, proto.hash_answer.round, proto.hash_answer.index, proto.hash_answer.hash
-    ),
-    "hash_verdict": lambda proto: StateHashVerdict(
-        proto.hash_verdict.term, proto.hash_verdict.index, proto.hash_verdict.hash, proto.hash_verdict.format
-    ),
-    "trace_ask": lambda proto: TraceRequest(proto.trace_ask.checksum),
-    "trace_answer": lambda proto: TraceReply(
-        proto.trace_answer.checksum,
-        proto.trace_answer.proposed_us,
-        proto.trace_answer.synced_us,
-        proto.trace_answer.committed_us,
-    ),
+    "vote": lambda proto: raft_messages.Vote(proto.term, proto.last_index, proto.last_term, proto.transfer),
+    "vote_reply": lambda proto: raft_messages.VoteReply(proto.term, proto.granted, proto.commit, proto.commit_term),
+    "timeout_now": lambda proto: raft_messages.TimeoutNow(proto.term, proto.last_index),
+    "read_index": lambda proto: raft_messages.ReadIndex(proto.term, proto.context),
+    "read_index_reply": lambda proto: raft_messages.ReadIndexReply(proto.term, proto.context, proto.index),
+    "forward": _decode_forward,
+    "lease_ask": lambda proto: LeaseRequest(proto.term, proto.context, tuple(proto.renew), tuple(proto.look)),
+    "lease_answer": _decode_lease_reply,
+    "hash_ask": lambda proto: StateHashRequest(proto.term, proto.round, proto.index, proto.format),
+    "hash_answer": lambda proto: StateHashReply(proto.term, proto.round, proto.index, proto.hash),
+    "hash_verdict": lambda proto: StateHashVerdict(proto.term, proto.index, proto.hash, proto.format),
+    "trace_ask": lambda proto: TraceRequest(proto.checksum),
+    "trace_answer": lambda proto: TraceReply(proto.checksum, proto.proposed_us, proto.synced_us, proto.committed_us),
 }
 
 
@@ -337,9 +298,8 @@ def from_batch(batch: pb.PeerBatch) -> list[PeerMessage]:
     messages = []
     for message in batch.messages:
         kind = message.WhichOneof("kind")
-        convert = _FROM_WIRE.get(kind) if kind else None
-        if convert is not None:
-            messages.append(convert(message))
+        if kind in _FROM_WIRE:
+            messages.append(_FROM_WIRE[kind](getattr(message, kind)))
     return messages
 
 

@@ -220,6 +220,9 @@ class Link:
     def _next_batch(self) -> list[PeerMessage]:
         """Take messages from the outbox, up to about `BATCH_BYTES_MAX`."""
         outbox = self._outbox
+        if len(outbox) == 1:  # the usual case needs no measuring
+            self._outbox = []
+            return outbox
         size = count = 0
         while count < len(outbox) and size <= BATCH_BYTES_MAX:
             size += codec.size_hint(outbox[count])
