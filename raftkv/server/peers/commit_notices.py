@@ -54,9 +54,14 @@ class CommitNotices:
         self._pause_s = PAUSE_S  # the current pause threshold
         self._appended_after_pause = True  # whether the latest append followed a pause
         self._is_notice_scheduled = False
+        self._timer: asyncio.TimerHandle | None = None  # set while a scheduled notice waits for a pause
 
     def appended(self) -> None:
         """Record that entries were appended to the log."""
+        if self._timer is not None:
+            # The commit of these entries schedules a new notice. The timer would wake the leader during every write.
+            self._timer.cancel()
+            self._timer, self._is_notice_scheduled = None, False
         self._appended_at = self._loop.time()
         self._appended_after_pause = self._appended_at - self._committed_at > self._pause_s
 
@@ -81,18 +86,18 @@ class CommitNotices:
             # The client responses go out in the next event-loop iteration. Wait two iterations, so that they go first.
             self._loop.call_soon(self._loop.call_soon, self._notify_now)
         else:
-            self._loop.call_later(self._pause_s, self._notify_after_pause)
+            self._timer = self._loop.call_later(self._pause_s, self._notify_after_pause)
 
     def _notify_after_pause(self) -> None:
         """Notify the followers once nothing has been committed for as long as the pause threshold."""
         remaining_s = self._committed_at + self._pause_s - self._loop.time()
         if remaining_s > PAUSE_S / 4:  # a shorter wait is not worth another timer
-            self._loop.call_later(remaining_s, self._notify_after_pause)
+            self._timer = self._loop.call_later(remaining_s, self._notify_after_pause)
         else:
             self._notify_now()
 
     def _notify_now(self) -> None:
-        self._is_notice_scheduled = False
+        self._timer, self._is_notice_scheduled = None, False
         if self._is_idle():
             self._notify()
 

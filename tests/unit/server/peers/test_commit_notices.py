@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import heapq
+import bisect
 import itertools
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ class Loop:
 
     def __init__(self) -> None:
         self.now = 1000.0
+        self.wake_ups = 0
         self._numbers = itertools.count()
         self._calls: list[tuple[float, int, Callable[..., object], tuple[Any, ...]]] = []
 
@@ -26,13 +28,16 @@ class Loop:
     def call_soon(self, callback: Callable[..., object], *args: Any) -> None:
         self.call_later(0.0, callback, *args)
 
-    def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
-        heapq.heappush(self._calls, (self.now + delay, next(self._numbers), callback, args))
+    def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> SimpleNamespace:
+        call = (self.now + delay, next(self._numbers), callback, args)
+        bisect.insort(self._calls, call)
+        return SimpleNamespace(cancel=lambda: self._calls.remove(call))
 
     def run(self, seconds: float = 0.0) -> None:
         end = self.now + seconds
         while self._calls and self._calls[0][0] <= end:
-            self.now, _, callback, args = heapq.heappop(self._calls)
+            self.now, _, callback, args = self._calls.pop(0)
+            self.wake_ups += 1
             callback(*args)
         self.now = end
 
@@ -81,10 +86,11 @@ def test_while_one_write_follows_another_only_the_last_is_notified(leader: Leade
     leader.write(seconds)
     leader.loop.run()
     assert len(leader.notified_at) == 1
+    wake_ups = leader.loop.wake_ups
     for _ in range(50):
         leader.loop.run(max(0.0005, seconds / 2))  # on a busy machine the writer is slow, too
         committed = leader.write(seconds)
-    assert len(leader.notified_at) == 1
+    assert (len(leader.notified_at), leader.loop.wake_ups) == (1, wake_ups)
     leader.loop.run(0.1)
     assert len(leader.notified_at) == 2
     assert leader.notified_at[-1] == pytest.approx(committed + max(PAUSE_S, seconds), abs=PAUSE_S / 2)
