@@ -138,6 +138,7 @@ class Driver:
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
         self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
+        self._has_single_entries = False  # whether the latest write had exactly one entry
         self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
         self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
@@ -210,20 +211,28 @@ class Driver:
                 return
 
     def _should_defer_apply(self) -> bool:
-        """Return whether to defer applying until the in-flight write has completed.
-
-        Applying during the write would slow down the writing thread, because both need the GIL.
-        """
+        """Return whether to leave the committed entries for later, which is possible only if no client waits."""
+        if self._host.has_waiting_clients:
+            return False
+        if self._pending_write_number:
+            # Applying during the write would slow down the writing thread, because both need the GIL.
+            return self._unapplied_ticks < APPLY_WAIT_TICKS
+        # A follower that gets a series of writes one by one applies them together at its next tick. That saves a fifth
+        # of its work, and leaves it no further behind than the followers that thrifty replication skips.
+        raft = self._replica.raft
         return (
-            bool(self._pending_write_number)
-            and self._unapplied_ticks < APPLY_WAIT_TICKS
-            and not self._host.has_waiting_clients
+            self._has_single_entries
+            and not self._unapplied_ticks
+            and raft.log.commit < raft.log.last  # the series goes on
+            and raft.leader not in (0, raft.node_id)
+            and not self._replica.awaited_index  # the node's own reads, such as health checks, are not its clients'
         )
 
     def _execute(self, effects: Effects) -> bool:
         """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
         host, persist, replica_changed = self._host, effects.persist, False
         if persist is not None:
+            self._has_single_entries = len(persist.entries) == 1
             if persist.snapshot_to_install is not None:
                 self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
                 replica_changed = True

@@ -1,4 +1,4 @@
-"""What the driver does around a batch that pauses. The simulator covers the order of the other effects."""
+"""When the driver applies, and what it does around a pause. The simulator covers the order of the other effects."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from unittest.mock import Mock, call
 
 import pytest
 
-from raftkv.raft.messages import Heartbeat
+from raftkv.raft.messages import Append, Heartbeat, ReadIndexReply
+from raftkv.raft.types import Entry, EntryKind
 from raftkv.replica.driver import Driver
 from tests.unit.replica.nodes import Table
 
@@ -46,3 +47,57 @@ def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
     driver.abandon_apply()
     driver.run()
     assert (host.apply.call_count, host.applied.call_count) == (2, 0)
+
+
+class Follower:
+    """Node 2, which follows node 1, with a driver that writes synchronously."""
+
+    def __init__(self) -> None:
+        table = Table(3)
+        table.elect(1)
+        self.replica, self.raft = table[2].replica, table[2].raft
+        self.batches: list[int] = []  # the number of entries in each applied batch
+        self.host = Mock(
+            apply=self._apply, begin_write=lambda persist: False, must_pause=lambda: False, has_waiting_clients=False
+        )
+        self.driver = Driver(self.replica, Mock(), self.host)
+
+    def _apply(self, applies):
+        self.batches.append(len(applies))
+        yield from ()
+        return [[] for _ in applies]
+
+    def append(self, count: int = 1) -> None:
+        """Receive entries, of which the last is not committed yet."""
+        term, last = self.raft.term, self.raft.log.last
+        entries = tuple(Entry(last + 1 + offset, term, EntryKind.NORMAL, b"") for offset in range(count))
+        self.replica.receive(1, Append(term, last, term, entries, commit=last + count - 1))
+        self.driver.run()
+
+    def confirm_read(self) -> None:
+        self.replica.read("a health check")
+        self.driver.run()
+        ((_, request),) = self.host.send.call_args.args[0]
+        self.replica.receive(1, ReadIndexReply(self.raft.term, request.context, self.raft.commit))
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        lambda node: node.driver.tick(),
+        lambda node: setattr(node.host, "has_waiting_clients", True),
+        lambda node: node.confirm_read(),
+        lambda node: node.replica.peer_died(1),
+        lambda node: node.replica.receive(1, Heartbeat(node.raft.term, node.raft.log.last, token=0)),
+        lambda node: node.append(count=2),
+    ],
+    ids=["tick", "client", "own read", "no leader", "end of the series", "catching up"],
+)
+def test_a_follower_gathers_single_entries_until_they_are_needed(event) -> None:
+    node = Follower()
+    for _ in range(4):
+        node.append()
+    assert (node.batches, node.raft.log.stable) == ([], node.raft.log.last)
+    event(node)
+    node.driver.run()
+    assert (len(node.batches), node.raft.log.applied) == (1, node.raft.commit)
