@@ -121,6 +121,7 @@ from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, fini
 from raftkv.state.store import BorrowedView, KeyValueStore, KeyValueView, write_all
 
 _PUT = int(CommandKind.PUT)
+_TXN = int(CommandKind.TXN)
 _SESSION_CALL = int(CommandKind.SESSION_CALL)
 _AS_USER = int(CommandKind.AS_USER)
 _NODE_COMMANDS = frozenset(
@@ -145,6 +146,8 @@ _PLAIN_PUT_OVERHEAD_MAX = 5
 The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
 A plain put with a long key or value may exceed the limit. `txn.apply_put` then applies it, with the same result.
 """
+_SWAP_BYTES_MAX = 64 << 10
+"""A larger command is not tried as a swap, because it would be parsed twice if it is none."""
 
 RESULT_BYTES_MAX = 16 << 20
 """The results of one batch hold at most about this many bytes of keys and values. Further ones are outlines."""
@@ -385,7 +388,9 @@ class StateMachine:
             _, kind, payload = command  # the first field matters only to the node that proposed the command
             revision_before = overlay.revision
             try:
-                result = yield from self._apply_with_rights(overlay, kind, payload)
+                result: Result | None = self._apply_swap(overlay, kind, payload)
+                if result is None:
+                    result = yield from self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
             overlay.close_revision()
@@ -399,6 +404,28 @@ class StateMachine:
             results.append(result)
             overlay.spill_if_full()
             yield 4 + len(payload) // BYTES_PER_COST
+
+    def _apply_swap(self, overlay: Overlay, kind: int, payload: bytes) -> TxnResponse | None:
+        """Apply a command if it is a compare-and-swap that nothing restricts; see `txn.apply_swap`.
+
+        Otherwise return None, after only such steps as `_apply_with_rights` can repeat.
+        """
+        if self.auth.enabled or self.alarms or self.quotas.prefixes or len(payload) > _SWAP_BYTES_MAX:
+            return None
+        if is_call := kind == _SESSION_CALL:
+            session, seq, first_incomplete, kind, payload = decode_session_call(payload)
+        if kind != _TXN:
+            return None
+        if is_call and self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None:
+            return None
+        try:
+            request = TxnRequest.FromString(payload)
+        except DecodeError:
+            return None  # a session must store this refusal
+        response = txn.apply_swap(overlay, request, self._lease_exists)
+        if is_call and response is not None:
+            self._sessions.store_answer(overlay, session, seq, response, self.compact_revision)
+        return response
 
     def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Steps[Result]:
         """Apply a command with the rights of its user.

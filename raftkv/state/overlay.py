@@ -161,13 +161,15 @@ class Overlay:
     def _now(self) -> bytes:
         return CHANGE_ID.pack(self.revision + 1, self._open_change_count)
 
-    def put(self, key: bytes, value: bytes, lease: int) -> None:
-        """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease."""
+    def put(self, key: bytes, value: bytes, lease: int, old_meta: bytes | None = NOT_PENDING) -> None:
+        """Set a key in the open revision. `lease` replaces the key's previous lease; 0 means no lease.
+
+        A caller that has just read the key's metadata can pass it as `old_meta`, which saves a lookup.
+        """
         pending = self.pending
         meta_store_key = b"c" + key
-        old_meta = pending.get(meta_store_key, NOT_PENDING)
         if old_meta is NOT_PENDING:
-            old_meta = self.get_from_store(meta_store_key)
+            old_meta = self.get(meta_store_key)
         revision = self.revision + 1
         change_id = CHANGE_ID.pack(revision, self._open_change_count)
         self._open_change_count += 1
