@@ -166,8 +166,9 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
             from checking the operations and guards.
     """
     _check_txn(request, limits, limits.txn_ops_max, depth=1, total_left=NESTED_OPS_FACTOR * limits.txn_ops_max)
-    _check_duplicate_writes(request.success)
-    _check_duplicate_writes(request.failure)
+    for ops in (request.success, request.failure):
+        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # the search is a third of all the checks' time
+            _check_duplicate_writes(ops)
     if request.guards:
         check_guards(request.guards, limits)
 

@@ -138,7 +138,8 @@ class SessionService:
 
     def _txn(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         txn = self._kv.parse_txn(payload)
-        only_reads = is_read_only(txn)
+        uses_space = needs_space(txn)
+        only_reads = not uses_space and is_read_only(txn)
         request.durations = self._node.measures.requests["ReadonlyTxn" if only_reads else "Txn"]
         if only_reads:
             stream = request.stream
@@ -151,7 +152,7 @@ class SessionService:
             CommandKind.TXN,
             payload,
             self._kv.encode_result,
-            uses_space=needs_space(txn),
+            uses_space=uses_space,
             unchecked=unchecked,
         )
 
