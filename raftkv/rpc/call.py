@@ -84,6 +84,7 @@ class CallTransport(Protocol):
     response_cost: int  # how many bytes of memory it takes to send one byte of a response
 
     def send_pending(self, call: Call) -> None: ...  # sends as much of `call.unsent` as possible
+    def send_message(self, call: Call, message: bytes) -> bool: ...
     def send_response(self, call: Call, response: bytes) -> bool: ...
     def flush(self) -> None: ...
     def send_headers(self, call: Call) -> None: ...
@@ -188,6 +189,8 @@ class Call:
     def send(self, *messages: Payload) -> None:
         """Send messages in one write; if the call has ended, drop them."""
         if self.final_status is None:
+            if len(messages) == 1 and type(only := messages[0]) is bytes and self._connection.send_message(self, only):
+                return
             unsent = self.unsent
             for message in messages:
                 prefix = len(message).to_bytes(PREFIX_BYTES, _BYTE_ORDER)

@@ -201,7 +201,7 @@ class Connection(asyncio.Protocol):
         self._pings.peer_was_active = True  # this postpones the next keepalive ping
         self.socket_read_count += 1
         self.traffic.received += len(data)
-        self._receive(self._reader.split(data), data)
+        self._receive(self._reader.read(data), data)
 
     def _receive(self, parts: Iterable[tuple[Call | None, bytes]], data: bytes) -> None:
         """Handle `data`, which a `FrameReader` has split into `parts`.
@@ -352,6 +352,15 @@ class Connection(asyncio.Protocol):
         if call.is_half_close_pending:
             self._half_close(call)
         self._request_flush()
+
+    def send_message(self, call: Call, message: bytes) -> bool:
+        """Try to send a message without buffering it in the call. Return False if nothing was sent."""
+        if call.unsent or call.counted_unsent or call.is_half_close_pending:
+            return False
+        if not self._sender.send_message(call.stream_id, message):
+            return False
+        self._request_flush()
+        return True
 
     def send_response(self, call: Call, response: bytes) -> bool:
         """Try to send a unary response and the status OK in one step. Return False if nothing was sent."""

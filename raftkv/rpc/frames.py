@@ -21,7 +21,7 @@ See RFC 9113, 4.1, 6.1, 6.9 and 10.5.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -100,6 +100,18 @@ class FrameReader:
         self._header_block_bytes = 0  # of the unfinished block
         self._settings_work, self._settings_at = 0.0, 0.0  # the tokens in use after the latest SETTINGS frame
         self._needed_bytes = _HEADER_BYTES  # parsing resumes when `_partial_frame` reaches this length
+
+    def read(self, data: bytes) -> Iterable[tuple[Call | None, bytes]]:
+        """Like `split`, but twice as fast if `data` is exactly one plain DATA frame, as it usually is on a stream."""
+        size = len(data) - _HEADER_BYTES
+        is_between_frames = not (self._partial_frame or self._in_headers or self._preface_bytes_left)
+        if is_between_frames and 0 < size <= self._frame_bytes_max:
+            size_high, size_low, frame_type, flags, stream_id = _HEADER.unpack_from(data)
+            if frame_type == DATA and not flags and size_high << 8 | size_low == size:
+                call = self._calls.get(stream_id)  # a held call is not among them
+                if call is not None and call.bypasses_h2 and not call.remote_closed:
+                    return ((call, data[_HEADER_BYTES:]),)
+        return self.split(data)
 
     def split(self, data: bytes) -> Iterator[tuple[Call | None, bytes]]:
         """Yield (call, payload) for each complete plain DATA frame, and (None, frames) for frames that h2 must handle.

@@ -12,13 +12,11 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from raftkv.rpc.call import PREFIX_BYTES, Call
 from raftkv.rpc.frames import data_header
 from raftkv.rpc.http2 import Http2
-
-if TYPE_CHECKING:
-    from raftkv.rpc.call import Call
 
 PART_BYTES: Final = 1 << 16
 """The longest part of a message that one call sends in its turn."""
@@ -61,6 +59,27 @@ class Sender:
             call.is_queued = True
             self.queued_calls.append(call)
             self.run()
+
+    def send_message(self, stream_id: int, message: bytes) -> bool:
+        """Try to queue a small message as one frame, at half the cost of `send`. Return False if nothing was queued."""
+        h2, size = self._h2, PREFIX_BYTES + len(message)
+        stream = h2.streams.get(stream_id)
+        if (
+            self.queued_calls
+            or self.is_paused
+            or stream is None
+            or stream.closed
+            or len(self._frames) + size > PART_BYTES
+            or size > h2.max_outbound_frame_size
+            or size > h2.outbound_flow_control_window
+            or size > stream.outbound_flow_control_window
+        ):
+            return False
+        self.data_frames_sent += 1
+        h2.outbound_flow_control_window -= size
+        stream.outbound_flow_control_window -= size
+        self._frames += data_header(stream_id, size) + len(message).to_bytes(PREFIX_BYTES) + message
+        return True
 
     def send_response(self, stream_id: int, response: bytes) -> bool:
         """Try to queue a small unary response with its headers and trailers. Return False if nothing was queued."""

@@ -290,6 +290,10 @@ class _HttpCallTransport:
 
     # Responses.
 
+    def send_message(self, call: Call, message: bytes) -> bool:
+        """Return False, so that the message goes through `send_pending`."""
+        return False
+
     def send_response(self, call: Call, response: bytes) -> bool:
         """Return False, so that the call sends its headers, message and status separately instead of in one step."""
         return False

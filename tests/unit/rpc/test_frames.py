@@ -48,7 +48,7 @@ def other_frames() -> st.SearchStrategy[Frame]:
     return pings | st.builds(lambda data, flags: HeadersFrame(1, data, flags=flags), st.binary(max_size=30), flags)
 
 
-@given(st.lists(data_frames() | other_frames(), max_size=12), st.lists(st.integers(1, 60)), st.booleans())
+@given(st.lists(data_frames() | other_frames(), max_size=12), st.just([]) | st.lists(st.integers(1, 60)), st.booleans())
 def test_each_byte_goes_to_its_call_or_to_h2_in_order_however_it_is_cut(
     frames: list[Frame], cuts: list[int], is_server: bool
 ) -> None:
@@ -61,8 +61,10 @@ def test_each_byte_goes_to_its_call_or_to_h2_in_order_however_it_is_cut(
     sent = preface + b"".join(frame.serialize() for frame in frames)
     got: list[tuple[int, bytes]] = []
     place = 0
+    if not cuts:  # one frame at a time
+        cuts = [len(preface), *(len(frame.serialize()) for frame in frames)]
     for cut in [*cuts, len(sent)]:
-        for call, part in reader.split(sent[place : place + cut]):
+        for call, part in reader.read(sent[place : place + cut]):
             got.append((call.stream_id if call is not None else 0, part))
         place += cut
     expected: list[tuple[int, bytes]] = [(0, preface)] if preface else []

@@ -39,6 +39,8 @@ class Conversation:
         self.server = Connection(LIMITS, on_call=self._on_call)
         if not uses_shortcuts:
             self.server._reader.fast_path = None
+            self.server._reader.read = self.server._reader.split
+            self.server.send_message = lambda call, message: False
             self.server._h2.decoder = hpack.Decoder()
         if holds_calls:
             budgets = CallBudgets()
@@ -116,6 +118,9 @@ class Conversation:
                 client.increment_flow_control_window(rng.choice((1, 30_000)), rng.choice((None, call.stream_id)))
             case 4:
                 client.ping(rng.randbytes(8))
+            case 5 | 6:
+                call.send_response_headers()
+                call.send(rng.randbytes(rng.choice((0, 9, 10, 16_379, 16_380))))
             case _:  # with its prefix, a response of 16,379 bytes exactly fills a frame
                 call.respond(rng.randbytes(rng.choice((0, 10, 10, 16_379, 16_380))))
 
