@@ -9,6 +9,8 @@
 The gap is the longest time around the event in which no writer got an acknowledgement. Several clients of the SDK keep
 writing, each with the endpoints of all nodes. At the end, every acknowledged write is read back.
 
+With `--idle-s`, the writers pause for that long before each event and go on at its moment, from which the gap counts.
+
 Writes have a short deadline, because one that etcd's failed leader has taken cannot be retried. With a long deadline,
 the gap would be that deadline, not the time of etcd's failover. In the mode `cut`, etcd's gap mostly shows how
 long the SDK stays with the old leader.
@@ -48,6 +50,7 @@ OPTIONS = [
     Option("--times", 15, "number of events on each cluster", quick=1),
     Option("--deadline-s", 0.3, "deadline of each write"),
     Option("--settle-s", 0.7, "undisturbed time before each event", quick=0.1),
+    Option("--idle-s", 0.0, "time without any request, directly before each event"),
     Option("--limit-s", 400.0, "start no event after this time, on each cluster"),
 ]
 
@@ -72,24 +75,24 @@ async def measure(name: str, options: Options, report: Report) -> dict[str, obje
                 calm_since = time.monotonic()
                 await asyncio.sleep(options.settle_s)
                 calm_ms.append(load.longest_gap(calm_since, time.monotonic()).length_ms)
-                gaps_ms.append((await disturb(options.mode, cluster, proxies, load)).length_ms)
+                gaps_ms.append((await disturb(options.mode, options.idle_s, cluster, proxies, load)).length_ms)
                 report.line(f"{name} {number + 1:3d}: {gaps_ms[-1]:8.1f} ms")
     each_ms = [round(gap, 1) for gap in gaps_ms]
     return {"gap_ms": summary(gaps_ms), "calm_gap_ms": summary(calm_ms), "gaps_ms": each_ms, **figures}
 
 
-async def disturb(mode: str, cluster: AsyncLocalCluster, proxies: PeerProxies | None, load: Load) -> Gap:
+async def disturb(mode: str, idle_s: float, cluster: AsyncLocalCluster, proxies: PeerProxies | None, load: Load) -> Gap:
     """Let the event of this mode happen, and repair the cluster afterwards. Returns the longest gap."""
     if mode == "rejoin":
         follower = (await cluster.resolve("followers"))[0]
         await cluster.kill(follower)
         await asyncio.sleep(1.0)
-        since = time.monotonic()
+        since = await idle(load, idle_s)
         await cluster.restart(follower)
         await asyncio.sleep(AFTERMATH_S)
-        return load.longest_gap(since, time.monotonic())
+        return longest_gap(load, since, idle_s)
     leader = await cluster.wait_leader()
-    since = time.monotonic()
+    since = await idle(load, idle_s)
     if mode == "kill":
         cluster.process(leader).kill()
     elif mode == "cut":
@@ -99,13 +102,30 @@ async def disturb(mode: str, cluster: AsyncLocalCluster, proxies: PeerProxies | 
     await cluster.wait_leader(other_than=leader, timeout_s=30)
     await load.wait_writes(30, timeout_s=30)
     await asyncio.sleep(AFTERMATH_S)
-    gap = load.longest_gap(since, time.monotonic())
+    gap = longest_gap(load, since, idle_s)
     if mode in ("kill", "term"):
         await cluster.restart(leader)
     else:
         proxies.heal() if mode == "cut" else await cluster.resume(leader)
         await cluster.wait_healthy()
     return gap
+
+
+async def idle(load: Load, idle_s: float) -> float:
+    """Pause the writers for `idle_s`. Returns the time at which they go on."""
+    if idle_s:
+        load.pause_writers()
+        await asyncio.sleep(idle_s)
+        load.resume_writers()
+    return time.monotonic()
+
+
+def longest_gap(load: Load, since: float, idle_s: float) -> Gap:
+    """The longest gap from `since` until now, without the pause of the writers."""
+    if not idle_s:
+        return load.longest_gap(since, time.monotonic())
+    first_at = min((at for _, at in load.writes if at > since), default=time.monotonic())
+    return max(Gap(since, first_at), load.longest_gap(first_at, time.monotonic()), key=lambda gap: gap.length_ms)
 
 
 async def run(options: Options, report: Report) -> None:
