@@ -18,6 +18,9 @@ class RaftConfig:
     """Interval of the leader's heartbeats. It should be several times shorter than `election_ticks`, so that one lost
     heartbeat does no harm."""
 
+    quiet_heartbeats: bool = False
+    """Let an idle leader ask for replies to only some of its heartbeats (see `raftkv.raft.quiet`)."""
+
     election_ticks: int = 40
     """The base election timeout, n. A follower campaigns after receiving nothing from a leader for a random time in
     [n, 2n). Each attempt picks a new random time, so that two followers rarely campaign simultaneously (Ongaro 3.4).

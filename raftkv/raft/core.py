@@ -166,6 +166,7 @@ class Raft:
         self.thrifty = ThriftyReplication(self)
         self.heartbeat_elapsed = 0  # ticks since the last heartbeat was due
         self.heartbeat_due = False  # send heartbeats with the next Ready
+        self.last_full_round = (0, 0)  # the token and tick of the latest round to all followers; see `quiet`
 
         # Used in every role.
         self.disk_latencies = DiskLatencies(self)  # disk write latencies of this node and its peers
@@ -657,6 +658,7 @@ class Raft:
         self.candidacy.clear()
         log = self.log
         self.heartbeat_token = 0
+        self.last_full_round = (0, 0)
         self.heartbeat_elapsed = 0
         self.heartbeat_due = False
         self.lead_transferee = 0

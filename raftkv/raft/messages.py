@@ -131,7 +131,8 @@ class Heartbeat:
     """The leader's periodic keepalive, with a commit index that the follower can safely adopt.
 
     The follower echoes `token`, the sequence number of the heartbeat round. A heartbeat with token 0 is a *commit
-    notice*: the leader sends it as soon as the commit index has advanced, and expects no reply.
+    notice*: the leader sends it as soon as the commit index has advanced, and expects no reply. Most heartbeats of an
+    idle leader have that token too (see `raftkv.raft.quiet`).
     """
 
     term: Term

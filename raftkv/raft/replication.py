@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from raftkv.raft import stores, transfer
+from raftkv.raft import quiet, stores, transfer
 from raftkv.raft.log import entry_bytes
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from raftkv.raft.progress import Progress, ProgressState
@@ -123,6 +123,8 @@ def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
         to_all: send to all followers, to keep them from campaigning. If False, the round only confirms reads, so it
             goes only to the voters that `raft.thrifty` selects.
     """
+    if to_all and raft.config.quiet_heartbeats and quiet.replace_round(raft):
+        return
     raft.heartbeat_token += 1
     target_peers = None if to_all else raft.thrifty.heartbeat_targets()
     for peer, progress in raft.progress.items():

@@ -173,6 +173,7 @@ def _first_leaf_exception(error: BaseException) -> BaseException:
 def _raft_config(config: NodeConfig) -> RaftConfig:
     return RaftConfig(
         heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
+        quiet_heartbeats=True,
         election_ticks=max(2, config.election_ms // config.tick_ms),
         # A leader whose disk completes no write for this long transfers leadership.
         disk_stall_ticks=max(2, config.election_ms // config.tick_ms),

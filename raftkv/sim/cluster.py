@@ -82,6 +82,7 @@ class SimConfig:
         random = Random(f"{seed}/config")
         raft = RaftConfig(
             heartbeat_ticks=2,
+            quiet_heartbeats=seed % 4 == 1,  # these runs end with an idle phase
             election_ticks=10,
             disk_stall_ticks=10,  # a leader whose disk hangs for this long tries to transfer its leadership
             pre_vote=random.random() < 0.9,

@@ -15,12 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from random import Random
 
 from raftkv.raft.types import EntryKind
 from raftkv.sim.clients import RETRY_TICKS_MAX, CoordinatingClients
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster, SimConfig, describe_node
 from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
+from raftkv.sim.idle import check_idle_failover
 from raftkv.sim.network import SNAPSHOT_TICKS
 from raftkv.state.commands import decode_batch
 from raftkv.state.machine import StateMachine
@@ -82,6 +84,8 @@ def run_seed(
     cluster = SimCluster(seed, SimConfig.draw(seed, nodes, coordination=coordination), trace=trace)
     try:
         run_phases(cluster, ticks)
+        if cluster.config.options.raft.quiet_heartbeats:
+            check_idle_failover(cluster, Random(f"{seed}/idle"))
     except Exception as error:
         replay_command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g}" + (
             f" --nodes {nodes}" if nodes else ""

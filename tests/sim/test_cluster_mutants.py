@@ -13,7 +13,18 @@ from typing import Any
 
 import pytest
 
-from raftkv.raft import automatic_changes, conf_changes, core, leader_tick, quorum, reads, replication, snapshot, stores
+from raftkv.raft import (
+    automatic_changes,
+    conf_changes,
+    core,
+    leader_tick,
+    quiet,
+    quorum,
+    reads,
+    replication,
+    snapshot,
+    stores,
+)
 from raftkv.raft.core import Raft
 from raftkv.raft.log import Log
 from raftkv.raft.messages import Append, InstallSnapshot
@@ -230,6 +241,23 @@ def a_late_snapshot_sets_the_log_back(patch: pytest.MonkeyPatch) -> None:
     _handle(patch, InstallSnapshot, on_install_snapshot)
 
 
+def an_idle_leader_never_asks_for_replies(patch: pytest.MonkeyPatch) -> None:
+    original = quiet._quiet_heartbeat
+    patch.setattr(quiet, "_quiet_heartbeat", lambda raft, now: original(raft, raft.last_full_round[1]))
+
+
+def a_quiet_heartbeat_counts_as_answered(patch: pytest.MonkeyPatch) -> None:
+    original = quiet._quiet_heartbeat
+
+    def quiet_heartbeat(raft: Raft, now: int) -> Any:
+        if heartbeat := original(raft, now):
+            for progress in raft.progress.values():
+                progress.last_reply_tick = now + raft.config.heartbeat_ticks
+        return heartbeat
+
+    patch.setattr(quiet, "_quiet_heartbeat", quiet_heartbeat)
+
+
 def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, Any], None]) -> None:
     patch.setitem(core._HANDLERS, kind, handler)
 
@@ -255,6 +283,8 @@ MUTANTS = {
     a_copy_passes_for_the_original: 15,
     a_promotion_does_not_wait_for_the_store: 26,
     a_late_snapshot_sets_the_log_back: 2,
+    an_idle_leader_never_asks_for_replies: 1,
+    a_quiet_heartbeat_counts_as_answered: 33,
 }
 RARE = {
     reads_before_its_term_has_committed: 91,

@@ -143,7 +143,7 @@ class Metrics:
         )
         # A follower adapts its election timeout to the gaps between heartbeats. The learned timeout is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or raft.election_timeout
-        silent_ticks = 0 if status.role is Role.LEADER else raft.election_elapsed
+        silent_ticks = 0 if status.role is Role.LEADER else max(0, raft.election_elapsed)  # see `raft.quiet`
         suspicion = min(1.0, silent_ticks / timeout_ticks) if status.leader else 1.0
         yield _gauge(
             "raftkv_leader_suspicion_ratio",

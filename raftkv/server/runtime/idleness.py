@@ -3,6 +3,9 @@
 An idle leader only has to wake up to send heartbeats. An idle follower is woken by these heartbeats, so its own timer
 only has to fire if a heartbeat is overdue. Sleeping does not lengthen any timeout, because the node counts the skipped
 ticks when it wakes up.
+
+Most of those heartbeats are *quiet* (see `raftkv.raft.quiet`). A node sends or receives them without ending its sleep,
+that is, without processing its ticks and without a turn.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ IDLE_AFTER_TICKS: Final = 50
 """A node is idle after this many ticks without work. By then, the followers know the latest commit index."""
 SLEEP_TICKS_MAX: Final = 10
 """The longest sleep. It keeps periodic work, such as lease expiry, on time even if the heartbeat interval is long."""
+PROLONG_BEFORE_TICKS: Final = 20
+"""A quiet heartbeat prolongs a sleep only if fewer ticks have elapsed. This bounds the delay of periodic work."""
 HEARTBEAT_SLACK_TICKS: Final = 2
 """A heartbeat may be this late before the follower's timer fires."""
 
@@ -42,13 +47,17 @@ class Idleness:
             self._busy_at_tick = raft.now
         if raft.now - self._busy_at_tick < IDLE_AFTER_TICKS:
             return 1
-        config = raft.config
+        return self.ticks_until_due()
+
+    def ticks_until_due(self, elapsed_ticks: int = 0) -> int:
+        """Return the length of an idle node's sleep, of which `elapsed_ticks` are over."""
+        raft, config, ticks_max = self._raft, self._raft.config, elapsed_ticks + SLEEP_TICKS_MAX
         if raft.role is Role.LEADER:
-            return min(SLEEP_TICKS_MAX, config.heartbeat_ticks - raft.heartbeat_elapsed)
+            return min(ticks_max, config.heartbeat_ticks - raft.heartbeat_elapsed)
         # `learned_timeout` is the election timeout, adapted to the observed gaps between heartbeats. It is 0 at first.
         timeout_ticks = raft.learned_timeout.ticks or config.election_ticks
         # A large message from the leader can delay heartbeats, but must not cause an election. To detect such a
         # message, the follower compares the data received at two consecutive ticks. For the first of these two ticks,
         # the follower must wake up one tick before the election timeout.
         wake_after_ticks = min(config.heartbeat_ticks + HEARTBEAT_SLACK_TICKS, timeout_ticks - 1)
-        return min(SLEEP_TICKS_MAX, wake_after_ticks - raft.election_elapsed)
+        return min(ticks_max, wake_after_ticks - raft.election_elapsed)

@@ -33,6 +33,7 @@ from typing import Any
 
 import structlog
 
+from raftkv.raft import quiet
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.membership import context_of as conf_change_context
 from raftkv.raft.messages import InstallSnapshot
@@ -75,7 +76,7 @@ from raftkv.server.pending_requests import PendingRequests, Waiter
 from raftkv.server.process.open_files import pinned_files_max
 from raftkv.server.runtime.corruption_host import NodeCorruptionHost
 from raftkv.server.runtime.health import NodeHealth
-from raftkv.server.runtime.idleness import Idleness
+from raftkv.server.runtime.idleness import PROLONG_BEFORE_TICKS, Idleness
 from raftkv.server.runtime.lease_host import NodeLeaseHost, is_waiter_done
 from raftkv.server.runtime.peer_host import PeerHost
 from raftkv.server.runtime.ticker import Ticker
@@ -182,6 +183,7 @@ class Runtime:
         # While clients read or watch on this node, the node asks the leader to announce every commit.
         self.local_readers = LocalReaders(self._loop, self._set_wants_commit_notices)
         self._ticker = Ticker(self._loop, config.tick_ms / 1000, self._tick, self.measures.loop_lag)
+        self._ticker.sleeps_on = self._send_heartbeat_asleep
         self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
         self._next_timeout_check_tick = TIMEOUT_CHECK_TICKS
         self._next_periodic_work_tick = PERIODIC_WORK_TICKS
@@ -488,6 +490,8 @@ class Runtime:
         if not self.gate.trusts(caller):
             messages = [message for message in messages if self.gate.screen(caller, message)]
         if self._ticker.skipped_ticks:
+            if len(messages) == 1 and self._receive_heartbeat_asleep(sender, messages):
+                return
             self._deliver_skipped_ticks()
         if sender == self.health.last_seen_leader:
             self.measures.leader_heard_at = time.monotonic()
@@ -562,8 +566,7 @@ class Runtime:
             if self._raft.now >= self._next_periodic_work_tick:  # `now` counts ticks
                 self._do_periodic_work()
             if self._raft.heartbeat_due:
-                interval_s = max(self.config.heartbeat_ms, self.config.tick_ms) / 1000
-                self.measures.record_heartbeats(self._raft.term, len(self._raft.conf.members()) - 1, interval_s)
+                self._record_heartbeats()
             has_requests = not self.requests.idle
             self.driver.run(resumes_apply=resumes_apply)
             if has_requests:
@@ -775,6 +778,35 @@ class Runtime:
         except Exception as error:  # noqa: BLE001 - as in `_turn`
             self.exit_fatal(error)
         self._turn()
+
+    def _record_heartbeats(self) -> None:
+        interval_s = max(self.config.heartbeat_ms, self.config.tick_ms) / 1000
+        self.measures.record_heartbeats(self._raft.term, len(self._raft.progress), interval_s)
+
+    def _send_heartbeat_asleep(self, ticks: int) -> bool:
+        """If a quiet heartbeat is due after `ticks` of sleep, send it and sleep on. It costs half of a turn."""
+        if ticks >= PROLONG_BEFORE_TICKS or self.machine.leases:  # periodic work must expire leases on time
+            return False
+        heartbeat = quiet.send_ahead(self._raft, ticks)
+        if heartbeat is None:
+            return False
+        self._ticker.prolong(self._idleness.ticks_until_due(ticks))
+        self._heartbeat_overdue_at = time.monotonic() + self._tick_gap_max_s
+        self._record_heartbeats()
+        self.send([(peer, heartbeat) for peer in self._raft.progress])
+        return True
+
+    def _receive_heartbeat_asleep(self, sender: NodeId, messages: list[PeerMessage]) -> bool:
+        """If the one message is a quiet heartbeat, handle it and sleep on. It costs half of a turn."""
+        ticks = self._ticker.elapsed_ticks()
+        if ticks > self._ticker.skipped_ticks or ticks >= PROLONG_BEFORE_TICKS:
+            return False
+        if not quiet.receive_ahead(self._raft, sender, messages[0], ticks):
+            return False
+        self._ticker.prolong(self._idleness.ticks_until_due(ticks))
+        self.measures.leader_heard_at = time.monotonic()
+        self.activity.on_messages(sender, messages)
+        return True
 
     def _deliver_skipped_ticks(self) -> None:
         """Deliver the ticks that an idle node has slept through.

@@ -38,6 +38,8 @@ class Ticker:
 
         These ticks are not dropped, only delivered late.
         """
+        self.sleeps_on: Callable[[int], bool] = lambda ticks: False
+        """Called when a sleep ends on time, with its ticks. It may call `prolong` and return True to keep them back."""
 
     def start(self) -> None:
         """Start the timer. The first tick comes after one interval."""
@@ -59,6 +61,14 @@ class Ticker:
         if self._timer is not None and ticks > 1 and not has_stalled:
             self._set_timer(skipped_ticks=ticks - 1)
 
+    def prolong(self, ticks: int) -> None:
+        """Make the current sleep last `ticks` in all. That must be more than have elapsed, and at least 2."""
+        self._set_timer(skipped_ticks=ticks - 1)
+
+    def elapsed_ticks(self) -> int:
+        """Return how many ticks have elapsed but are not delivered. More than `skipped_ticks` means a late timer."""
+        return max(0, int((self._loop.time() - self._next_tick_at) // self._tick_s) + 1)
+
     def wake(self) -> int:
         """End a `sleep` early, and return the number of ticks that have elapsed during the sleep.
 
@@ -66,9 +76,7 @@ class Ticker:
         """
         if not self.skipped_ticks:
             return 0
-        elapsed_ticks = min(
-            self.skipped_ticks, max(0, int((self._loop.time() - self._next_tick_at) // self._tick_s) + 1)
-        )
+        elapsed_ticks = min(self.skipped_ticks, self.elapsed_ticks())
         self._next_tick_at += elapsed_ticks * self._tick_s
         if not self._is_postponed:
             self._set_timer(skipped_ticks=0)
@@ -91,7 +99,9 @@ class Ticker:
             self._timer = self._loop.call_at(now + DELAY_AFTER_STALL_S, self._on_timer)
             return
         self._lag.observe(late_s)
-        self._next_tick_at += (skipped + due_ticks) * self._tick_s
         self._timer = None
+        if skipped and due_ticks == 1 and self.sleeps_on(skipped + 1):
+            return
+        self._next_tick_at += (skipped + due_ticks) * self._tick_s
         self._set_timer(skipped_ticks=0)
         self._tick(skipped + min(due_ticks, TICKS_AT_ONCE_MAX))

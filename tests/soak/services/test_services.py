@@ -11,9 +11,12 @@ from typing import Any
 
 import pytest
 
+from raftkv.raft import quiet
+from raftkv.raft.messages import TimeoutNow
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.freshness import Freshness
 from raftkv.server.runtime.runtime import Runtime
+from raftkv.server.runtime.ticker import Ticker
 from raftkv.server.services import lock_queue
 from raftkv.server.watch.buffers import Listener
 from raftkv.server.watch.hub import WatchHub
@@ -33,6 +36,7 @@ COVERED = (
     *("writes refused for a permission", "reads refused for a permission", "watches ended by a revocation"),
     *("writes refused for a quota", "space alarms", "key compactions", "bounded reads without the leader"),
     *("calls while a batch is half applied", "batches written in parts"),
+    *("leaders frozen while idle", "heartbeats sent asleep", "heartbeats received asleep"),
 )
 
 
@@ -132,6 +136,20 @@ def readers_see_half_a_batch(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StateMachine, "visible", property(lambda self: self.store))
 
 
+def a_heartbeat_sent_asleep_reaches_nobody(patch: pytest.MonkeyPatch) -> None:
+    original = quiet.send_ahead
+    patch.setattr(quiet, "send_ahead", lambda raft, ticks: original(raft, ticks) and TimeoutNow(raft.term, 0))
+
+
+def a_prolonged_sleep_ends_late(patch: pytest.MonkeyPatch) -> None:
+    original = Ticker.prolong
+
+    def prolong(self: Ticker, ticks: int) -> None:
+        original(self, ticks + 10 * (self._timer is not None))  # on followers only
+
+    patch.setattr(Ticker, "prolong", prolong)
+
+
 MUTANTS = (
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 8),
@@ -141,9 +159,11 @@ MUTANTS = (
     (reads_need_no_permission, 0),
     (quotas_refuse_nothing, 0),
     (the_sweep_frees_no_space, 2),
-    (the_sweep_goes_too_far, 4),
+    (the_sweep_goes_too_far, 5),
     (a_refresh_counts_before_it_is_confirmed, 4),
     (readers_see_half_a_batch, 11),
+    (a_heartbeat_sent_asleep_reaches_nobody, 1),
+    (a_prolonged_sleep_ends_late, 1),
 )
 
 

@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from raftkv.sim.run import SeedFailed
-from tests.soak.services import patches
+from tests.soak.services import idle, patches
 from tests.soak.services.keys import USERS, KeyClient, Operator
 from tests.soak.services.ledger import Ledger
 from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
@@ -126,6 +126,9 @@ class World:
             task.cancel()
         await self._settle(self._leftovers)
         self._check_end()
+        if self.seed % 4 == 1 and len(self.nodes) > 1:
+            self._waits_for = "the end of the idle phase"
+            await idle.check_failover(self)
 
     def _start_nodes(self) -> None:
         draw = self.random
