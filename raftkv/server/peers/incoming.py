@@ -9,6 +9,7 @@ import grpc
 import structlog
 
 from raftkv._pb import raft_pb2
+from raftkv.raft.messages import Heartbeat
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting, Refusal
@@ -125,11 +126,21 @@ class PeerService:
             self._streams.received,
         )
 
+        last_bytes: bytes | None = None
+        last_messages: list[PeerMessage] = []
+
         def on_message(message: bytes) -> None:
+            nonlocal last_bytes, last_messages
             count_message(sender, len(message))
+            if message == last_bytes:  # quiet heartbeats repeat, and decoding them takes 5% of an idle node's time
+                handle_messages(caller, last_messages)
+                return
             batch = parse(message)
             if batch.messages:
-                handle_messages(caller, codec.from_batch(batch))
+                messages = codec.from_batch(batch)
+                if len(messages) == 1 and type(messages[0]) is Heartbeat and not messages[0].token:
+                    last_bytes, last_messages = message, messages
+                handle_messages(caller, messages)
             elif batch.greeting:
                 _, greeting = self._identify(batch.greeting)
                 refusal = self._gate.greeted(caller, greeting)
