@@ -138,6 +138,8 @@ class Driver:
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
         self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
+        self.deferred_count = 0
+        """How many committed entries wait by choice, rather than because the node is behind."""
         self._has_single_entries = False  # whether the latest write had exactly one entry
         self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
@@ -202,6 +204,7 @@ class Driver:
                 if not self._installing and self._applying is paused_batch:
                     self._continue_apply(*self._applying)
             elif not self._unapplied or self._should_defer_apply():
+                self.deferred_count = len(self._unapplied)
                 return
             else:
                 self._apply_buffered()
@@ -273,6 +276,7 @@ class Driver:
 
     def _apply_buffered(self) -> None:
         applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
+        self.deferred_count = 0
         if applies:
             self._continue_apply(applies, self._host.apply(applies))
 

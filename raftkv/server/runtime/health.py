@@ -46,7 +46,7 @@ class NodeHealth:
     def update(self) -> None:
         """Work out whether the node serves, and tell those who need to know."""
         node = self._node
-        lag = self._raft.commit - node.machine.applied_index
+        lag = self._raft.commit - node.machine.applied_index - node.driver.deferred_count
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = node.driver.is_installing or (lag > node.config.apply_lag_max and not self.read_probe.is_excused)
         standing = node.gate_host.update()
