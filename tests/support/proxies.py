@@ -1,7 +1,7 @@
 """Unreliable networks. To cut or delay a client's connections, use `raftkv.local.faults.proxy.Proxy` as it is.
 
-`AnswerLost` and `SlowLine` stand between a client and a node. `proxied_cluster` has a proxy in front of each node's
-peer port, so that the network between the nodes can fail:
+`AnswerLost`, `Overheard`, `Gate` and `SlowLine` stand between a client and a node. `proxied_cluster` has a proxy in
+front of each node's peer port, so that the network between the nodes can fail:
 
     async with proxied_cluster("raftkv", 5) as (cluster, proxies):
         proxies.cut("n1")       # no byte passes between n1 and the other nodes, but all connections stay open
@@ -96,6 +96,38 @@ class AnswerLost(_Forwarder):
                     break
         if self._closed or not self.happened.is_set():
             _end(source, target)
+
+
+class Overheard(_Forwarder):
+    """Forwards everything, and notes when `request` passes to the node."""
+
+    def __init__(self, address: str, request: bytes) -> None:
+        super().__init__(address)
+        self._request = request
+        self.happened = threading.Event()
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        with contextlib.suppress(OSError):
+            while data := source.recv(self.piece_bytes):
+                if to_node and self._request in data:
+                    self.happened.set()
+                target.sendall(data)
+        _end(source, target)
+
+
+class Gate(_Forwarder):
+    """Forwards nothing until `opened` is set."""
+
+    def __init__(self, address: str, opened: threading.Event) -> None:
+        super().__init__(address)
+        self._opened = opened
+
+    def _carry(self, source: socket.socket, target: socket.socket, to_node: bool) -> None:
+        self._opened.wait()
+        with contextlib.suppress(OSError):
+            while data := source.recv(self.piece_bytes):
+                target.sendall(data)
+        _end(source, target)
 
 
 class SlowLine(_Forwarder):

@@ -40,7 +40,6 @@ class Caller:
     retry: Retry | None  # None: only one attempt
     _: KW_ONLY
     tracer: CallTracer | None = None  # wraps each call in a tracing span
-    streams_reads: bool = True  # False: all reads are unary
 
     async def call(
         self,
@@ -80,12 +79,7 @@ class Caller:
         try:
             if self.retry is not None and (
                 (purpose is _WRITE and method in STREAM_METHODS)
-                or (
-                    isinstance(request, RangeRequest)
-                    and not request.range_end
-                    and len(request.key) <= KEY_BYTES_MAX
-                    and self.streams_reads
-                )
+                or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
             ):
                 pool.ensure_open()
                 pipeline = get_or_create_pipeline(pool, for_stale_reads=purpose is _STALE_READ)

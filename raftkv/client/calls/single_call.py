@@ -44,8 +44,7 @@ async def call_once(
         authenticate=None if credentials is None else partial(authenticate, credentials),
         discover="replacements",
     )
-    # A session stream would cost a single read another connection, or two if the first misses the leader.
-    caller = Caller(pool, timeout_from(timeout_s, Timeout()), Retry(), streams_reads=False)
+    caller = Caller(pool, timeout_from(timeout_s, Timeout()), Retry())
     try:
         return await caller.call(method, request, purpose, DEFAULT)
     finally:
