@@ -51,7 +51,7 @@ class Timeout:
     """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
 
     The timeout doubles with each attempt, so that a slow read still succeeds. It applies only if the read can switch to
-    another connected endpoint. It never applies to writes.
+    another endpoint that is connected or, for the first attempt, still connecting. It never applies to writes.
     """
     connect: float | None = None
     """How long a call waits for a connected endpoint. The wait also counts towards `total`."""

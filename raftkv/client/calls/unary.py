@@ -35,6 +35,7 @@ from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import Timeout
+from raftkv.rpc.channel import CONNECTING
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 
 
@@ -146,11 +147,15 @@ def _next_timeout_s(
     if is_mutation:
         return remaining_s  # ending the attempt early would leave its outcome unknown
     avoid = {endpoint} if retry_state is None else retry_state.tried_endpoints | {endpoint}
+    # A client's first read starts as soon as one node has connected, when the others are about to.
+    can_fail_over = pool.router.any_ready_except(avoid) or (
+        retry_state is None and any(other.connectivity() is CONNECTING for other in pool.endpoints)
+    )
     return attempt_timeout_s(
         0 if retry_state is None else retry_state.failure_count,
         attempt_s=timeout.attempt,
         remaining_s=remaining_s,
-        can_fail_over=pool.router.any_ready_except(avoid),
+        can_fail_over=can_fail_over,
     )
 
 

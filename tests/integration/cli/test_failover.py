@@ -32,13 +32,20 @@ def endpoint() -> Iterator[str]:
 
 def test_get_passes_over_a_dead_node_and_a_frozen_one(endpoint: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as frozen:
-        assert ask_raftkv(f"127.0.0.1:{own_port()},127.0.0.1:{frozen.getsockname()[1]},{endpoint}", *GET) == FOUND
+        endpoints = f"127.0.0.1:{own_port()},127.0.0.1:{frozen.getsockname()[1]},{endpoint}"
+        done = run_raftkv(*GET, "--endpoints", endpoints)  # a new process, which has not loaded grpc yet
+    assert (done.returncode, done.stdout, done.stderr) == FOUND
 
 
 @pytest.mark.parametrize("closed", [False, True], ids=["freezes", "dies"])
 def test_get_leaves_a_node_that_fails_before_the_others_have_connected(endpoint: str, closed: bool) -> None:
     with AnswerLost(endpoint, b"wanted", closed=closed) as first, Gate(endpoint, first.happened) as second:
         assert ask_raftkv(f"{first.endpoint},{second.endpoint}", *GET) == FOUND
+
+
+def test_get_of_a_range_leaves_a_node_that_freezes_before_the_others_have_connected(endpoint: str) -> None:
+    with AnswerLost(endpoint, b"wanted", closed=False) as first, Gate(endpoint, first.happened) as second:
+        assert ask_raftkv(f"{first.endpoint},{second.endpoint}", *GET, "--prefix") == FOUND
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="who dials is found in /proc")
