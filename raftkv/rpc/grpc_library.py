@@ -30,6 +30,7 @@ def load() -> ModuleType:
     if sets_variable:
         os.environ[FORK_SUPPORT_VARIABLE] = "0"
     try:
+        import_module("grpc")  # first, or this could deadlock with another thread that imports it
         import_module("grpc.aio")
     finally:
         if sets_variable:

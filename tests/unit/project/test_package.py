@@ -68,6 +68,28 @@ assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
     assert "grpc" in modules_loaded_by(code)
 
 
+def test_grpc_is_loaded_while_another_thread_imports_it() -> None:
+    code = """
+import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from raftkv.rpc import grpc_library
+inside, importers = threading.Event(), []
+def pause(event, arguments):
+    if event == "import" and arguments[0] == "grpc._compression" and not inside.is_set():
+        inside.set()
+        threading.Event().wait(0.5)  # the main thread arrives meanwhile
+    if event == "import" and arguments[0].startswith("grpc.aio"):
+        importers.append(threading.current_thread())
+sys.addaudithook(pause)
+with ThreadPoolExecutor() as threads:
+    other = threads.submit(__import__, "grpc")
+    assert inside.wait(30)
+    assert grpc_library.load().aio is other.result().aio
+assert threading.main_thread() not in importers  # it would hold the lock of `grpc.aio`, which the other thread needs
+"""
+    assert "grpc.aio" in modules_loaded_by(code)
+
+
 def test_the_modules_of_the_sdk_are_attributes_of_its_package() -> None:
     assert "raftkv.client.errors" in modules_loaded_by("import raftkv.client\nraftkv.client.errors.Closed")
 
