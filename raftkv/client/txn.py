@@ -25,6 +25,7 @@ from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult
 
 Compare = kv_pb2.Compare
 _OPERATORS: Final = {"==": Compare.EQUAL, "!=": Compare.NOT_EQUAL, "<": Compare.LESS, ">": Compare.GREATER}
+_UNSET: Final = (0, None)  # for numbers; other false values, such as "", must raise TypeError
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +197,7 @@ class Put:
     def _fill(self, message: kv_pb2.PutRequest, namespace: Namespace) -> None:
         message.key = namespace.prefixed_key(self.key)
         message.value = to_bytes(self.value, "value")
-        if lease := lease_id_of(self.lease):
+        if (lease := lease_id_of(self.lease)) not in _UNSET:
             message.lease = lease
         if self.prev:
             message.prev_kv = self.prev
@@ -226,13 +227,13 @@ class Get:
 
     def _fill(self, message: kv_pb2.RangeRequest, namespace: Namespace) -> None:
         message.key, message.range_end = namespace.key_range(self.key, self.end, self.prefix)
-        if self.limit:
+        if self.limit not in _UNSET:
             message.limit = self.limit
         if self.keys_only:
             message.keys_only = self.keys_only
         if self.count_only:
             message.count_only = self.count_only
-        if self.revision:
+        if self.revision not in _UNSET:
             message.revision = self.revision
 
 

@@ -84,6 +84,12 @@ def test_comparisons_become_etcds():
         assert comparison.to_pb(namespace) == expected
 
 
+@pytest.mark.parametrize("op", [Put("k", lease=""), Get("k", revision=""), Get("k", limit="")])
+def test_empty_text_is_not_taken_for_zero(op):
+    with pytest.raises(TypeError):
+        op.to_pb(Namespace(b""))
+
+
 def test_a_comparison_has_no_truth_value():
     with pytest.raises(TypeError, match="no truth value"):
         bool(Key("k").version == 0)
