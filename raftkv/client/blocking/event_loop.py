@@ -20,8 +20,10 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     # `_Loop` builds on private attributes, which a later Python may drop.
     if type(loop) is not asyncio.SelectorEventLoop or not all(hasattr(loop, name) for name in _PRIVATE_ATTRIBUTES):
         return loop
-    loop.close()
-    return _Loop()
+    loop.__class__ = _Loop  # a new loop would lack what the program's event loop policy has set, such as a selector
+    assert isinstance(loop, _Loop)
+    loop.add_reader(loop._ssock, loop._read_from_self)  # replaces the method of the base class
+    return loop
 
 
 _PRIVATE_ATTRIBUTES: Final = ("_ready", "_ssock", "_run_once", "_read_from_self", "_process_self_data")

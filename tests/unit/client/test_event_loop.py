@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import selectors
 import socket
 import sys
 from collections.abc import Callable
@@ -77,6 +78,16 @@ def test_another_kind_of_loop_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(asyncio, "new_event_loop", Chosen)
     with asyncio.Runner(loop_factory=event_loop.new_event_loop) as runner:
         assert type(runner.get_loop()) is Chosen
+
+
+def test_the_settings_of_the_programs_loop_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    selector = selectors.SelectSelector()
+    chosen = asyncio.SelectorEventLoop(selector)
+    chosen.set_exception_handler(print)
+    monkeypatch.setattr(asyncio, "new_event_loop", lambda: chosen)
+    with asyncio.Runner(loop_factory=event_loop.new_event_loop) as runner:
+        assert (runner.get_loop()._selector, runner.get_loop().get_exception_handler()) == (selector, print)
+        assert runner.run(asyncio.to_thread(int)) == 0
 
 
 def test_a_call_that_exits_leaves_the_loop_running() -> None:
