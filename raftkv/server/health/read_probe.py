@@ -8,7 +8,7 @@ proves that neither problem exists. The probe repeats these steps:
 2. Wait until the leader returns a read index.
 3. Wait until this node has applied the log up to that index.
 
-The node drives these steps by calling `ReadProbe.update` periodically. The probe does not count time during which this
+The node drives these steps by calling `ReadProbe.update` periodically. A read is not charged for time in which this
 process was suspended or blocked, or was applying one large command.
 """
 
@@ -29,8 +29,8 @@ STALL_ELECTION_TIMEOUTS: Final = 5
 """The probe reports a problem after max(STALL_S, STALL_ELECTION_TIMEOUTS * election timeout) seconds
 without progress."""
 UPDATE_GAP_MAX_S: Final = 0.2
-"""A long gap between two `update` calls means that the process was not running. So when the probe measures a read or a
-pause, each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
+"""A long gap between two `update` calls means that the process was not running. So when the probe measures a read,
+each gap counts for at most max(UPDATE_GAP_MAX_S, 2 * update interval) seconds."""
 
 # The values of `ReadProbe.reason`.
 UNREACHABLE: Final = "leader unreachable"
@@ -82,7 +82,9 @@ class ReadProbe:
         self.is_excused = is_applying and applied == self._applied
         self._applied = applied
         now = time.monotonic()
-        waited_s = min(now - self._updated_at, self._update_gap_max_s)
+        waited_s = now - self._updated_at
+        if self._is_reading:  # a pause counts in full, because an idle node updates less often
+            waited_s = min(waited_s, self._update_gap_max_s)
         self._updated_at = now
         if self.is_excused and read_index:
             return

@@ -89,3 +89,12 @@ def test_elections_and_a_process_that_stood_still_are_no_silence(node: Node) -> 
         assert not node.go_on(STALL_S / 2)
     node.now += 3600
     assert not node.go_on(ROUND_S)
+
+
+def test_the_rare_updates_of_an_idle_node_do_not_stretch_the_pause(node: Node) -> None:
+    """The reads also renew the age bound of bounded-staleness reads."""
+    for _ in range(4):
+        assert not node.reads
+        node.now += 0.3 * PAUSE_S
+        node.probe.update(node.leader, node.applied, node.awaited)
+    assert len(node.reads) == 1
