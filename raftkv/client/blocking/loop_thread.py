@@ -16,7 +16,6 @@ from concurrent.futures import CancelledError
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
-from raftkv.client.blocking.event_loop import new_event_loop
 from raftkv.client.errors import Closed, RaftkvError
 
 if TYPE_CHECKING:
@@ -123,7 +122,7 @@ class _SharedThread:
         # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
         # marks the running thread as stopped.
         self.has_ended = False
-        self.loop: Final = new_event_loop()
+        self.loop: Final = asyncio.new_event_loop()
         self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
         self.thread.start()
         atexit.register(self.shut_down)

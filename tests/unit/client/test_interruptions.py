@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import os
 import signal
@@ -146,3 +147,12 @@ def test_an_event_that_the_thread_did_not_get_is_read_again(client: Client) -> N
     event = Event("put", KeyValue(b"k", b"v", create_revision=7, mod_revision=7, version=1))
     watch._wrapped._put_back(event)
     assert watch.get() is event
+
+
+def test_a_call_that_exits_leaves_the_loop_running() -> None:
+    async def leave() -> None:
+        raise SystemExit(3)
+
+    with pytest.raises(SystemExit):
+        LoopThread().run(leave())
+    assert LoopThread().run(asyncio.sleep(0, "alive")) == "alive"
