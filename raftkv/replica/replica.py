@@ -44,6 +44,10 @@ BATCH_COMMANDS_MIN = 256
 because the cost is per message, not per byte. A lone caller that waits for each result is never delayed, since nothing
 is in flight when it submits its next command."""
 
+BATCH_HOLD_TICKS = 2
+"""A smaller batch is held back for at most this long after the previous one. Otherwise, on a slow network, concurrent
+writes would take two round trips: that of the previous batch, and their own."""
+
 ENTRIES_IN_FLIGHT_MAX = 8
 """While this many entries are uncommitted, the leader proposes nothing, and all commands wait."""
 
@@ -100,6 +104,7 @@ class Replica:
         self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
+        self._batch_due_tick = 0  # from this tick on, a small batch no longer waits for the previous one
         self._commit = 0  # the commit index at the last tick
         self._commit_unannounced = False  # the commit index has advanced, and followers may not know yet
         # Waiters whose command has an unknown outcome, for the next `Answers`.
@@ -318,8 +323,8 @@ class Replica:
     def _send_proposals(self) -> None:
         """Propose the waiting commands if this node is the leader; otherwise forward them to the leader.
 
-        The commands stay queued if there is no leader. A small batch also stays queued while earlier commands are in
-        flight.
+        The commands stay queued if there is no leader. A small batch also stays queued for a short time while earlier
+        commands are in flight.
         """
         raft = self.raft
         leader = raft.leader
@@ -332,23 +337,23 @@ class Replica:
             return
         if leader != raft.node_id:
             self._forwarded_groups.clear()
-            # Forward if the batch is large enough, or if no command of this term is in flight.
-            if self._proposals.queued >= self._batch_commands_min or not self._proposals.has_sent(raft.term):
+            if not self._proposals.has_sent(raft.term) or self._is_batch_due():
+                self._batch_due_tick = self._ticks + BATCH_HOLD_TICKS
                 self._forward(leader, self._proposals.take(raft.term))
             return
         uncommitted_count = raft.log.last - raft.log.commit
-        if uncommitted_count == 0 or (
-            uncommitted_count < self._entries_in_flight_max
-            and self._count_waiting_commands() >= self._batch_commands_min
-        ):
+        if uncommitted_count == 0 or (uncommitted_count < self._entries_in_flight_max and self._is_batch_due()):
+            self._batch_due_tick = self._ticks + BATCH_HOLD_TICKS
             self._propose()
 
     def _forward(self, leader: NodeId, commands: tuple[Command, ...]) -> None:
         for part, _ in _split(commands, self._entry_bytes_max):
             self._outbox.append((leader, Forward(self.raft.term, self.incarnation, part)))
 
-    def _count_waiting_commands(self) -> int:
-        return self._proposals.queued + sum([len(group.commands) for group in self._forwarded_groups])
+    def _is_batch_due(self) -> bool:
+        """Return whether to send the waiting commands although earlier ones are in flight."""
+        count = self._proposals.queued + sum([len(group.commands) for group in self._forwarded_groups])
+        return count >= self._batch_commands_min or self._ticks >= self._batch_due_tick
 
     def _propose(self) -> None:
         """Propose all waiting commands in one entry, or in several if they are large."""

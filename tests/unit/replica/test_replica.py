@@ -8,7 +8,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, InstallSnapshot, ReadIndex, Vote, VoteReply
 from raftkv.raft.types import ConfState, EntryKind, Role, SnapshotMeta
 from raftkv.replica.effects import Forward, PeerMessage
-from raftkv.replica.replica import FORGET_TICKS, Replica
+from raftkv.replica.replica import BATCH_HOLD_TICKS, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
 from tests.unit.replica import nodes
 from tests.unit.replica.nodes import Node, Table
@@ -172,6 +172,20 @@ def test_commands_wait_while_forwarded_ones_are_under_way(three: Table) -> None:
     assert [[c.payload for c in forward.commands] for forward in follower.forwards()] == [[b"a"]]
     three.settle()
     assert follower.payloads() == [[b"a"], [b"b", b"c"]]
+
+
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+def test_commands_do_not_wait_for_a_slow_round_trip(three: Table, node_id: int) -> None:
+    node = three[node_id]
+    sent_counts = []
+    for tick in range(2 * BATCH_HOLD_TICKS + 1):  # nothing is delivered
+        node.propose(b"%d" % tick)
+        node.turn()
+        sent_counts.append(len(node.writes if node_id == 1 else node.forwards()))
+        node.replica.tick()
+    assert sent_counts == [1, 1, 2, 2, 3]
+    three.settle()
+    assert node.answered() == [b"0", b"1", b"2", b"3", b"4"]
 
 
 def test_many_commands_do_not_wait() -> None:
