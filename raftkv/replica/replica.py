@@ -49,7 +49,9 @@ BATCH_HOLD_TICKS = 2
 writes would take two round trips: that of the previous batch, and their own."""
 
 ENTRIES_IN_FLIGHT_MAX = 8
-"""While this many entries are uncommitted, the leader proposes nothing, and all commands wait."""
+"""While this many entries are uncommitted, the leader proposes nothing, and all commands wait. Likewise,
+a follower holds small batches back once it has forwarded this many without applying an entry. If nothing is committed,
+their callers time out, and only a command that is still queued can be dropped and reported as not executed."""
 
 ENTRY_BYTES_MAX = 1 << 20
 """The maximum size of an entry or a forwarded message. Only a single oversized command may exceed it. Larger messages
@@ -105,6 +107,7 @@ class Replica:
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
         self._batch_due_tick = 0  # from this tick on, a small batch no longer waits for the previous one
+        self._forwards_since_apply = 0  # the batches forwarded since an entry was last applied
         self._commit = 0  # the commit index at the last tick
         self._commit_unannounced = False  # the commit index has advanced, and followers may not know yet
         # Waiters whose command has an unknown outcome, for the next `Answers`.
@@ -234,6 +237,7 @@ class Replica:
                 self._proposals.applied(group, group_results, answers.results)
         if applies:
             self._applied = applies[-1].entry.index
+            self._forwards_since_apply = 0
             self.raft.applied_to(self._applied)
         self._reads.take_served(self._applied, answers.reads)
         return answers
@@ -337,9 +341,11 @@ class Replica:
             return
         if leader != raft.node_id:
             self._forwarded_groups.clear()
-            if not self._proposals.has_sent(raft.term) or self._is_batch_due():
+            is_due = not self._proposals.has_sent(raft.term) or self._is_batch_due()
+            if is_due and (commands := self._proposals.take(raft.term)):  # empty if all were abandoned
                 self._batch_due_tick = self._ticks + BATCH_HOLD_TICKS
-                self._forward(leader, self._proposals.take(raft.term))
+                self._forwards_since_apply += 1
+                self._forward(leader, commands)
             return
         uncommitted_count = raft.log.last - raft.log.commit
         if uncommitted_count == 0 or (uncommitted_count < self._entries_in_flight_max and self._is_batch_due()):
@@ -353,7 +359,9 @@ class Replica:
     def _is_batch_due(self) -> bool:
         """Return whether to send the waiting commands although earlier ones are in flight."""
         count = self._proposals.queued + sum([len(group.commands) for group in self._forwarded_groups])
-        return count >= self._batch_commands_min or self._ticks >= self._batch_due_tick
+        return count >= self._batch_commands_min or (
+            self._ticks >= self._batch_due_tick and self._forwards_since_apply < self._entries_in_flight_max
+        )
 
     def _propose(self) -> None:
         """Propose all waiting commands in one entry, or in several if they are large."""

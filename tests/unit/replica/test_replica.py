@@ -8,7 +8,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, InstallSnapshot, ReadIndex, Vote, VoteReply
 from raftkv.raft.types import ConfState, EntryKind, Role, SnapshotMeta
 from raftkv.replica.effects import Forward, PeerMessage
-from raftkv.replica.replica import BATCH_HOLD_TICKS, FORGET_TICKS, Replica
+from raftkv.replica.replica import BATCH_HOLD_TICKS, ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
 from tests.unit.replica import nodes
 from tests.unit.replica.nodes import Node, Table
@@ -186,6 +186,24 @@ def test_commands_do_not_wait_for_a_slow_round_trip(three: Table, node_id: int) 
     assert sent_counts == [1, 1, 2, 2, 3]
     three.settle()
     assert node.answered() == [b"0", b"1", b"2", b"3", b"4"]
+
+
+def test_abandoned_commands_do_not_pile_up_behind_a_leader_that_commits_nothing(three: Table) -> None:
+    follower = three[2]
+
+    def count_forwards_of_callers_that_time_out() -> int:
+        for _ in range(FORGET_TICKS):  # only heartbeats are delivered
+            follower.replica.receive(1, Heartbeat(follower.raft.term, commit=0, token=0))
+            pending = follower.replica.propose(1, b"", object())
+            follower.turn()
+            follower.replica.abandon(pending)
+            follower.replica.tick()
+        return len(follower.forwards())
+
+    assert count_forwards_of_callers_that_time_out() == ENTRIES_IN_FLIGHT_MAX
+    three.settle()  # the leader commits again
+    assert follower.replica.pending_count == 0
+    assert count_forwards_of_callers_that_time_out() == ENTRIES_IN_FLIGHT_MAX
 
 
 def test_many_commands_do_not_wait() -> None:
