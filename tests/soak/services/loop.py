@@ -119,10 +119,13 @@ class Loop(asyncio.AbstractEventLoop):
 
     def _run_ready(self) -> None:
         asyncio._set_running_loop(self)
-        ready, self._ready = self._ready, []
-        for handle in ready:
-            if handle.callback is not None:
-                handle.context.run(handle.callback, *handle.args)
+        ready, self._ready = iter(self._ready), []
+        try:
+            for handle in ready:
+                if handle.callback is not None:
+                    handle.context.run(handle.callback, *handle.args)
+        finally:
+            self._ready[:0] = ready  # left by a callback that raised; `kill` waits for the tasks that they wake
 
     def stall(self, seconds: float) -> None:
         self.busy_until = max(self.busy_until, self.scheduler.now + seconds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from raftkv.state import machine
 from raftkv.state.machine import StateMachine
 from raftkv.state.prefix_quotas import PrefixQuotas
 from tests.soak.services import run
+from tests.soak.services.loop import Loop, Scheduler
 from tests.soak.services.world import World
 from tests.support.mutants import Patch, find_by_seed
 
@@ -38,6 +40,21 @@ COVERED = (
     *("calls while a batch is half applied", "batches written in parts"),
     *("leaders frozen while idle", "heartbeats sent asleep", "heartbeats received asleep"),
 )
+
+
+@pytest.mark.timeout(20)
+def test_a_loop_can_be_killed_after_a_callback_has_raised() -> None:
+    scheduler = Scheduler(0)
+    loop = Loop(scheduler, "node")
+    loop.call_soon(divmod, 1, 0)
+    task = loop.create_task(asyncio.sleep(1))  # its first step is in the same iteration
+    try:
+        with pytest.raises(ZeroDivisionError):
+            scheduler.run(task)
+        loop.kill()
+    finally:
+        asyncio._set_running_loop(None)
+    assert task.cancelled()
 
 
 @pytest.mark.slow
