@@ -16,7 +16,8 @@ def check_idle_failover(cluster: SimCluster, random: Random) -> None:
     """Check that an idle cluster keeps its leader, and replaces it in time once it fails (V1)."""
     config = cluster.config.options.raft
     election_ticks = config.election_ticks
-    cluster.run(election_ticks)
+    # A link between two followers may still be congested by the faulty phase, and would hold up their votes.
+    cluster.run(cluster.network.backlog_ticks() + election_ticks)
     if not cluster.stable_members():
         return  # a late message of the faulty phase has started an election
     leader = cluster.nodes[cluster.leader()]

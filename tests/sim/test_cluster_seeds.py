@@ -89,3 +89,7 @@ def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
 def test_a_wiped_node_hears_nobody_before_a_greeting() -> None:
     """Otherwise it gets an old Append of a dead leader, which no real stream could deliver."""
     run_seed(532261606, ticks=100)
+
+
+def test_the_idle_failover_waits_for_a_congested_link_between_followers() -> None:
+    assert run_seed(183738749, ticks=100).faults["limited_link"]
