@@ -156,6 +156,7 @@ async def run(options: Options, report: Report) -> None:
                 elif row.work == "command":
                     rounds[kind] = functools.partial(command_round, kind, endpoints[0])
                 elif library == "go":
+                    go_round(go_client(), endpoints[0], "put", options, 0)  # writes the keys that a read expects
                     rounds[kind] = functools.partial(go_round, go_client(), endpoints[0], row.work, options)
                 else:
                     each = drivers[kind] = driver(kind, library == "pyetcd")
