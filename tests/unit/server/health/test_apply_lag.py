@@ -7,7 +7,7 @@ from unittest.mock import Mock
 
 from raftkv.server.runtime.health import NodeHealth
 from raftkv.server.settings.config import NodeConfig
-from tests.unit.replica.test_driver import Follower
+from tests.unit.replica.follower import Follower
 
 
 async def test_entries_that_a_follower_gathers_on_purpose_are_no_lag() -> None:
