@@ -45,6 +45,7 @@ nav:
       - start/comparison.md
       - start/etcd.md
       - start/performance.md
+      - start/growth.md
       - start/dashboard.md
   - Build:
       - Basics:

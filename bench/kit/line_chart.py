@@ -64,7 +64,7 @@ def panel(title: str, x_axis: XAxis, lines: Mapping[str, Line], colors: Mapping[
         )
     free_from = math.inf
     for x, label in sorted(x_axis.ticks.items(), reverse=True):
-        if to_x(x) + len(label) * CHARACTER_WIDTH / 2 + 2 <= free_from:
+        if to_x(x) + len(label) * CHARACTER_WIDTH / 2 + CHARACTER_WIDTH <= free_from:
             parts.append(text(to_x(x), PLOT_HEIGHT + 15, label, "middle"))
             free_from = to_x(x) - len(label) * CHARACTER_WIDTH / 2
     parts.append(text(PLOT_WIDTH + 10, PLOT_HEIGHT + 15, x_axis.title))
