@@ -123,6 +123,7 @@ class Driver:
         host: DriverHost,
         *,
         unapplied_bytes_max: int = UNAPPLIED_BYTES_MAX,
+        gathers_single_entries: bool = True,
     ) -> None:
         """
         Args:
@@ -130,11 +131,13 @@ class Driver:
             leases: renews and expires leases and client sessions on the same node.
             host: the node: its disk, network, state machine and callers.
             unapplied_bytes_max: see `UNAPPLIED_BYTES_MAX`.
+            gathers_single_entries: whether a follower applies a series of single writes only once per tick.
         """
         self._replica = replica
         self._leases = leases
         self._host = host
         self._unapplied_bytes_max = unapplied_bytes_max
+        self._gathers_single_entries = gathers_single_entries
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
         self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
@@ -225,6 +228,7 @@ class Driver:
         raft = self._replica.raft
         return (
             self._has_single_entries
+            and self._gathers_single_entries
             and not self._unapplied_ticks
             and raft.log.commit < raft.log.last  # the series goes on
             and raft.leader not in (0, raft.node_id)

@@ -74,6 +74,7 @@ class Replica:
         *,
         read_retry_ticks: int = 50,
         batch_commands_min: int = BATCH_COMMANDS_MIN,
+        batch_hold_ticks: int = BATCH_HOLD_TICKS,
         entries_in_flight_max: int = ENTRIES_IN_FLIGHT_MAX,
         entry_bytes_max: int = ENTRY_BYTES_MAX,
     ) -> None:
@@ -82,11 +83,12 @@ class Replica:
             raft: the Raft core, recovered from disk.
             incarnation: a number that no earlier process of this node has used; 64 random bits in production.
             read_retry_ticks: the timeout after which a read index request is retried.
-            batch_commands_min, entries_in_flight_max, entry_bytes_max: see the module constants of the same names.
+            batch_commands_min, batch_hold_ticks, entries_in_flight_max, entry_bytes_max: see the module's constants.
         """
         self.raft = raft
         self.incarnation = incarnation
         self._batch_commands_min = batch_commands_min
+        self._batch_hold_ticks = batch_hold_ticks
         self._entries_in_flight_max = entries_in_flight_max
         self._entry_bytes_max = entry_bytes_max
         self._proposals = Proposals(raft.node_id, incarnation)
@@ -106,7 +108,7 @@ class Replica:
         self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
-        self._batch_due_tick = 0  # from this tick on, a small batch no longer waits for the previous one
+        self._batch_due_tick = batch_hold_ticks  # from this tick on, a small batch no longer waits for the previous one
         self._forwards_since_apply = 0  # the batches forwarded since an entry was last applied
         self._commit = 0  # the commit index at the last tick
         self._commit_unannounced = False  # the commit index has advanced, and followers may not know yet
@@ -343,13 +345,13 @@ class Replica:
             self._forwarded_groups.clear()
             is_due = not self._proposals.has_sent(raft.term) or self._is_batch_due()
             if is_due and (commands := self._proposals.take(raft.term)):  # empty if all were abandoned
-                self._batch_due_tick = self._ticks + BATCH_HOLD_TICKS
+                self._batch_due_tick = self._ticks + self._batch_hold_ticks
                 self._forwards_since_apply += 1
                 self._forward(leader, commands)
             return
         uncommitted_count = raft.log.last - raft.log.commit
         if uncommitted_count == 0 or (uncommitted_count < self._entries_in_flight_max and self._is_batch_due()):
-            self._batch_due_tick = self._ticks + BATCH_HOLD_TICKS
+            self._batch_due_tick = self._ticks + self._batch_hold_ticks
             self._propose()
 
     def _forward(self, leader: NodeId, commands: tuple[Command, ...]) -> None:

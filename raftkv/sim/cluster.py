@@ -32,6 +32,7 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store
 from raftkv.replica.effects import Apply, Forward, Persist
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
+from raftkv.replica.replica import BATCH_HOLD_TICKS
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
 from raftkv.sim.clients import CoordinatingClients, CoordinationConfig
@@ -123,6 +124,8 @@ class SimConfig:
             # How often a leader broadcasts its commit index without waiting for the next heartbeat.
             commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
         )
+        if raft.quiet_heartbeats:  # in other seeds, these would change the runs that regression tests replay
+            options.batch_hold_ticks, options.gathers_single_entries = BATCH_HOLD_TICKS, True
         faults = FaultMix.draw(random)
         faults.draw_newer_kinds(Random(f"{seed}/timing"))  # rates for the fault kinds that `FaultMix.draw` leaves out
         faults.conditions.snapshot_ticks = Random(f"{seed}/snapshots").choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))

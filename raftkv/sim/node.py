@@ -69,11 +69,15 @@ class NodeOptions:
     """The maximum size of an entry that holds several commands."""
     merges_turns: bool
     """Whether events that arrive shortly after one another share a turn."""
+    batch_hold_ticks: int = 1 << 30
+    """How long fewer than `batch_commands_min` commands wait at most. By default, there is no limit."""
     tick_s: float = 0.01
     """Length of a tick, as seen by the timers of leases and client sessions. With longer ticks, a lease expires after
     fewer ticks."""
     unapplied_bytes_max: int = 0
     """How many bytes of committed entries the driver may buffer before applying them. 0 disables buffering."""
+    gathers_single_entries: bool = False
+    """Whether a follower that may buffer entries applies a series of single writes only once per tick."""
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
     disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
@@ -227,6 +231,7 @@ class SimNode:
             incarnation,
             read_retry_ticks=options.read_retry_ticks,
             batch_commands_min=options.batch_commands_min,
+            batch_hold_ticks=options.batch_hold_ticks,
             entry_bytes_max=options.entry_bytes_max,
         )
         self.leases = LeaseManager(
@@ -235,7 +240,13 @@ class SimNode:
             incarnation,
             is_abandoned=lambda waiter: waiter not in self.unanswered_operations,
         )
-        self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
+        self.driver = Driver(
+            self.replica,
+            self.leases,
+            self,
+            unapplied_bytes_max=options.unapplied_bytes_max,
+            gathers_single_entries=options.gathers_single_entries,
+        )
         self._turn_scheduled = self._compacting = False
         self._received_names.clear()
         self._installing_names.clear()

@@ -274,7 +274,7 @@ MUTANTS = {
     takes_what_was_sent_again_as_new: 0,
     proposes_anew_while_the_first_may_still_come: 0,
     proposes_anew_what_a_snapshot_hides: 2,
-    does_not_send_again_on_a_new_stream: 17,
+    does_not_send_again_on_a_new_stream: 79,
     calls_what_was_sent_failed: 4,
     cuts_the_log_behind_a_state_that_is_not_durable: 2,
     votes_of_any_store_count: 15,
@@ -284,12 +284,12 @@ MUTANTS = {
     a_promotion_does_not_wait_for_the_store: 26,
     a_late_snapshot_sets_the_log_back: 2,
     an_idle_leader_never_asks_for_replies: 1,
-    a_quiet_heartbeat_counts_as_answered: 33,
 }
 RARE = {
     reads_before_its_term_has_committed: 91,
-    proposes_in_another_term_than_it_was_sent_in: 41,
+    proposes_in_another_term_than_it_was_sent_in: 42,
     believes_an_append_without_looking_where_it_joins: 32,
+    a_quiet_heartbeat_counts_as_answered: 437,
 }
 """The mutants that only many seeds find."""
 

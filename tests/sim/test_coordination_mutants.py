@@ -136,8 +136,8 @@ MUTANTS = {
     whoever_stands_in_the_queue_believes_it_holds: 0,
 }
 RARE = {
-    renewals_are_told_without_a_round: 196,
-    a_checkpoint_outlives_a_renewal: 1,
+    renewals_are_told_without_a_round: 97,
+    a_checkpoint_outlives_a_renewal: 2,
     expiry_counts_in_any_term: 3,
 }
 """The mutants that only long runs find."""

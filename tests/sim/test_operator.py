@@ -123,9 +123,9 @@ def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:
 
 # Each mutant, and a seed that finds it.
 MUTANTS = {
-    histories_mix: 21,
+    histories_mix: 25,
     backups_are_not_told_apart: 36,
-    a_second_cluster_goes_on: 21,
+    a_second_cluster_goes_on: 241,
     the_surviving_cluster_gives_way: 18,
     stale_membership_refuses_peers: 100,
     a_late_greeting_is_proof: 23,

@@ -171,16 +171,16 @@ MUTANTS = (
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 8),
     (waiters_overtake_their_predecessors, 0),
-    (waiters_sleep_through_a_release, 16),
+    (waiters_sleep_through_a_release, 3),
     (watches_outlive_their_permission, 4),
     (reads_need_no_permission, 0),
     (quotas_refuse_nothing, 0),
     (the_sweep_frees_no_space, 2),
     (the_sweep_goes_too_far, 5),
-    (a_refresh_counts_before_it_is_confirmed, 4),
-    (readers_see_half_a_batch, 11),
+    (a_refresh_counts_before_it_is_confirmed, 18),
+    (readers_see_half_a_batch, 23),
     (a_heartbeat_sent_asleep_reaches_nobody, 1),
-    (a_prolonged_sleep_ends_late, 1),
+    (a_prolonged_sleep_ends_late, 29),
 )
 
 
