@@ -51,6 +51,8 @@ T = TypeVar("T")
 class BlockingLease(Wrapper, twin=Lease):
     """A blocking `Lease`. Use `with client.lease(10) as lease:` or `client.lease(10).grant()`."""
 
+    _release_finalizer: weakref.finalize[..., BlockingLease] | None = None  # set by `__enter__`
+
     def __init__(self, twin: Lease, call: LoopThread) -> None:
         self._wrapped = twin
         self._loop_thread = call
@@ -123,12 +125,17 @@ class BlockingLease(Wrapper, twin=Lease):
         self._loop_thread.run(as_coroutine(self._wrapped.let_run_out))
 
     def __enter__(self) -> Self:
+        # For an `__exit__` that a signal handler cuts short; see `BlockingBaseLock.__enter__`.
+        self._release_finalizer = weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped.abandon)
+        self._release_finalizer.atexit = False
         return self if self.id else self.grant()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         try:
+            if self._release_finalizer is not None:
+                self._release_finalizer.detach()
             self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
         except BaseException as failure:
             self._loop_thread.schedule_release(self._wrapped.abandon, failure)

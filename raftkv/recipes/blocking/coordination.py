@@ -17,6 +17,7 @@ from __future__ import annotations
 import copy
 import logging
 import threading
+import weakref
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from datetime import tzinfo
 from functools import partial
@@ -507,6 +508,9 @@ class Registration(Wrapper, twin=registry.Registration):
         self._loop_thread.run(self._wrapped.update(address=address, metadata=metadata))
 
     def __enter__(self) -> Self:
+        # A signal handler can raise an exception just before the first statement of `__exit__`. The instance would
+        # then stay registered for ever, so this finalizer unregisters it when the object is garbage collected.
+        weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped._abandon).atexit = False
         # `undo` unregisters the instance if this thread is interrupted, for example by Ctrl-C.
         self._loop_thread.run(self._wrapped.__aenter__(), undo=lambda _: self._wrapped._abandon())
         return self

@@ -134,10 +134,20 @@ def test_a_result_that_the_thread_did_not_get_is_undone() -> None:
     until(lambda: undone == ["held"])
 
 
-def test_a_block_that_was_left_without_its_exit_is_released(client: Client, node: LeasingNode) -> None:
-    lock = client.lock("x", ttl=60)
-    lock.__enter__()
-    del lock
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda client: client.lock("x", ttl=60),
+        lambda client: client.lease(60),
+        lambda client: Registry(client).register("billing", "a:1", ttl=60),
+    ],
+    ids=["lock", "lease", "registration"],
+)
+def test_a_block_that_was_left_without_its_exit_is_released(create, client: Client, node: LeasingNode) -> None:
+    block = create(client)
+    block.__enter__()
+    assert node.cluster.leases
+    del block
     gc.collect()
     until(lambda: not node.cluster.leases)
 
