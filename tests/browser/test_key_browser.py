@@ -14,7 +14,7 @@ from tests.browser.browsers import click, serving
 from tests.support.commands import Terminal
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from playwright.sync_api import Page, expect
 from tests.browser.browsers import click, serving
 from tests.support.commands import Terminal
 
-pytestmark = [pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

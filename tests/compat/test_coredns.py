@@ -16,7 +16,7 @@ from tests.support.clusters import Cluster, Etcdctl
 from tests.support.ports import own_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 COREFILE = """
 shop.test:{port} {{

@@ -10,7 +10,7 @@ from tests.compat.stories import tell, telling
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 PASSWORD = "sésame"
 CREDENTIALS = {"STORY_USER": "app", "STORY_PASSWORD": PASSWORD}

@@ -15,7 +15,7 @@ import pytest
 from tests.compat.stories import tell, telling
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 STORIES = {
     "clientv3": ["calls", "streams", "coordination", "errors", "cancellation", "large_messages", "metadata"],

@@ -23,7 +23,7 @@ from tests.compat.kubernetes import (
 from tests.compat.moving import etcdctl_with_tls, move
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
 
-pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 EVENT = f"{NAMESPACE}/events/opened"

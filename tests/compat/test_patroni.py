@@ -12,7 +12,7 @@ from tests.compat.patroni import Server, query, running_servers, writing
 from tests.support.clusters import Cluster, running_cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 
 
 def settled_primary(servers: list[Server]) -> Server:

@@ -9,7 +9,7 @@ import pytest
 from tests.compat.stories import tell, tell_while_leaders_die
 from tests.support.clusters import Cluster
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.full, pytest.mark.integration]
 
 STORIES = [
     *(("etcd3aio", story) for story in ("readme", "kv", "txn", "lock", "election", "watch")),

@@ -13,7 +13,7 @@ from tests.compat import stories
 from tests.support.clusters import Cluster
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.full, pytest.mark.integration]
 
 PREFIX = "shop/"
 

@@ -12,7 +12,7 @@ from tests.compat.stories import tell, tell_while_leaders_die
 from tests.support import ROOT
 from tests.support.clusters import Cluster
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 
 @pytest.mark.parametrize("story", ["locks", "groups", "election", "etcd3gw_alone"])

@@ -11,7 +11,7 @@ from tests.support.clusters import Cluster, Etcdctl, get_json
 from tests.support.ports import own_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 
 def test_a_route_is_served_changed_and_removed(cluster: Cluster, etcdctl: Etcdctl, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from tests.support.clusters import Cluster, Etcdctl, get_json
 from tests.support.ports import own_port
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system]
 
 STAY_ON_THIS_MACHINE = {
     "OPTOUT_LICENSE_REPORTING": "true",

@@ -295,6 +295,7 @@ RARE = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
+@pytest.mark.full
 def test_some_seed_finds_it(mutant: Patch) -> None:
     find_by_seed(mutant, partial(run_seed, ticks=150), MUTANTS[mutant], 150)
 
@@ -302,5 +303,6 @@ def test_some_seed_finds_it(mutant: Patch) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", RARE, ids=named)
+@pytest.mark.full
 def test_some_seed_finds_even_this(mutant: Patch) -> None:
     find_by_seed(mutant, partial(run_seed, ticks=150), RARE[mutant], 1500)

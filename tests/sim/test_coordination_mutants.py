@@ -144,6 +144,7 @@ RARE = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
+@pytest.mark.full
 def test_some_seed_finds_it(mutant: Patch) -> None:
     find(mutant, MUTANTS[mutant], 60, ticks=300)
 
@@ -151,6 +152,7 @@ def test_some_seed_finds_it(mutant: Patch) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("mutant", RARE, ids=named)
+@pytest.mark.full
 def test_some_seed_finds_even_this(mutant: Patch) -> None:
     find(mutant, RARE[mutant], 500, ticks=1000, nodes=3)
 

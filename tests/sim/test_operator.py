@@ -142,6 +142,7 @@ MUTANTS = {
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
+@pytest.mark.full
 def test_a_seed_finds_the_mutant(mutant) -> None:
     seed, failure = find_by_seed(mutant, run_operator_seed, MUTANTS[mutant], 3000)
     assert str(failure).startswith(("InvariantViolation", "AssertionError")), failure

@@ -1,6 +1,6 @@
 """Mutants prove that a test can fail. A mutant is a function that patches a bug into raftkv, and a check must find it.
 
-Tests that run mutants have "mutant" in their names, so that quick runs can leave them out.
+Tests that run mutants have the mark `full`: they check the tests, so not every change needs to wait for them.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ def mutation_tests(
         if inspect.isawaitable(outcome):
             await outcome
 
+    @pytest.mark.full
     @pytest.mark.parametrize(("mutant", "check"), mutants, ids=named)
     async def test_mutant_is_found(mutant, check, monkeypatch, **values):
         mutant(monkeypatch)

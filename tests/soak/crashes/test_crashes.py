@@ -35,6 +35,7 @@ def test_a_node_has_what_it_acknowledged(player: Player, scenario: str) -> None:
         ("failed_syncs_are_repeated", "first_start", 1),
     ],
 )
+@pytest.mark.full
 def test_a_mutant_is_found(player: Player, mutant: str, scenario: str, error_step: int) -> None:
     with pytest.raises(Finding, match=r"(AssertionError|StoreDamaged): "):
         player.hunt(mutant, scenario, error_step)

@@ -124,6 +124,7 @@ def test_the_needed_syncs_take_place(scenario: str, tmp_path: Path, monkeypatch:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("name", "scenario"), PAIRS)
+@pytest.mark.full
 def test_the_mutant_without_a_sync_is_found(player: Player, name: str, scenario: str) -> None:
     with pytest.raises(Finding, match="a power cut:"):
         player.hunt(name, scenario)

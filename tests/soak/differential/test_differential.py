@@ -45,16 +45,19 @@ def mismatch_of(mutant: Callable[[], None], seed: int, shrink_attempts: int = 0)
 
 
 @with_servers
+@pytest.mark.full
 def test_mutant_of_watches_is_found() -> None:
     assert mismatch_of(mutants.ignores_watch_filters, seed=0).method.startswith("Watch")
 
 
 @with_servers
+@pytest.mark.full
 def test_mutant_of_permissions_is_found() -> None:
     assert "expected: Status(code='PERMISSION_DENIED'" in str(mismatch_of(mutants.forgets_prev_kv_needs_read, seed=0))
 
 
 @with_servers
+@pytest.mark.full
 def test_mutant_of_transactions_is_found_and_shrunk() -> None:
     mismatch = mismatch_of(mutants.compares_missing_key_as_version_one, seed=0, shrink_attempts=SHRINK_ATTEMPTS)
     assert mismatch.method == "Txn"

@@ -71,6 +71,7 @@ MUTANTS = {
 
 
 @pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.full
 def test_each_target_finds_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     function, old, new, failure = MUTANTS[name]
     plant(function, old, new, monkeypatch.setattr)
@@ -78,6 +79,7 @@ def test_each_target_finds_a_mutant(name: str, monkeypatch: pytest.MonkeyPatch) 
         try_blindly(name)
 
 
+@pytest.mark.full
 def test_a_mutant_that_hangs_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     target = inputs.load("txn")
     plant(txn.words, "    raw_words =", "    while True: pass\n    raw_words =", monkeypatch.setattr)
@@ -99,6 +101,7 @@ def main_with_mutant() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.skipif(sys.version_info >= (3, 15), reason="atheris has no wheel for this Python")
+@pytest.mark.full
 def test_atheris_passes_the_real_parser_and_finds_a_mutant() -> None:
     covered = fuzz("txn", 1, "--runs=500")
     assert covered["txn inputs"] == 500

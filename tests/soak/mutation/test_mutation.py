@@ -14,7 +14,7 @@ from tests.soak.mutation import explained, judge, mutants
 from tests.soak.mutation.judge import Measured
 from tests.soak.mutation.mutants import Mutant
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.full, pytest.mark.timeout(600)]
 
 READS = "raftkv/replica/reads.py"
 RETRY = "if self.in_round and tick - self._round_tick > self._retry_ticks:"

@@ -119,6 +119,7 @@ MUTANTS = [
 
 
 @pytest.mark.parametrize(("mutant", "name", "invariant"), MUTANTS, ids=[named(row[0]) for row in MUTANTS])
+@pytest.mark.full
 def test_mutant_is_found(mutant, name, invariant, monkeypatch):
     mutant(monkeypatch)
     with pytest.raises(Violation) as raised:
@@ -126,6 +127,7 @@ def test_mutant_is_found(mutant, name, invariant, monkeypatch):
     assert invariant in str(raised.value).splitlines()[0], raised.value
 
 
+@pytest.mark.full
 def test_the_trace_of_a_mutant_is_a_shortest_one(monkeypatch):
     does_not_persist_its_vote(monkeypatch)
     with pytest.raises(Violation) as raised:

@@ -185,6 +185,7 @@ MUTANTS = (
 
 
 @pytest.mark.parametrize(("mutant", "seed"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
+@pytest.mark.full
 def test_a_seed_finds_the_mutant(mutant: Patch, seed: int) -> None:
     _, failure = find_by_seed(mutant, lambda seed: run(seed, 0), seed, seeds_max=200)
     assert not isinstance(failure.__cause__, TypeError | AttributeError), "the mutant itself is broken"

@@ -114,6 +114,7 @@ async def test_sound(seed: int, served: Served) -> None:
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
+@pytest.mark.full
 async def test_mutant_is_found(mutant: Patch, served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     async def check() -> None:
         for seed in range(5):
