@@ -4,7 +4,6 @@ FROM python:3.13-slim
 COPY pyproject.toml README.md LICENSE /src/
 COPY constraints /src/constraints/
 COPY raftkv /src/raftkv/
-COPY examples/orders.py /src/examples/
 # A new volume takes over the owner of the directory that it is mounted on.
 RUN pip install --no-cache-dir --constraint /src/constraints/pinned.txt "/src[server]" \
     && useradd --uid 10001 --create-home raftkv \

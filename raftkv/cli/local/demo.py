@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import shlex
 import shutil
 import sys
@@ -178,9 +177,7 @@ async def _kill_once(cluster: AsyncLocalCluster, load: Load, node_logs: NodeLogR
 
 
 def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
-    """Run `examples/orders.py`, which wheels include, and return the exit code.
-
-    The example is a web shop on a local cluster. The arguments are the options of `raftkv demo`.
+    """Run a web shop on a local cluster, and return the exit code.
 
     Args:
         nodes: the number of nodes.
@@ -188,20 +185,13 @@ def _run_orders(nodes: int, kills: int, base_port: int, stay: bool) -> int:
         base_port: the first port that the nodes use, or 0 to pick free ports.
         stay: whether to leave the cluster running until Ctrl-C.
     """
-    root = Path(__file__).parents[3]
-    wheel_examples, checkout_examples = root / "raftkv_examples", root / "examples"
-    path = (wheel_examples if wheel_examples.is_dir() else checkout_examples) / "orders.py"
-    spec = importlib.util.spec_from_file_location("orders", path)
-    if spec is None or spec.loader is None or not path.is_file():
-        raise click.ClickException(f"{path} is missing; reinstall raftkv")
-    example = importlib.util.module_from_spec(spec)
     try:
-        spec.loader.exec_module(example)
+        from raftkv.cli.local import orders
     except ModuleNotFoundError as error:
         raise click.ClickException(f"this demo needs {error.name}: pip install 'raftkv[server]'") from None
-    # Turn SIGTERM and SIGHUP into SystemExit, so that the example can clean up.
+    # Turn SIGTERM and SIGHUP into SystemExit, so that the shop can clean up.
     with exit_on_signals():
-        return 0 if example.run(nodes, kills, base_port, stay) else 1
+        return 0 if orders.run(nodes, kills, base_port, stay) else 1
 
 
 def _show_timeline(

@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from examples.orders import send
+from raftkv.cli.local.orders import send
 from tests.support.commands import Terminal, wait_gone
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
