@@ -1,7 +1,8 @@
 """What holds for every test.
 
-Tests that need a program pip does not install carry the mark `system`. They are left out, visibly, unless
-RAFTKV_TEST_SYSTEM=1 says that this machine is meant to have those programs; then a missing one is an error.
+Tests with the mark `full` run in `.ci/run --full`, and all others also in the gate, `.ci/run`. Those with the mark
+`system` need a program that pip does not install, and run if RAFTKV_TEST_SYSTEM=1 says that this machine has it.
+One line of the summary says what a run has left out.
 """
 
 from __future__ import annotations
@@ -18,11 +19,12 @@ import pytest
 # Fixed examples and no time limit for each, on every machine. `--hypothesis-profile default` tries new examples.
 hypothesis.settings.load_profile("ci")
 
-SYSTEM_PROGRAMS = (
-    "etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "node",
-    "gcc", "curl", "openssl", "chromium", "firefox-esr", "prometheus", "promtool", "psql",
-)  # fmt: skip
-LEFT_OUT = pytest.StashKey[list[str]]()
+GATE_PROGRAMS = ("etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "gcc", "curl", "openssl")
+LEVELS = {
+    "gate": "of .ci/run",
+    "full": "of .ci/run --full (other servers, clients and interpreters, browsers, benchmarks, mutants)",
+}
+LEFT_OUT = pytest.StashKey[dict[str, int]]()
 
 
 def system_tests_wanted() -> bool:
@@ -30,7 +32,7 @@ def system_tests_wanted() -> bool:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.stash[LEFT_OUT] = []
+    config.stash[LEFT_OUT] = dict.fromkeys(LEVELS, 0)
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell ignores it for what it runs in the background, and every process that tests start would inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -39,7 +41,7 @@ def pytest_configure(config: pytest.Config) -> None:
         signal.signal(signal.SIGHUP, lambda *_: None)
     if not system_tests_wanted():
         return
-    missing = [name for name in SYSTEM_PROGRAMS if shutil.which(name) is None]
+    missing = [name for name in GATE_PROGRAMS if shutil.which(name) is None]
     if missing:
         raise pytest.UsageError(f"RAFTKV_TEST_SYSTEM is set, but not on PATH: {', '.join(missing)}. See .ci/install")
 
@@ -57,8 +59,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     left_out = [item for item in items if item.get_closest_marker("system")]
     if left_out:
         config.hook.pytest_deselected(items=left_out)
-        config.stash[LEFT_OUT].extend(item.nodeid for item in left_out)
         items[:] = [item for item in items if not item.get_closest_marker("system")]
+
+
+def pytest_deselected(items: list[pytest.Item]) -> None:
+    for item in items:
+        item.config.stash[LEFT_OUT]["full" if item.get_closest_marker("full") else "gate"] += 1
 
 
 def pytest_collection_finish() -> None:
@@ -73,15 +79,9 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    node.config.stash[LEFT_OUT] = getattr(node, "workeroutput", {}).get("left_out", [])
+    node.config.stash[LEFT_OUT].update(getattr(node, "workeroutput", {}).get("left_out", {}))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
-    left_out = config.stash.get(LEFT_OUT, [])
-    if left_out:
-        folders = sorted({nodeid.split("::")[0] for nodeid in left_out})
-        terminalreporter.write_line(
-            f"left out: {len(left_out)} tests that need {', '.join(SYSTEM_PROGRAMS)} "
-            f"(RAFTKV_TEST_SYSTEM=1 runs them): {', '.join(folders)}",
-            yellow=True,
-        )
+    if counts := [f"{count} tests {LEVELS[level]}" for level, count in config.stash[LEFT_OUT].items() if count]:
+        terminalreporter.write_line(f"left out: {', and '.join(counts)}", yellow=True)

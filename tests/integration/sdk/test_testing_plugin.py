@@ -74,3 +74,15 @@ def test_fixtures_work_in_a_project_of_its_own_and_leave_nothing(tmp_path: Path)
     noted = [int(line) for line in pids.read_text().split()]
     assert len(noted) == 5
     assert not [pid for pid in noted if Path(f"/proc/{pid}").exists()]
+
+
+@pytest.mark.full
+@pytest.mark.system  # it downloads that pytest
+def test_the_plugin_loads_in_pytest_6_2(tmp_path: Path) -> None:
+    """Every pytest in a project that depends on raftkv loads the plugin."""
+    pip = [sys.executable, "-m", "pip", "install", "-qq", "--no-compile", "--target", tmp_path / "old"]
+    subprocess.run([*pip, "pytest==6.2.5", "pluggy==0.13.1"], check=True)
+    (tmp_path / "test_old.py").write_text("def test_fixture(raftkv_namespace): assert raftkv_namespace")
+    variables = {**os.environ, "PYTHONPATH": "old", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "--assert=plain", "-p", "raftkv.testing.plugin", "test_old.py"]
+    assert "pytest-6.2.5" in subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)

@@ -1,18 +1,21 @@
-"""Tests that need programs of the system are never left out in silence."""
+"""No test is left out in silence."""
 
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
 from tests.support import ROOT
 
+FILES = [f"tests/compat/test_{name}.py" for name in ("aetcd", "etcdctl_kv", "vault")]
 
-def collect(**variables: str) -> subprocess.CompletedProcess[str]:
+
+def collect(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     environment = {name: value for name, value in os.environ.items() if name != "RAFTKV_TEST_SYSTEM"}
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", "tests/compat"],
+        [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", *arguments, *FILES],
         cwd=ROOT,
         env={**environment, **variables},
         capture_output=True,
@@ -22,14 +25,16 @@ def collect(**variables: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_without_the_programs_the_summary_says_what_was_left_out() -> None:
+def test_one_line_counts_what_was_left_out_of_each_level() -> None:
     done = collect(PATH="/nonexistent")
     assert done.returncode == 0, done.stdout + done.stderr
     assert "test_etcdctl_kv.py::" not in done.stdout
     assert "test_aetcd.py::test_get_and_put[raftkv]" in done.stdout
-    (line,) = [line for line in done.stdout.splitlines() if line.startswith("left out: ")]
-    assert "need etcd, etcdctl, " in line
-    assert "tests/compat/test_etcdctl_kv.py" in line
+    ((gate, full),) = re.findall(
+        r"(?m)^left out: (\d+) tests of .ci/run, and (\d+) tests of .ci/run --full ", done.stdout
+    )
+    assert f"({int(gate) + int(full)} deselected)" in done.stdout
+    assert full == "2", "Vault on etcd and on raftkv"
 
 
 def test_a_promised_program_that_is_missing_is_an_error() -> None:
