@@ -1,0 +1,29 @@
+name: Nightly
+on:
+  schedule: [{cron: "17 2 * * *"}]
+  workflow_dispatch:
+permissions: {contents: read}
+
+jobs:
+  full:
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.11-bookworm  # .ci/install is written for Debian 12
+      options: --init --privileged  # tests make mount and network namespaces
+    env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}  # the checkout has another owner
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/run --full
+
+  # A failure here breaks no installation. It says that the caps in pyproject.toml cannot be raised yet.
+  newest-h2:
+    runs-on: ubuntu-latest
+    container: python:3.13-bookworm
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - run: .ci/versions 3.13:uncapped

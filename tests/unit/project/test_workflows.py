@@ -1,0 +1,25 @@
+"""The workflows are valid, and do nothing that cannot be repeated in a checkout."""
+
+import os
+import subprocess
+
+import pytest
+import yaml
+
+from tests.compat.installed import installed
+from tests.support import ROOT
+
+WORKFLOWS = sorted((ROOT / ".github" / "workflows").iterdir())
+
+
+def test_workflows_run_only_our_scripts():
+    jobs = [job for path in WORKFLOWS for job in yaml.safe_load(path.read_text())["jobs"].values()]
+    commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
+    assert commands == {".ci/run", ".ci/run --full", ".ci/versions 3.13:uncapped", "scripts/package"}
+    assert all(os.access(ROOT / command.split()[0], os.X_OK) for command in commands)
+
+
+@pytest.mark.full
+@pytest.mark.system
+def test_actionlint():
+    subprocess.run([installed("servers") / "bin" / "actionlint", *WORKFLOWS], cwd=ROOT, check=True)
