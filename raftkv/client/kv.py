@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import math
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from typing import Final, Literal, TypeAlias
 
 from raftkv._pb import kv_pb2
+from raftkv.backoff import Backoff
 from raftkv.client.calls.bounded_reads import read_with_bounded_staleness, staleness_of
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.turns import Turns
@@ -61,8 +61,7 @@ SORT_TARGETS: Final = {
     "value": RangeRequest.VALUE,
 }
 # Bounds for the randomized exponential backoff after a conflict in `update`.
-CONFLICT_PAUSE_MIN_S: Final = 0.002
-CONFLICT_PAUSE_MAX_S: Final = 0.25
+CONFLICT_BACKOFF: Final = Backoff(0.002, 0.25, jitter=1)
 TXN_OPS_MAX: Final = 128  # the default limit of raftkv and etcd
 TTL_SLACK_FRACTION: Final = 0.02  # so a client has about 50 leases for each `ttl`, however often it overwrites a key
 TTLS_MAX: Final = 256  # how many different values of `ttl` a client keeps a lease for
@@ -611,8 +610,7 @@ class KV:
             retries += 1
             current = stored_item
             if retries > 1:
-                pause_s = min(CONFLICT_PAUSE_MAX_S, CONFLICT_PAUSE_MIN_S * 2 ** min(retries, 10))
-                await asyncio.sleep(random.uniform(0, pause_s))
+                await asyncio.sleep(CONFLICT_BACKOFF.pause_s(retries))
                 current = await self.get(key, serializable=False, timeout=timeout)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:

@@ -21,12 +21,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
-import random
 import weakref
 from collections import deque
 from collections.abc import Callable, Generator
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+from raftkv.backoff import Backoff
 from raftkv.rpc.call import Call, CallStatus, Metadata
 from raftkv.rpc.connection import Connection
 from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
@@ -38,9 +38,7 @@ RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
 CONNECT_TIMEOUT_S: Final = 5.0  # for one attempt to connect
-BACKOFF_S: Final = 0.1  # the first delay before reconnecting; multiplied by BACKOFF_FACTOR after each failed attempt
-BACKOFF_MAX_S: Final = 0.8
-BACKOFF_FACTOR: Final = 1.6
+RECONNECT_BACKOFF: Final = Backoff(0.12, 0.96, jitter=1 / 3, factor=1.6)  # gRPC's factor and spread
 REFUSALS_MAX: Final = 5
 """How many times to retry a call that the server refused without processing it."""
 REFUSAL_PAUSE_S: Final = 0.01  # the delay before each such retry
@@ -204,7 +202,7 @@ class Channel:
             self._task = asyncio.get_running_loop().create_task(self._stay_connected(), name=f"channel {self._address}")
 
     async def _stay_connected(self) -> None:
-        backoff_s = BACKOFF_S
+        failures = 0
         try:
             while True:
                 self._set_state(CONNECTING)
@@ -215,10 +213,10 @@ class Channel:
                     self._set_state(TRANSIENT_FAILURE)
                     while self._waiting_calls:
                         self._waiting_calls.popleft().fail(self._not_connected_status())
-                    await asyncio.sleep(backoff_s * random.uniform(0.8, 1.2))
-                    backoff_s = min(backoff_s * BACKOFF_FACTOR, BACKOFF_MAX_S)
+                    await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
+                    failures += 1
                     continue
-                backoff_s, self.connect_error = BACKOFF_S, ""
+                failures, self.connect_error = 0, ""
                 self._connection = connection
                 self._set_state(READY)
                 self._start_waiting_calls()

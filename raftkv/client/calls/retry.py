@@ -17,6 +17,7 @@ import enum
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from raftkv.backoff import Backoff
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.errors import ConfigError
 
@@ -145,9 +146,8 @@ def backoff_s(policy: Retry, backoff_count: int, jitter: float) -> float:
     Args:
         jitter: a random number from [0, 1).
     """
-    # The exponent is limited, because 2.0 ** 5000 would raise OverflowError after a long outage.
-    bound = min(policy.backoff_max_s, policy.backoff_initial_s * policy.backoff_factor ** min(backoff_count, 64))
-    return bound * jitter
+    backoff = Backoff(policy.backoff_initial_s, policy.backoff_max_s, policy.backoff_factor, jitter=1)
+    return backoff.pause_s(backoff_count, jitter)
 
 
 def attempt_timeout_s(

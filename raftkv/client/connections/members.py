@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv.backoff import Backoff
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
@@ -27,8 +28,7 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
 LOG: Final = logging.getLogger("raftkv")
-PAUSE_MIN_S: Final = 1.0  # between two checks; it doubles while nothing happens
-PAUSE_MAX_S: Final = 30.0
+BACKOFF: Final = Backoff(1.0, 30.0)  # between two checks, while nothing happens
 SETTLE_S: Final = 0.25  # a check must not compete with the failover that has caused it
 TIMEOUT_S: Final = 2.0
 
@@ -50,16 +50,16 @@ class MemberTracker:
 
     async def run(self) -> None:
         """Check the members until cancelled."""
-        pause_s = PAUSE_MIN_S
+        quiet_checks = 0
         while self._discover != "none":
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
+                async with asyncio.timeout(BACKOFF.pause_s(quiet_checks)):
                     await self._requested.wait()
                 await asyncio.sleep(SETTLE_S)
-            pause_s = PAUSE_MIN_S if self._requested.is_set() else min(2 * pause_s, PAUSE_MAX_S)
+            quiet_checks = 0 if self._requested.is_set() else quiet_checks + 1
             self._requested.clear()
             if self._pool.cluster_id and not await self._check():
-                pause_s = min(pause_s, 2 * PAUSE_MIN_S)
+                quiet_checks = min(quiet_checks, 1)
 
     async def _check(self) -> bool:
         """Return whether one of the client's endpoints has answered, and serves."""

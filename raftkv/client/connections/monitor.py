@@ -25,6 +25,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from raftkv._pb import maintenance_pb2
+from raftkv.backoff import Backoff
 from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
@@ -50,7 +51,7 @@ ABANDON_AFTER_S: Final = 0.1
 # A discovery round asks the connected nodes for the current leader.
 DISCOVERY_TIMEOUT_S: Final = 1.0  # the timeout for each node
 DISCOVERY_PAUSE_S: Final = 0.05  # the delay between rounds, which is about the duration of an election
-DISCOVERY_PAUSE_MAX_S: Final = 2.0  # the pause doubles after each round that finds no leader
+DISCOVERY_BACKOFF: Final = Backoff(DISCOVERY_PAUSE_S, 2.0)  # between rounds that find no leader
 # The gRPC codes with which a node rejects a status request whose auth token is expired or missing.
 BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")
 
@@ -271,11 +272,11 @@ class ClusterMonitor:
     async def _find_leader(self) -> None:
         """Run a discovery round whenever the leader or a node's member id may be unknown or outdated."""
         pool = self._pool
-        pause_s = DISCOVERY_PAUSE_S
+        failed_rounds = 0
         while True:
             is_leader_known = pool.router.leader_id != 0 and not pool.router.is_awaiting_etcd_leader
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(None if is_leader_known else pause_s):
+                async with asyncio.timeout(None if is_leader_known else DISCOVERY_BACKOFF.pause_s(failed_rounds)):
                     await self._discovery_requested.wait()
             self._discovery_requested.clear()
             ready_endpoints = [
@@ -290,10 +291,7 @@ class ClusterMonitor:
             async with asyncio.TaskGroup() as group:
                 for endpoint in unidentified or ready_endpoints:
                     group.create_task(self._fetch_status(endpoint))
-            if pool.router.leader_id:
-                pause_s = DISCOVERY_PAUSE_S
-            else:
-                pause_s = min(2 * pause_s, DISCOVERY_PAUSE_MAX_S)
+            failed_rounds = 0 if pool.router.leader_id else failed_rounds + 1
             await asyncio.sleep(DISCOVERY_PAUSE_S)
 
     async def _fetch_status(self, endpoint: Endpoint) -> None:

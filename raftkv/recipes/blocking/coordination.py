@@ -332,7 +332,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                 return
             except Exception:
                 LOG.exception(leader_task.WORK_FAILED_LOG_FORMAT, self._name)
-                if not self._stopped.wait(leader_task.PAUSE_MAX_S):
+                if not self._stopped.wait(leader_task.BACKOFF.max_s):
                     continue
             return
 

@@ -10,10 +10,8 @@ changed the number first, the change is retried with the new number.
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
 
 from raftkv.client import (
     DEFAULT,  # as a timeout: use the client's own setting
@@ -35,11 +33,8 @@ from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.support.waiting import Deadline
-
-# Bounds for the randomized exponential backoff after a conflict with another process.
-PAUSE_MIN_S: Final = 0.002
-PAUSE_MAX_S: Final = 0.25
 
 
 class Counter(Named):
@@ -110,10 +105,9 @@ class Counter(Named):
                 assert isinstance(read_result, RangeResult), "a Get must return a RangeResult"
                 current_item = read_result.items[0] if read_result.items else None
                 conflicts += 1
-                pause_s = random.uniform(0, min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(conflicts, 10)))
                 if deadline.passed:
                     raise self._contention_error()
-                await asyncio.sleep(pause_s)
+                await pause_after_conflict(conflicts)
                 if conflicts > 1:  # these pauses are longer, so the number may have changed again
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
 

@@ -16,10 +16,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
+from raftkv.backoff import Backoff
 from raftkv.client import (
     AsyncClient,
     Closed,
@@ -38,9 +38,8 @@ from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
-# Bounds for the randomized exponential backoff between campaigns.
-PAUSE_MIN_S: Final = 0.1
-PAUSE_MAX_S: Final = 5.0
+# The pauses between campaigns.
+BACKOFF: Final = Backoff(0.1, 5.0, jitter=0.5)
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
 WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
 """The codes of timeouts in which the cluster did answer."""
@@ -113,7 +112,7 @@ class LeaderTask(Named, Generic[T]):
             except Exception:
                 LOG.exception(WORK_FAILED_LOG_FORMAT, self._name)
                 if not being_cancelled():
-                    await asyncio.sleep(PAUSE_MAX_S)
+                    await asyncio.sleep(BACKOFF.max_s)
                     continue
             return
 
@@ -167,6 +166,5 @@ class LeaderTask(Named, Generic[T]):
                 self._leadership = None
             if results:
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
-            pause_s = min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(failures, 10))
+            await asyncio.sleep(BACKOFF.pause_s(failures))
             failures += 1
-            await asyncio.sleep(random.uniform(pause_s / 2, pause_s))

@@ -18,7 +18,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import random
 import secrets
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Mapping
@@ -27,6 +26,7 @@ from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Final, Self
 
+from raftkv.backoff import Backoff
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
@@ -56,9 +56,8 @@ from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 
 LOG: Final = logging.getLogger("raftkv")
-# Bounds for the randomized exponential backoff between attempts to re-register.
-PAUSE_MIN_S: Final = 0.1
-PAUSE_MAX_S: Final = 2.0
+# The pauses between attempts to re-register.
+BACKOFF: Final = Backoff(0.1, 2.0, jitter=0.5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,9 +323,8 @@ class Registration:
                 # Retry even if the cluster rejected the write. It may succeed after `update` has changed the value, or
                 # after the user has been granted a permission.
                 self._report_failure(error)
-                pause_s = min(PAUSE_MAX_S, PAUSE_MIN_S * 2 ** min(failures, 10))
+                await asyncio.sleep(BACKOFF.pause_s(failures))
                 failures += 1
-                await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
 
     def _report_failure(self, error: RaftkvError) -> None:
         previous, self.failure = self.failure, error

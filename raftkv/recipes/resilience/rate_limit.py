@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, NamedTuple
 
+from raftkv.backoff import Backoff
 from raftkv.client import (
     AsyncClient,
     ConditionFailed,
@@ -42,12 +43,10 @@ from raftkv.client import (
     InvalidRequest,
     LeaseNotFound,
     OutcomeUnknown,
-    Retry,
     Text,
     Unavailable,
     clock,  # `clock.now()` is the monotonic time in seconds
 )
-from raftkv.client.calls.retry import backoff_s
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
@@ -69,7 +68,7 @@ BATCH_GROWTH_MAX: Final = 16  # a batch is at most this many times the demand si
 KEEP_MIN_S: Final = 600  # an idle bucket stays at least this long, so a busy one needs a new lease once a minute
 KEEP_MAX_S: Final = 10**9  # a bucket that takes longer to fill has no lease
 CLOCK_AHEAD_S: Final = 0.25  # a bucket's time that is further ahead than this is checked against its lease
-CONFLICT_BACKOFF: Final = Retry(backoff_initial_s=0.002, backoff_max_s=0.02)
+CONFLICT_BACKOFF: Final = Backoff(0.002, 0.02, jitter=1)
 
 
 @dataclass
@@ -350,7 +349,7 @@ class RateLimit(Named):
                     # Pause only after every second conflict. The attempt after a pause usually fails, because
                     # `_cached_bucket` has gone stale. That failure refreshes `_cached_bucket`, so the attempt that
                     # follows it without a pause can succeed.
-                    await asyncio.sleep(backoff_s(CONFLICT_BACKOFF, conflicts // 2, random.random()))
+                    await asyncio.sleep(CONFLICT_BACKOFF.pause_s(conflicts // 2))
                 conflicts += 1
             except (Unavailable, OutcomeUnknown) as error:
                 if not self._is_unreachable:

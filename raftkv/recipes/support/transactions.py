@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import random
 from collections.abc import Sequence
 
+from raftkv.backoff import Backoff
 from raftkv.client import (
     AsyncClient,
     Branches,
@@ -51,7 +51,7 @@ def items_from_gets(result: TxnResult) -> list[KeyValue | None]:
 
 async def pause_after_conflict(conflicts: int) -> None:
     """Sleep for a randomized exponential backoff. `conflicts` is the number of consecutive conflicts so far."""
-    await asyncio.sleep(random.uniform(0, 0.002 * 2 ** min(conflicts, 7)))
+    await asyncio.sleep(Backoff(0.002, 0.25, jitter=1).pause_s(conflicts))
 
 
 def keep_room(spare_key: bytes, size: int) -> Branches:

@@ -218,7 +218,7 @@ async def test_a_clock_that_is_ahead_neither_stops_the_refill_nor_repeats_it(cli
 
 
 async def test_tasks_run_in_the_background_and_outlive_an_error(client, monkeypatch, caplog):
-    monkeypatch.setattr(leader_task, "PAUSE_MAX_S", 0.01)
+    monkeypatch.setattr(leader_task, "BACKOFF", leader_task.BACKOFF._replace(max_s=0.01))
     calls, runs = asyncio.Queue(), asyncio.Queue()
 
     async def work(leadership):

@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from typing import Final, TypeAlias
 
+from raftkv.backoff import Backoff
 from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
@@ -101,9 +101,8 @@ class Execution:
             new_state = saga_state.move_to_step(state, state.position - 1)
         else:
             if state.failures:  # the number of failed attempts at this step
-                # The upper bound of the random backoff starts at `step.pause` seconds and doubles with each retry.
-                max_backoff_s = min(step.pause * 2 ** min(state.failures - 1, 30), max(step.pause, PAUSE_MAX_S))
-                await self._sleep(random.uniform(max_backoff_s / 2, max_backoff_s))
+                backoff = Backoff(step.pause, max(step.pause, PAUSE_MAX_S), jitter=0.5)
+                await self._sleep(backoff.pause_s(state.failures - 1))
             outcome = await self._attempt(state, function)
             if isinstance(outcome, SagaState):
                 return outcome

@@ -1,0 +1,24 @@
+"""Capped exponential backoff, for everything that tries again."""
+
+from __future__ import annotations
+
+import random
+from typing import NamedTuple
+
+
+class Backoff(NamedTuple):
+    """Pauses that begin at `first_s`, and grow by `factor` up to `max_s`."""
+
+    first_s: float
+    max_s: float
+    factor: float = 2.0
+    jitter: float = 0.0
+    """The share of a pause that is random, so that callers who failed together do not try again together."""
+
+    def pause_s(self, earlier: int, chance: float | None = None) -> float:
+        """Return the pause that follows `earlier` others. `chance` is from [0, 1), and is drawn here if not given."""
+        # Without a limit on the exponent, the power would overflow in a long outage.
+        bound_s = min(self.max_s, self.first_s * self.factor ** min(earlier, 64))
+        if not self.jitter:
+            return bound_s
+        return bound_s * (1 - self.jitter + self.jitter * (random.random() if chance is None else chance))
