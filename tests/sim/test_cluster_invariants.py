@@ -283,6 +283,22 @@ def states_differ(world: World) -> None:
     world.state(2, 1, 78)
 
 
+def lead_with_progress(world: World, match: int, next_index: int) -> None:
+    """Node 1 believes this of node 2, which has entry 1 on its disk."""
+    world.agree()
+    progress = SimpleNamespace(match=match, next=next_index, store=world.nodes[2].store)
+    world.nodes[1].raft.status = lambda: SimpleNamespace(progress={2: progress})
+    world.invariants.check_progress(world.nodes[1])
+
+
+def match_is_beyond_the_followers_disk(world: World) -> None:
+    lead_with_progress(world, match=2, next_index=3)
+
+
+def next_is_not_after_match(world: World) -> None:
+    lead_with_progress(world, match=1, next_index=1)
+
+
 BAD: list[tuple[str, Callable[[World], None]]] = [
     ("R1", two_leaders),
     ("R2", a_leader_overwrites_its_log),
@@ -307,6 +323,8 @@ BAD: list[tuple[str, Callable[[World], None]]] = [
     ("R12", a_vote_is_forgotten),
     ("D1", a_vote_before_the_disk),
     ("R14", speaks_in_a_term_that_is_not_durable),
+    ("R15", match_is_beyond_the_followers_disk),
+    ("R15", next_is_not_after_match),
     ("D1", acknowledges_before_the_disk),
     ("D1", acknowledges_another_entry),
     ("D1", commits_without_a_quorum),

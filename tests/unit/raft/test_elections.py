@@ -44,6 +44,18 @@ def test_a_vote_survives_a_crash() -> None:
     assert ready.messages == ((3, VoteReply(5, False)),)
 
 
+def test_a_term_survives_a_crash_and_an_earlier_one_does_not_lower_it() -> None:
+    """R11, for a term that the node has only heard of, without a vote or an entry in it."""
+    cluster = Cluster(3)
+    cluster[1].raft.step(2, Heartbeat(5, 0, 1))
+    cluster[1].take()
+    cluster[1].persist()
+    cluster[1].restart()
+    assert cluster[1].raft.term == 5
+    cluster[1].raft.step(3, Heartbeat(4, 0, 1))
+    assert (cluster[1].raft.term, cluster[1].raft.leader) == (5, 0)
+
+
 def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     """A node that steps down in a term has still voted in it (CCF #8094)."""
     cluster = Cluster(3)

@@ -86,6 +86,7 @@ def test_the_leader_counts_itself_only_when_its_own_write_is_done(three: Table) 
     follower.work()
     three.deliver()
     leader.turn()  # it has the acknowledgement of 2, but its own disk is slow
+    assert leader.raft.commit < leader.raft.log.last
     assert leader.answered() == []
     leader.disk()
     leader.turn()

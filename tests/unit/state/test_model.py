@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import pytest
@@ -196,3 +197,36 @@ def test_a_reader_over_a_view_does_not_move(seeds: list[int]) -> None:
             assert refused.value.refusal.code == expected
         else:
             assert read_range(reader, request) == expected
+
+
+class CrashingStore(MemoryStore):
+    """Keeps what a crash after each write would leave."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.images: list[MemoryStore] = []
+
+    def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
+        super().write(puts, deletes)
+        self.images.append(self.copy())
+
+
+@pytest.mark.parametrize("spill_changes", [1, 1_000_000], ids=["in pieces", "in one write"])
+def test_a_crash_after_any_write_leaves_the_state_of_its_applied_index(spill_changes: int) -> None:
+    """Rules D5 and Z4. Otherwise the replay of the log would skip a command, or apply one twice."""
+    entries, _ = entries_of([list(range(first, first + 4)) for first in range(0, 160, 4)], Model())
+    plain = StateMachine(MemoryStore())
+    expected = {0: list(plain.dump())}
+    for entry in entries:
+        plain.apply(*entry)
+        expected[plain.applied_index] = list(plain.dump())
+    store = CrashingStore()
+    machine = StateMachine(store)
+    machine.spill_changes = spill_changes
+    for entry in entries:
+        machine.apply(*entry)
+    assert bool(machine.spilled_batches) == (spill_changes == 1)
+    assert len(store.images) >= len(entries)
+    for image in store.images:
+        restarted = StateMachine(image)
+        assert list(restarted.dump()) == expected[restarted.applied_index]

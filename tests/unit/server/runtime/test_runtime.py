@@ -16,19 +16,24 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv._pb import raft_pb2
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.state_pb2 import MemberAttributes
 from raftkv.raft.config import RaftConfig
 from raftkv.raft.core import Raft
 from raftkv.raft.errors import InvalidTransferee
+from raftkv.raft.types import ConfChange, ConfChangeKind
 from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.replica import Replica
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.peers.codec import conf_from_wire
 from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import CommandKind
+from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone
+from raftkv.storage.errors import StoreDamaged
 
 
 class Held:
@@ -201,3 +206,17 @@ async def test_a_leader_sends_heartbeats_while_clients_keep_its_timers_from_runn
             assert raft.heartbeat_token == first_round + round_count
             now += 0.1
     assert raft.now == tick, "the replies are still unread, so the time for them must not run out"
+
+
+async def test_the_state_records_the_members_that_raft_has_at_the_applied_index(runtime: Runtime) -> None:
+    """Rule C4, and the check of it that a node makes when it starts."""
+    before = runtime.conf
+    async with asyncio.timeout(10):
+        await runtime.members.change_conf(ConfChange(((ConfChangeKind.ADD_LEARNER, 7),)), None)
+    after = runtime.replica.raft.conf_at(runtime.machine.applied_index)
+    assert after.learners == (7,)
+    stored = StateMachine(runtime.machine.store).conf
+    assert conf_from_wire(raft_pb2.ConfState.FromString(stored)) == after
+    runtime.storage.check_membership(after)
+    with pytest.raises(StoreDamaged, match="membership differs"):
+        runtime.storage.check_membership(before)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv._pb import session_pb2
-from raftkv._pb.kv_pb2 import PutRequest, TxnRequest
+from raftkv._pb.kv_pb2 import PutRequest, RangeRequest, TxnRequest
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.connection import dial
@@ -114,6 +114,35 @@ async def test_a_node_that_lags_catches_up_before_it_decides(
         node.machine = StateMachine(MemoryStore())
         assert await Login(served.channel).outcome(method, **fields) == NO_USER
     assert not node.asked
+
+
+def read_in_stream(**fields: bytes) -> list[dict[str, object]]:
+    return [{"method": session_pb2.SESSION_METHOD_RANGE, "payload": RangeRequest(**fields).SerializeToString()}]
+
+
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("Range", {"key": b"app/k"}),
+        ("Txn", {"success": [{"request_range": {"key": b"app/k"}}]}),
+        ("Stream", {"requests": read_in_stream(key=b"app/k")}),
+        ("Stream", {"requests": read_in_stream(**under(b"app/"))}),
+    ],
+    ids=["Range", "Txn", "a key in the SDK's stream", "a range in the SDK's stream"],
+)
+async def test_a_read_is_refused_if_its_permission_ends_while_it_waits_for_a_quorum(
+    served: Served, root: Login, app: Login, monkeypatch: pytest.MonkeyPatch, method: str, fields: dict[str, object]
+) -> None:
+    """Rule A2. A check on arrival would show the user a value that was written after the revocation."""
+    assert await app.outcome(method, **fields) == OK
+
+    async def revoke_and_write(deadline: float | None) -> None:
+        monkeypatch.undo()
+        await root("RoleRevokePermission", role="app", **under(b"app/"))
+        await root("Put", key=b"app/k", value=b"not for app")
+
+    monkeypatch.setattr(served.node, "read_barrier", revoke_and_write)
+    assert await app.outcome(method, **fields) == DENIED
 
 
 async def test_a_write_by_certificate_may_be_overtaken_by_auth_enable(

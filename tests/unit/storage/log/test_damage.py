@@ -481,3 +481,24 @@ def test_the_watermark_has_its_full_size_from_the_start(tmp_path: Path) -> None:
     watermark.advance(1)
     watermark.close()
     assert watermark.path.stat().st_size == size
+
+
+def test_a_term_a_vote_a_truncation_and_new_entries_survive_a_crash_together_or_not_at_all(tmp_path: Path) -> None:
+    """Rule Z4. The crash keeps any prefix of the bytes that the write adds to LevelDB's log file."""
+    source = tmp_path / "source"
+    log = new_log(source)
+    before = (HardState(1, 1, 1), [entry(index, 1) for index in (1, 2, 3, 4)])
+    after = (HardState(2, 3, 1), [entry(1, 1), entry(2, 2), entry(3, 2)])
+    log.append(*before)
+    file = newest_log_file(source / "log")
+    size = file.stat().st_size
+    log._watermark.advance = lambda batch: None  # type: ignore[method-assign]  # the crash comes first
+    log.append(after[0], after[1][1:])
+    added = file.stat().st_size - size
+    for lost in (*range(0, added, 8), added):
+        data_dir = image(source, tmp_path / f"lost-{lost}")
+        cut(newest_log_file(data_dir / "log"), lost)
+        restarted = open_log(data_dir)
+        assert (restarted.initial_state()[0], everything(restarted)) == (before if lost else after), lost
+        restarted.close()
+    log.close()
