@@ -9,7 +9,7 @@
     unary calls     h2 creates a state machine for each stream. We start with a cheap placeholder, `LightStream`.
                     It is replaced with an h2 stream only if the call needs more than a plain request and response.
 
-These changes override private methods of h2, so review them before allowing a new major version of h2. See RFC 9113,
+These changes override private methods of h2, so review them before allowing a new minor version of h2. See RFC 9113,
 5.4 and 6.8.
 """
 

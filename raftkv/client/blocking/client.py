@@ -3,8 +3,7 @@
 Each class here wraps an asyncio object. All blocking clients share one background thread, the *loop thread*, which runs
 an event loop. Each method runs a coroutine in that thread and waits for the result. Any thread may call these methods.
 
-Switching to the loop thread adds little time: in one measurement, a call took 0.62 ms, compared with 0.51 ms for
-`AsyncClient`. With 16 or more calling threads, the two clients were equally fast.
+Compared with `AsyncClient`, each call costs two more thread switches: to the loop thread, and back.
 
 An argument left at `DEFAULT` takes its value from the client's settings.
 """
