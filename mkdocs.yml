@@ -78,12 +78,15 @@ nav:
       - operate/membership.md
       - operate/backups.md
       - operate/upgrading.md
+      - operate/compatibility.md
       - operate/migrating.md
+      - operate/etcd-flags.md
       - operate/monitoring.md
       - operate/troubleshooting.md
   - Internals:
       - internals/architecture.md
       - internals/raft.md
+      - internals/membership.md
       - internals/storage.md
       - internals/invariants.md
       - internals/verification.md

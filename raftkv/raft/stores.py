@@ -26,7 +26,7 @@ stores in an entry that all voters must acknowledge. Until then, `Raft.reunion` 
 which takes no proposals. The copies may be older than the originals, so the entry also carries `Raft.reunion_context`,
 with which the state machine skips the numbers that the originals may have used.
 
-`docs/operate/membership.md` has the full argument, including how a cluster is formed.
+`docs/internals/membership.md` has the full argument, including how a cluster is formed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The table of all flags of etcd 3.4 to 3.7, and what `raftkv node` does with each.
 
 The table applies alike to the command line, to ETCD_* variables and to the YAML file of `--config-file`. A flag that
-protects something must never be `NO_EFFECT`. A test keeps docs/operate/configuration.md equal to the table.
+protects something must never be `NO_EFFECT`. A test keeps docs/operate/etcd-flags.md equal to the table.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ RULES: Final = (
         "client-cert-auth client-cert-allowed-hostname client-crl-file peer-cert-file peer-key-file "
         "peer-trusted-ca-file peer-client-cert-auth peer-cert-allowed-cn peer-cert-allowed-hostname peer-crl-file "
         "tls-min-version tls-max-version cipher-suites log-level log-format debug config-file feature-gates",
-        "see the settings above",
+        "these work like raftkv's own settings",
     ),
     Rule(
         Treatment.ALWAYS_ON,

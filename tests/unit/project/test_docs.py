@@ -6,6 +6,7 @@ import importlib
 import inspect
 import re
 import runpy
+import textwrap
 import tomllib
 from collections.abc import Iterator
 from dataclasses import MISSING, fields
@@ -58,17 +59,22 @@ def test_every_setting_of_a_node_is_in_the_table() -> None:
     assert settings() in OPERATING, f"the table in docs/operate/configuration.md must be:\n{settings()}"
 
 
-def etcd_table() -> str:
-    """The table of etcd's flags, as docs/operate/configuration.md has to have it."""
-    lines = ["| Flags and feature gates | Treatment |", "|---|---|"]
-    for rule in etcd_flags.RULES:
-        names = ", ".join(f"`{name}`" for name in rule.names.split())
-        lines.append(f"| {names} | **{rule.treatment.value.capitalize()}:** {rule.text}. |")
-    return "\n".join(lines)
+def etcd_lists() -> str:
+    """The lists of etcd's flags, as docs/operate/etcd-flags.md has to have them."""
+    blocks = []
+    for treatment in etcd_flags.Treatment:
+        blocks.append(f"## {treatment.value.capitalize()}")
+        for rule in etcd_flags.RULES:
+            if rule.treatment is treatment:
+                names = ", ".join(f"`{name}`" for name in rule.names.split())
+                text = re.sub(r"--[a-z-]+", r"`\g<0>`", rule.text)
+                blocks.append(textwrap.fill(f"{names}: {text}.", 120, break_on_hyphens=False))
+    return "\n\n".join(blocks)
 
 
-def test_every_flag_of_etcd_is_in_the_table() -> None:
-    assert etcd_table() in OPERATING, f"the table in docs/operate/configuration.md must be:\n{etcd_table()}"
+def test_every_flag_of_etcd_is_listed() -> None:
+    page = (ROOT / "docs" / "operate" / "etcd-flags.md").read_text()
+    assert etcd_lists() in page, f"the lists in docs/operate/etcd-flags.md must be:\n{etcd_lists()}"
 
 
 def test_every_reason_not_to_serve_is_explained() -> None:
