@@ -1,7 +1,7 @@
 """How long a cluster accepts no writes while its nodes are upgraded or restarted, one by one.
 
     python -m bench upgrade                         a rolling upgrade to the installed code, five times
-                            --from bc06375          from this commit of the repository, each time in a new cluster
+                            --from 0.1.0            from this released version, each time in a new cluster
                             --mode restart          restart the nodes in the order of their names, whichever leads
 
 The gap is the longest time in which no writer got an acknowledgement while one node was replaced. The load is that of
@@ -11,8 +11,6 @@ The gap is the longest time in which no writer got an acknowledgement while one 
 from __future__ import annotations
 
 import asyncio
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -26,6 +24,7 @@ from bench.kit.report import Report, summary
 from raftkv.local import UpgradeStep
 from raftkv.local.load import Load
 from raftkv.local.supervisor import NODE_COMMAND
+from tests.support.released import RELEASED, unpack
 
 GOAL_MS = 200
 AFTERMATH_S = 0.5  # a gap that begins within this time after the last node's start still counts
@@ -33,7 +32,7 @@ OPTIONS = [
     *steady_options(pause_ms=5.0),
     Option("--mode", "upgrade", "how the nodes are replaced", choices=["upgrade", "restart"]),
     Option("--times", 5, "how often all nodes are replaced", quick=1),
-    Option("--from", None, "start the nodes with the code of this commit", dest="commit", metavar="COMMIT"),
+    Option("--from", None, "start the nodes with this released version", dest="version", choices=RELEASED),
 ]
 
 
@@ -59,14 +58,6 @@ class Gaps:
     def end_upgrade_step(self, step: UpgradeStep) -> None:
         """A step of `AsyncLocalCluster.upgrade` has ended."""
         self.end_step("leader hands over" if step.event == "handed_over" else step.event, step.node)
-
-
-def old_command(commit: str, directory: Path) -> Sequence[str]:
-    """The command that runs a node with the code of this commit, which is unpacked into `directory`."""
-    root = Path(__file__).parents[1]
-    archive = subprocess.run(["git", "archive", commit, "raftkv"], cwd=root, stdout=subprocess.PIPE, check=True)
-    subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
-    return ("env", f"PYTHONPATH={directory}", sys.executable, "-P", "-m", "raftkv", "node")
 
 
 async def measure(
@@ -96,13 +87,13 @@ async def measure(
 
 async def run(options: Options, report: Report) -> None:
     gap_ms: dict[str, list[float]] = {}
-    if options.commit is None:
+    if options.version is None:
         clusters = [await measure(options, report, NODE_COMMAND, options.times, gap_ms)]
     else:
         # Once all nodes run the new code, they may write data that the old code cannot read. So each upgrade needs a
         # new cluster.
         with tempfile.TemporaryDirectory(prefix="raftkv-old-") as directory:
-            old = old_command(options.commit, Path(directory))
+            old = unpack(options.version, Path(directory)).command
             clusters = [await measure(options, report, old, 1, gap_ms) for _ in range(options.times)]
     longest = round(max(max(found) for what, found in gap_ms.items() if what != "calm"), 1)
     report.add("raftkv", {"gap_ms": {what: summary(found) for what, found in gap_ms.items()}, "gap_max_ms": longest})

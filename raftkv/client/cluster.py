@@ -216,3 +216,11 @@ def _members_from_pb(members: Iterable[cluster_pb2.Member]) -> tuple[Member, ...
 def _urls(peer: str | Sequence[str]) -> list[str]:
     addresses = [peer] if isinstance(peer, str) else peer
     return [address if "://" in address else f"http://{address}" for address in addresses]
+
+
+def version_text(status: maintenance_pb2.StatusResponse) -> str:
+    """Return the version that a node runs, for a person to read."""
+    if not status.raftkv_version:  # etcd, or raftkv before 0.3.0
+        return f"etcd API {status.version}"
+    # Three releases call themselves 0.1.0, but only the last of them has this field.
+    return "raftkv 0.3.0" if status.raftkv_version == "0.1.0" else f"raftkv {status.raftkv_version}"

@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterable
 from typing import Any
 
+from raftkv.client.cluster import version_text
 from raftkv.dashboard.node_feed import NodeFeed
 
 _ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")  # as in the errors of a node's status
@@ -14,9 +15,8 @@ _ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")  # as in the errors of
 def details_of(feed: NodeFeed) -> dict[str, Any]:
     """Return the details of a node. Those that it does not tell are None."""
     status, facts = feed.status, feed.facts
-    api_version = f"etcd API {status.version}" if status.version else None
     return {
-        "version": f"raftkv {status.raftkv_version}" if status.raftkv_version else api_version,
+        "version": version_text(status) if status.version else None,
         "size": status.dbSize or None,
         "sizeInUse": status.dbSizeInUse if status.dbSize else None,
         "quota": status.dbSizeQuota or None,

@@ -12,13 +12,13 @@ from raftkv.local import LocalCluster
 from tests.support.clusters import Cluster, running_cluster
 from tests.support.commands import Terminal
 from tests.support.operated import Site
-from tests.support.released import FIRST, LAST, Release, unpack
+from tests.support.released import FIRST, LAST, Release, unpack_once
 
 
 @pytest.fixture(scope="session")
 def first_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
     """The oldest version that can be upgraded to this one."""
-    return unpack(FIRST, tmp_path_factory.mktemp("release"))
+    return unpack_once(FIRST, tmp_path_factory)
 
 
 @pytest.fixture
@@ -30,8 +30,14 @@ def terminal(tmp_path: Path) -> Iterator[Terminal]:
 
 @pytest.fixture(scope="session")
 def last_release(tmp_path_factory: pytest.TempPathFactory) -> Release:
-    """The code of the latest published version."""
-    return unpack(LAST, tmp_path_factory.mktemp("last-release"))
+    """The latest released version."""
+    return unpack_once(LAST, tmp_path_factory)
+
+
+@pytest.fixture(scope="session")
+def release_0_2(tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """The last version that knows no histories, and does not count its keys."""
+    return unpack_once("0.2.0", tmp_path_factory)
 
 
 @pytest.fixture

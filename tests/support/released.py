@@ -1,4 +1,4 @@
-"""Nodes of an earlier release beside nodes of this tree, for tests of upgrades.
+"""The code of earlier releases, for tests of upgrades and compatibility.
 
 The old code comes from the repository itself and runs with today's packages, by the same interpreter.
 """
@@ -9,21 +9,24 @@ import dataclasses
 import os
 import subprocess
 import sys
+import tomllib
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests.support import ROOT
+from tests.support.commands import environment
 
-FIRST = "bc06375c56473e5be1a97f7177afebc21e111ce9"
-"""The oldest version whose clusters can be upgraded to this one."""
-LAST = "0857f9aa348ede1f3328754b6c9a5d6122099318"
-"""The latest published version."""
+VERSIONS: dict[str, dict[str, Any]] = tomllib.loads((ROOT / "docs" / "releases.toml").read_text())
+"""The commit and the formats of each version, oldest first."""
+RELEASED = [version for version, facts in VERSIONS.items() if "commit" in facts]
+FIRST, LAST = RELEASED[0], RELEASED[-1]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Release:
-    """The unpacked code of one commit."""
+    """The unpacked code of one version."""
 
     directory: Path
 
@@ -37,16 +40,25 @@ class Release:
         """Makes `python -m raftkv` the command of that release, when it is started in `directory`."""
         return {**os.environ, "PYTHONPATH": str(self.directory)}
 
+    def run(self, *arguments: object) -> str:
+        """Run Python with this release as its `raftkv`, and return what it prints."""
+        words = [sys.executable, "-P", *map(str, arguments)]
+        variables = environment(PYTHONPATH=str(self.directory))
+        done = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100, check=False)
+        assert done.returncode == 0, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
+        return done.stdout
 
-def unpack(commit: str, directory: Path) -> Release:
-    """Take a commit's code out of the repository. The test fails where the clone does not have it."""
+
+def unpack(version: str, directory: Path) -> Release:
+    """Take a version's code out of the repository. The test fails where the clone does not have it."""
+    commit = VERSIONS[version]["commit"]
     archive = subprocess.run(
         ["git", "archive", "--format=tar", commit, "raftkv"], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
         said = archive.stderr.decode(errors="replace").strip()
         pytest.fail(
-            f"tests of upgrades need commit {commit[:7]}, which this clone does not have ({said}): "
+            f"this test needs the commit of raftkv {version}, which this clone does not have ({said}): "
             "`git fetch --unshallow`, or in CI a checkout with its whole history (fetch-depth: 0)",
             pytrace=False,
         )
@@ -54,11 +66,16 @@ def unpack(commit: str, directory: Path) -> Release:
     subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
     release = Release(directory)
     # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
-    shown = subprocess.run(
-        [*release.command[:-3], "-c", "import raftkv.server.node; print(raftkv.__file__)"],
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    assert Path(shown.stdout.strip()).is_relative_to(directory), f"another raftkv runs: {shown.stdout}"
+    shown = release.run("-c", "import raftkv.server.node; print(raftkv.__file__)")
+    assert Path(shown.strip()).is_relative_to(directory), f"another raftkv runs: {shown}"
     return release
+
+
+def unpack_once(version: str, factory: pytest.TempPathFactory) -> Release:
+    """Unpack a version for all tests of this process, which must not change its files."""
+    if version not in _unpacked:
+        _unpacked[version] = unpack(version, factory.mktemp(f"raftkv-{version}-"))
+    return _unpacked[version]
+
+
+_unpacked: dict[str, Release] = {}

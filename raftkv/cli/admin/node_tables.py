@@ -11,6 +11,7 @@ from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import output
+from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import parse_endpoint
 from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.methods import MEMBER_LIST, STATUS
@@ -35,7 +36,7 @@ def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[s
         name = name_by_id.get(status.header.member_id) or f"{status.header.member_id:x}"
         numbers = map(str, (status.raftTerm, status.raftIndex, status.raftAppliedIndex))
         size, errors = output.format_size(status.dbSize), ", ".join(status.errors)
-        rows.append([name, address, _role(status), _version(status), size, *numbers, errors])
+        rows.append([name, address, _role(status), version_text(status), size, *numbers, errors])
     columns = ("NAME", "ENDPOINT", "ROLE", "VERSION", "DB SIZE", "TERM", "COMMIT", "APPLIED", "ERRORS")
     return _table(columns, rows, right_aligned=(4, 5, 6, 7))
 
@@ -53,7 +54,7 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
     rows = []
     for member, standing in zip(members, standings, strict=True):
         if (status := statuses.get(member.ID)) is not None:
-            role, version = _role(status), _version(status)
+            role, version = _role(status), version_text(status)
         else:
             role, version = _NO_ANSWER if member.clientURLs else "unstarted", "-"
             standing = standing or ("learner" if member.isLearner else "")
@@ -79,11 +80,6 @@ def _role(status: StatusResponse) -> str:
     if not status.leader:
         return "no leader"
     return "leader" if status.leader == status.header.member_id else "follower"
-
-
-def _version(status: StatusResponse) -> str:
-    # etcd and older nodes report only the version of etcd's API.
-    return f"raftkv {status.raftkv_version}" if status.raftkv_version else f"etcd API {status.version}"
 
 
 def _table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:

@@ -1,4 +1,4 @@
-"""Nodes of the oldest version and of this one in one cluster, under load: on the way up and on the way back."""
+"""Nodes of a released version and of this one in one cluster, under load: on the way up and on the way back."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, Upg
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
 from tests.support.nodes import PATIENT
-from tests.support.released import Release
+from tests.support.released import RELEASED, Release, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
@@ -33,9 +33,9 @@ async def leader_last(cluster: AsyncLocalCluster) -> list[str]:
     return [*(name for name in cluster.names if name != leader), leader]
 
 
-@pytest.fixture(params=["first_release", "last_release"])
-def release(request: pytest.FixtureRequest) -> Release:
-    return request.getfixturevalue(request.param)
+@pytest.fixture(params=RELEASED)
+def release(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return unpack_once(request.param, tmp_path_factory)
 
 
 async def test_callers_notice_nothing_while_all_nodes_are_upgraded(release: Release) -> None:

@@ -194,7 +194,7 @@ def test_the_page_is_compressed_on_request(node, accepted, encoding):
     assert b'etcd_cluster_version{cluster_version="3.6"} 1' in (gzip.decompress(body) if encoding else body)
 
 
-def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_restore(tmp_path, last_release):
+def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_restore(tmp_path, release_0_2):
     def run(command, key):
         nodes.command = command
         nodes.start("n1")
@@ -205,7 +205,7 @@ def test_the_number_of_keys_survives_a_release_that_does_not_track_it_and_a_rest
         node = nodes.client["n1"]
         run(Nodes.command, "first")
         nodes.stop("n1")
-        run(last_release.command, "second")
+        run(release_0_2.command, "second")
         nodes.stop("n1")
         run(Nodes.command, "third")
         until(lambda: metric(node, KEYS) == 3)

@@ -216,9 +216,9 @@ def test_founders_that_have_set_their_data_aside_bootstrap_no_cluster(site: Site
         assert not site.events(name, "pre_campaign")
 
 
-def test_a_node_joins_under_a_leader_of_the_last_release(site: Site, last_release: Release) -> None:
+def test_a_node_joins_under_a_leader_that_knows_no_histories(site: Site, release_0_2: Release) -> None:
     site.down("n2")
-    site.command = last_release.command
+    site.command = release_0_2.command
     site.up("n2")
     site.get("n2", "k")
     site.run("n1", "move-leader", "n2", f"--endpoints={','.join(site.endpoints)}")
@@ -228,9 +228,9 @@ def test_a_node_joins_under_a_leader_of_the_last_release(site: Site, last_releas
     assert not any((site.directory / "n4").glob("preserved-*"))
 
 
-def test_a_restored_node_leaves_nodes_of_the_last_release_alone(tmp_path: Path, last_release: Release) -> None:
+def test_a_restored_node_leaves_nodes_that_know_no_histories_alone(tmp_path: Path, release_0_2: Release) -> None:
     with Site(tmp_path) as site:
-        site.command = last_release.command
+        site.command = release_0_2.command
         site.up(*site.names)
         site.wait_healthy(*site.names)
         site.put("n1", "k", "old")
@@ -241,7 +241,7 @@ def test_a_restored_node_leaves_nodes_of_the_last_release_alone(tmp_path: Path, 
         site.restore("n1", backup)
         site.command = Nodes.command
         site.up("n1")
-        site.command = last_release.command
+        site.command = release_0_2.command
         site.up("n2", "n3")
         assert (site.get("n2", "k"), site.term("n2") < 1000) == (b"new", True)
         site.assert_serves_nothing("n1")

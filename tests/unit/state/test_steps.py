@@ -131,7 +131,7 @@ def test_large_results_hash_as_in_the_released_versions() -> None:
     ]
     kv.apply(*(in_session(session, seq, request) for seq, request in enumerate(requests, 1)))
     kv.call(LeaseRevokeRequest(ID=7))
-    assert kv.machine.rolling_hash == 0xE0EE63B3C04F57A  # computed by commit 0857f9a
+    assert kv.machine.rolling_hash == 0xE0EE63B3C04F57A  # computed by raftkv 0.2.0
 
 
 @pytest.mark.parametrize("by_lease", [False, True])
