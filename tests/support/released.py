@@ -44,6 +44,7 @@ class Release:
         """Run Python with this release as its `raftkv`, and return what it prints."""
         words = [sys.executable, "-P", *map(str, arguments)]
         variables = environment(PYTHONPATH=str(self.directory))
+        variables.pop("PYTHONDONTWRITEBYTECODE", None)  # or each later process would compile the release again
         done = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100, check=False)
         assert done.returncode == 0, f"{words}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout

@@ -1,0 +1,19 @@
+"""What this checkout promises to the users of every release; see docs/operate/compatibility.md."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.released import RELEASED, Release, unpack_once
+
+
+@pytest.fixture(scope="session", params=RELEASED)
+def version(request: pytest.FixtureRequest) -> str:
+    """Each released version in turn."""
+    return str(request.param)
+
+
+@pytest.fixture(scope="session")
+def release(version: str, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    """Its code. This needs git's history, which an sdist lacks, so mark the test `integration` or `slow`."""
+    return unpack_once(version, tmp_path_factory)

@@ -1,0 +1,112 @@
+"""Programs and scripts that were written for any release still find everything that they use."""
+
+from __future__ import annotations
+
+import functools
+import json
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import griffe
+import pytest
+
+from tests.released import surface
+from tests.support import ROOT
+from tests.support.released import Release
+
+pytestmark = pytest.mark.slow
+
+# Deliberate changes. If a user can notice one, the changelog's upgrade notes must name it.
+ACCEPTED = {
+    # 0.2.0: the same value, in a class with another name.
+    "AsyncClient.call(purpose): default Purpose.READ is now RoutingPurpose.READ",
+    "Client.call(purpose): default Purpose.READ is now RoutingPurpose.READ",
+    # 0.3.0: None means the URL's setting, or else the former default.
+    "AsyncClient.__init__(consistency): default 'linearizable' is now None",
+    "AsyncClient.__init__(namespace): default b'' is now None",
+    "AsyncClient.__init__(routing): default 'auto' is now None",
+    "Client.__init__(consistency): default 'linearizable' is now None",
+    "Client.__init__(namespace): default b'' is now None",
+    "Client.__init__(routing): default 'auto' is now None",
+    # 0.3.0: a lock's owner is HOST:PID, and `update` retries until its timeout.
+    "BlockingCoordination.lock(owner): default b'' is now None",
+    "LockCalls.lock(owner): default b'' is now None",
+    "Client.update(max_retries): default 16 is now None",
+    "KV.update(max_retries): default 16 is now None",
+}
+# What defines the public names. Leaving out the rest halves griffe's time.
+SOURCES = ("__init__.py", "client", "local", "recipes", "testing")
+# The classes of `client.cluster` and the like, which no module exports. 0.1.0 has only the first two.
+PARTS = ("cluster.Cluster", "maintenance.Maintenance", "auth.Auth", "quotas.Quotas")
+
+
+@functools.cache
+def surface_of(release: Release) -> dict[str, Any]:
+    return dict(json.loads(release.run(surface.__file__)))
+
+
+def test_names_commands_variables_and_messages_are_still_there(release: Release) -> None:
+    old, new = surface_of(release), surface_of(Release(ROOT))
+    assert {
+        "raftkv.LockLost is a RaftkvError",
+        "raftkv get --prefix takes no value",
+        "raftkv node --data-dir is read from $RAFTKV_DATA_DIR",
+        "$RAFTKV_FENCE is used",
+        "message raftkv.v1.PutRequest has LABEL_OPTIONAL TYPE_BYTES key = 1",
+    } <= set(old["offers"]), "the description of the release is incomplete"
+    lost = sorted(set(old["offers"]) - set(new["offers"]) - ACCEPTED)
+    assert not lost, "no longer true:\n" + "\n".join(lost)
+
+
+def test_no_command_demands_more(release: Release) -> None:
+    old, new = surface_of(release)["demands"], surface_of(Release(ROOT))["demands"]
+    assert not [name for command in old for name in new.get(command, ()) if name not in old[command]]
+
+
+@functools.cache
+def load(directory: Path) -> griffe.Module:
+    with tempfile.TemporaryDirectory() as scratch:
+        (Path(scratch) / "raftkv").mkdir()
+        for name in SOURCES:
+            (Path(scratch) / "raftkv" / name).symlink_to(directory / "raftkv" / name)
+        package = griffe.load(
+            "raftkv", search_paths=[scratch], try_relative_path=False, allow_inspection=False, resolve_aliases=True
+        )
+        assert isinstance(package, griffe.Module)
+        assert package.filepath.samefile(directory / "raftkv" / "__init__.py"), "griffe has found another raftkv"
+    return package
+
+
+def as_module(package: griffe.Module, names: list[str]) -> griffe.Module:
+    """Gather the public objects, because griffe regards every module without an underscore as public."""
+    module = griffe.Module("public", modules_collection=package.modules_collection)
+    for name in names:
+        found = package.modules_collection[name]
+        # This raises for an alias that griffe cannot follow, which the comparison would skip in silence.
+        module.members[name] = found.final_target if found.is_alias else found
+    return module
+
+
+def describe(breakage: griffe.Breakage) -> str:
+    parameter = next(
+        (each for each in (breakage.old_value, breakage.new_value) if isinstance(each, griffe.Parameter)), None
+    )
+    where = ".".join(breakage.obj.path.split(".")[-2:]) + (f"({parameter.name})" if parameter else "")
+    if breakage.kind is griffe.BreakageKind.PARAMETER_CHANGED_DEFAULT:
+        return f"{where}: default {breakage.old_value.default} is now {breakage.new_value.default}"
+    return f"{where}: {breakage.kind.value}"
+
+
+def test_every_call_of_the_python_api_is_still_valid(version: str, release: Release) -> None:
+    names = [fact.split()[0] for fact in surface_of(release)["offers"] if fact.endswith(" can be imported")]
+    names += [f"raftkv.client.{part}" for part in (PARTS[:2] if version == "0.1.0" else PARTS)]
+    old, new = as_module(load(release.directory), names), as_module(load(ROOT), names)
+    # griffe takes a base class that has moved for a removed one. The test above checks the public bases.
+    breakages = {
+        describe(each)
+        for each in griffe.find_breaking_changes(old, new)
+        if each.kind is not griffe.BreakageKind.CLASS_REMOVED_BASE
+    }
+    unexpected = sorted(breakages - ACCEPTED)
+    assert not unexpected, "\n".join(unexpected)
