@@ -44,8 +44,8 @@ class PendingReads:
         self._confirmed: deque[tuple[int, list[PendingRead]]] = deque()  # (read index, reads), oldest round first
         self.next_context = 1
         """The id of the next round. Any round with this id or a higher one begins later than now."""
-        self.last_confirmed = (0, 0)
-        """The id and the read index of the latest round that was confirmed."""
+        self.last_confirmed = 0
+        """The id of the latest round that was confirmed."""
 
     def __len__(self) -> int:
         """Return the number of pending reads, including abandoned reads."""
@@ -93,7 +93,7 @@ class PendingReads:
         reads = self.in_round.pop(context, None)
         if reads is not None:
             self._confirmed.append((index, reads))
-            self.last_confirmed = (context, index)
+            self.last_confirmed = context
 
     def can_serve(self, applied: int) -> bool:
         """Return whether there are reads whose read index is at most `applied`, the last applied index."""

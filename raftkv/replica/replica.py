@@ -157,9 +157,14 @@ class Replica:
         return self._reads.next_context
 
     @property
-    def confirmed_read_round(self) -> tuple[int, int]:
-        """The number and the read index of the latest round that a quorum has confirmed."""
+    def confirmed_read_round(self) -> int:
+        """The number of the latest round that a quorum has confirmed."""
         return self._reads.last_confirmed
+
+    @property
+    def has_queued_leader_commands(self) -> bool:
+        """Whether a leader-only command has been submitted, but is not in the log yet."""
+        return bool(self._proposals.leader_only_queue)
 
     def receive(self, sender: NodeId, message: PeerMessage, store: Store = UNKNOWN_STORE) -> None:
         """Handle a message from a peer. Never raises, whatever the message contains.

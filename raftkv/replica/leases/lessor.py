@@ -231,6 +231,7 @@ class Lessor:
         # These leases and sessions predate this leadership, and still need timers.
         self._inherited_leases: list[int] = []
         self._inherited_sessions: list[int] = []
+        self._renewed_early: dict[int, set[int]] = {}  # for at most one term; see `renew_before_promotion`
         self._timers: dict[int, _LeaseTimer] = {}
         self._wakeups = Deadlines()  # `wake_at` of each timer
         self._session_deadlines = Deadlines()
@@ -308,6 +309,16 @@ class Lessor:
         self._inherited_leases = list(leases)
         self._inherited_sessions = list(session_ttls_ms)
 
+    def renew_before_promotion(self, term: int, lease: int, record: LeaseRecord) -> LeaseTimeLeft:
+        """Like `renew`, for a leader that has yet to apply the first entry of `term`.
+
+        The lease gets its full TTL at the promotion, even if the entry that clears its checkpoint is applied later.
+        """
+        if term not in self._renewed_early:
+            self._renewed_early = {term: set()}
+        self._renewed_early[term].add(lease)
+        return LeaseTimeLeft(lease, record.ttl_ms, record.ttl_ms)
+
     def demote(self) -> None:
         """Stop leading, and forget all timers."""
         self.term = 0
@@ -370,11 +381,6 @@ class Lessor:
         self._wakeups.set(lease, timer.wake_at())
         ttl_ms = round(timer.ttl_s * 1000)
         return LeaseTimeLeft(lease, ttl_ms, ttl_ms)
-
-    def is_running(self, lease: int) -> bool:
-        """Return whether a lease has a timer, so that it can be renewed."""
-        timer = self._timer_of(lease)
-        return timer is not None and not timer.expiring
 
     def checkpoint_to_clear(self, lease: int) -> int:
         """Return the number of the checkpoint to clear before acknowledging a renewal, or 0 if there is none."""
@@ -527,6 +533,8 @@ class Lessor:
     def _start_inherited_lease(self, lease: int) -> _LeaseTimer:
         record = self._leases[lease]
         start = self._promoted_at
+        if lease in self._renewed_early.get(self.term, ()):
+            return self._start_timer(lease, record._replace(remaining_ms=0), start, hurry_from=None)
         if record.remaining_ms:
             start = self._checkpoint_applied_at.get(lease, start)
         # If the previous leader did not last long enough to checkpoint the lease, this leader does so immediately.

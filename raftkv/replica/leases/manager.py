@@ -1,12 +1,8 @@
 """`LeaseManager`: handles lease keepalives and the expiry of leases and sessions on one node.
 
-A *session* lets a client retry a write without having it executed twice; see `raftkv.state.sessions`. Every node
-forwards lease requests to the leader. Only the leader proposes the expiry of leases and sessions. It tracks their
-deadlines in a `Lessor`, which is *promoted* (started) when the node becomes leader. The lessor is *demoted* (stopped)
-when the node loses leadership.
-
-A *checkpoint* records a lease's remaining TTL in the log, so that a new leader does not restart the full TTL. A renewal
-makes the checkpoint obsolete and must clear it (see the `lessor` module).
+Every node forwards lease requests to the leader. Only the leader proposes the expiry of leases and sessions. It tracks
+their deadlines in a `Lessor`, which is *promoted* (started) when the node becomes leader. The lessor is *demoted*
+(stopped) when the node loses leadership.
 
 A keepalive takes these steps:
 
@@ -16,7 +12,7 @@ A keepalive takes these steps:
 4. The leader sends a `LeaseReply`, and the client's node answers the client.
 
 In step 2 the leader also waits until it has applied all committed entries, unless a large command holds them up; see
-`revocations`.
+`lookahead`.
 
 The leader handles the requests of its own clients in the same way. This code uses no sockets, tasks or real time. It
 reaches its node through the `LeaseHost` protocol.
@@ -32,8 +28,8 @@ from typing import Protocol
 from raftkv._pb.state_pb2 import LeaseCheckpoints, LeaseExpire, LeaseRemaining, SessionExpire
 from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import EXPIRED_KEYS_MAX, LeaseTimeLeft, Lessor
+from raftkv.replica.leases.lookahead import Lookahead
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest, PendingLeaseRequests
-from raftkv.replica.leases.revocations import Revocations
 from raftkv.replica.leases.unwanted_sessions import UnwantedSessions
 from raftkv.replica.replica import Replica
 from raftkv.state.commands import CommandKind
@@ -144,7 +140,7 @@ class LeaseManager:
         self._round_tick = -BATCH_INTERVAL_TICKS  # the tick at which the last round began
         self._last_round_renewed_one_lease = False  # set when that round completes
         self._rounds: deque[_Round] = deque(maxlen=ROUNDS_MAX)  # those that wait for their barrier, oldest first
-        self._revocations: Revocations | None = None  # while a batch is being applied in steps
+        self._lookahead: Lookahead | None = None  # while a batch is being applied in steps
         self._is_due_work_postponed = False
         self.next_read_round: Callable[[], int] = lambda: 0
         """Returns `Replica.next_read_round`. The driver sets it."""
@@ -201,25 +197,57 @@ class LeaseManager:
         # Expiries and checkpoints from a reunion would commit after the jump that gives each lease its full TTL again.
         elif host.leader == host.node_id and machine.applied_term == host.term and not host.reunion:
             self.lessor.promote(host.term, machine.leases, machine.sessions)
-        self._revocations = None
+        self._lookahead = None
         if self._is_due_work_postponed:
             self.propose_due_work()
 
     def renew_while_applying(self, replica: Replica) -> None:
-        """Acknowledge the renewals that wait only because a batch of entries takes long to apply."""
-        confirmed_round, read_index = replica.confirmed_read_round
-        if not self._rounds or self._rounds[0].read_round > confirmed_round or self._host.term != self.lessor.term:
+        """Answer the renewals that wait only because a batch of entries takes long to apply."""
+        host, confirmed_round = self._host, replica.confirmed_read_round
+        if not self._rounds or self._rounds[0].read_round > confirmed_round:
             return
-        revocations = self._revocations = self._revocations or Revocations(self._host.machine.applied_index)
-        if not revocations.read_up_to(replica.raft.log, read_index):
+        if host.leader != host.node_id or host.reunion:
+            return
+        if self._lookahead is None or self._lookahead.term != host.term:
+            self._lookahead = Lookahead(host.machine, replica.raft.log, host.term)
+        if not self._lookahead.read_on():
             return
         while self._rounds and self._rounds[0].read_round <= confirmed_round:
             requests = self._rounds.popleft().requests
             for position, (sender, request) in enumerate(requests):
-                safe = {lease for lease in request.renew if self.lessor.is_running(lease)} - revocations.leases
-                rest = tuple([lease for lease in request.renew if lease not in safe])
-                requests[position] = (sender, replace(request, renew=rest))
-                self._reply_to(sender, replace(request, renew=tuple(sorted(safe)), query=()))
+                if request.term == host.term:
+                    requests[position] = (sender, self._reply_ahead(sender, request, self._lookahead, replica))
+
+    def _reply_ahead(self, sender: NodeId, request: LeaseRequest, ahead: Lookahead, replica: Replica) -> LeaseRequest:
+        """Like `_reply_to`, without waiting for entries to be applied. Return the part that must wait for that."""
+        lessor, leases = self.lessor, self._host.machine.leases
+        answers: list[LeaseTimeLeft] = []
+        undecided: list[int] = []
+        checkpointed: list[int] = []
+        for lease in request.renew:
+            if ahead.is_undecided(lease):
+                undecided.append(lease)
+            elif lease not in leases:
+                answers.append(LeaseTimeLeft(lease, remaining_ms=0, granted_ms=0))
+            elif (
+                ahead.has_checkpoint(lease)
+                or ahead.is_checkpoint_changing(lease)
+                or (replica.has_queued_leader_commands and lessor.checkpoint_to_clear(lease))  # not in the log yet
+            ):
+                checkpointed.append(lease)
+            elif lessor.term == request.term:
+                answers.append(lessor.renew(lease))
+            else:
+                answers.append(lessor.renew_before_promotion(request.term, lease, leases[lease]))
+        if answers:
+            self._send(sender, LeaseReply(request.term, request.context, tuple(answers)))
+        if checkpointed:
+            # A checkpoint is harmless once the entry that clears it is committed. The next round looks for that.
+            clears = [(lease, 0) for lease in checkpointed if not ahead.is_checkpoint_changing(lease)]
+            if clears and not replica.has_queued_leader_commands:
+                self._propose_checkpoints(request.term, clears, lambda result: None)
+            self.on_request(sender, replace(request, renew=tuple(checkpointed), query=()))
+        return replace(request, renew=tuple(undecided))
 
     def connected(self, peer: NodeId) -> None:
         """Handle a new stream to `peer`. The old stream may have lost a request."""
@@ -251,7 +279,7 @@ class LeaseManager:
                 lambda result: self._on_expiry_result(term, result, leases, sessions=[]),
             )
         if due_work.checkpoints:
-            self._propose_checkpoints(due_work.checkpoints, lambda result: None)
+            self._propose_checkpoints(term, due_work.checkpoints, lambda result: None)
         if due_work.expired_sessions:
             sessions = due_work.expired_sessions
             payload = SessionExpire(proposer_term=term, sessions=sessions).SerializeToString(deterministic=True)
@@ -344,7 +372,7 @@ class LeaseManager:
                     )
 
             # A remaining time of 0 clears the checkpoint.
-            self._propose_checkpoints([(lease, 0) for lease in checkpoints_to_clear], on_cleared)
+            self._propose_checkpoints(request.term, [(lease, 0) for lease in checkpoints_to_clear], on_cleared)
 
     def _send(self, receiver: NodeId, reply: LeaseReply) -> None:
         if receiver == self._host.node_id:
@@ -352,15 +380,17 @@ class LeaseManager:
         else:
             self._host.send(receiver, reply)
 
-    def _propose_checkpoints(self, leases: list[tuple[int, int]], then: Callable[[Result | None], None]) -> None:
-        """Propose checkpoints.
+    def _propose_checkpoints(
+        self, term: int, leases: list[tuple[int, int]], then: Callable[[Result | None], None]
+    ) -> None:
+        """Propose checkpoints, as the leader of `term`.
 
         Args:
             leases: (lease id, remaining milliseconds) pairs. A remaining time of 0 clears the lease's checkpoint.
             then: see `LeaseHost.submit_as_leader`.
         """
         payload = LeaseCheckpoints(
-            proposer_term=self.lessor.term,
+            proposer_term=term,
             leases=[LeaseRemaining(id=lease, remaining_ms=remaining_ms) for lease, remaining_ms in leases],
         ).SerializeToString(deterministic=True)
         self._host.submit_as_leader(CommandKind.LEASE_CHECKPOINT, payload, then)

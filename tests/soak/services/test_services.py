@@ -14,6 +14,8 @@ import pytest
 
 from raftkv.raft import quiet
 from raftkv.raft.messages import TimeoutNow
+from raftkv.replica.leases.lookahead import Lookahead
+from raftkv.replica.leases.manager import LeaseManager
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.freshness import Freshness
 from raftkv.server.runtime.runtime import Runtime
@@ -37,7 +39,7 @@ COVERED = (
     *("locks granted after a wait", "withdrawn waiters", "guarded writes", "observed leaders", "expired leases"),
     *("writes refused for a permission", "reads refused for a permission", "watches ended by a revocation"),
     *("writes refused for a quota", "space alarms", "key compactions", "bounded reads without the leader"),
-    *("calls while a batch is half applied", "batches written in parts"),
+    *("calls while a batch is half applied", "batches written in parts", "renewals during a large command"),
     *("leaders frozen while idle", "heartbeats sent asleep", "heartbeats received asleep"),
 )
 
@@ -167,7 +169,23 @@ def a_prolonged_sleep_ends_late(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ticker, "prolong", prolong)
 
 
+def a_new_leader_renews_nothing_until_it_has_applied_its_first_entry(patch: pytest.MonkeyPatch) -> None:
+    original = LeaseManager.renew_while_applying
+    patch.setattr(LeaseManager, "renew_while_applying", lambda self, at: self.lessor.term and original(self, at))
+
+
+def a_lease_with_a_checkpoint_waits_for_a_large_command(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lookahead, "is_checkpoint_changing", lambda self, lease: lease in self._checkpoints)
+
+
+def a_lease_is_renewed_although_it_ends_behind_a_large_command(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Lookahead, "is_undecided", lambda self, lease: False)
+
+
 MUTANTS = (
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 8),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 46),
+    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 0),
     (reads_skip_the_quorum, 0),
     (watches_skip_what_a_snapshot_brings, 8),
     (waiters_overtake_their_predecessors, 0),

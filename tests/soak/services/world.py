@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from raftkv.sim.run import SeedFailed
-from tests.soak.services import idle, patches
+from tests.soak.services import idle, liveness, patches
 from tests.soak.services.keys import USERS, KeyClient, Operator
 from tests.soak.services.ledger import Ledger
 from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
@@ -124,6 +124,8 @@ class World:
         await self._settle(lambda: [watcher.unfinished() for watcher in self._watchers])
         for task in endless:
             task.cancel()
+        if self.seed % 2 == 0 and "slices" in features:
+            await liveness.check_holders(self)
         await self._settle(self._leftovers)
         self._check_end()
         if self.seed % 4 == 1 and len(self.nodes) > 1:

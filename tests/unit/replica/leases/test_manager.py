@@ -6,21 +6,32 @@ from collections.abc import Callable
 from types import SimpleNamespace
 
 import pytest
+from google.protobuf.message import Message
 
 from raftkv._pb.kv_pb2 import PutRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen, SessionOpened
-from raftkv.raft.types import Entry, EntryKind
-from raftkv.replica.leases import revocations, unwanted_sessions
+from raftkv.raft.log import Log
+from raftkv.raft.types import ConfState, Entry, EntryKind, HardState
+from raftkv.replica.leases import lookahead, unwanted_sessions
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import BATCH_INTERVAL_TICKS, FORGET_TICKS, RETRY_TICKS, LeaseManager
 from raftkv.replica.leases.requests import REQUEST_LEASES_MAX, LeaseReply, LeaseRequest, PendingLeaseRequests
+from raftkv.sim.disk import SimLog
 from raftkv.state.auth import IDENTITY, NODE_IDENTITY, WITHOUT_LOGIN
-from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_batch, encode_session_call
+from raftkv.state.commands import (
+    Command,
+    CommandKind,
+    Group,
+    decode_batch,
+    encode_as_user,
+    encode_batch,
+    encode_session_call,
+)
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
 from raftkv.state.store import MemoryStore
-from tests.unit.raft.harness import Cluster
 
 
 class Node:
@@ -504,29 +515,6 @@ def test_lease_time_does_not_run_during_a_reunion() -> None:
     assert 7 not in node.machine.leases
 
 
-@pytest.mark.parametrize("is_confirmed", [True, False])
-def test_a_long_apply_holds_up_only_the_renewals_that_it_may_revoke(is_confirmed: bool) -> None:
-    node = Node()
-    node.lead()
-    for lease in (1, 2):
-        node.grant(lease)
-    revoke = encode_session_call(5, 1, 1, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2).SerializeToString())
-    command = Command(1, CommandKind.AS_USER, encode_as_user(bytes(16), CommandKind.SESSION_CALL, revoke))
-    entry = Entry(node.machine.applied_index + 1, 1, EntryKind.NORMAL, encode_batch([Group(2, 1, (command,))]))
-    replica = SimpleNamespace(
-        confirmed_read_round=(7 if is_confirmed else 6, entry.index),
-        raft=SimpleNamespace(log=SimpleNamespace(slice=lambda *_: (entry,))),
-    )
-    node.leasing.next_read_round = lambda: 7
-    node.leasing.on_request(2, LeaseRequest(term=1, context=9, renew=(1, 2, 3), query=(4,)))
-    node.leasing.renew_while_applying(replica)
-    assert [left.lease for _, reply in node.sent for left in reply.leases] == [1] * is_confirmed
-    node.apply(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2).SerializeToString())
-    node.confirm_all()
-    answers = [(left.lease, left.granted_ms) for _, reply in node.sent for left in reply.leases]
-    assert sorted(answers) == [(1, 60_000), (2, 0), (3, 0), (4, 0)]
-
-
 def test_the_leader_ends_sessions_that_have_no_user() -> None:
     node = Node()
     node.lead()
@@ -573,35 +561,6 @@ def test_the_largest_sessions_are_ended_until_the_stored_results_fit(limit: int,
     assert unwanted_sessions.UnwantedSessions(limit).take(machine) == ended
 
 
-def test_revocations_are_looked_for_in_steps_and_only_in_unapplied_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(revocations, "STEP_BYTES", 1)
-    raft = Cluster(1).elect(1).raft
-    for lease in range(raft.log.last + 1, 7):  # each entry revokes the lease that has its index as id
-        revoke = Command(1, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease).SerializeToString())
-        raft.propose([encode_batch([Group(1, 1, (revoke,))])])
-    found = revocations.Revocations(applied=3)
-    assert [found.read_up_to(raft.log, 5) for _ in range(3)] == [False, True, True]
-    assert found.leases == {4, 5}
-
-
-def test_a_long_apply_needs_no_renewal_to_be_waiting() -> None:
-    node = Node()
-    node.lead()
-    node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(7, 1)))
-    assert node.sent == []
-
-
-def test_a_long_apply_answers_a_confirmed_round_although_a_later_one_waits() -> None:
-    node = Node()
-    node.lead()
-    for lease in (1, 2):
-        node.grant(lease)
-        node.leasing.next_read_round = lambda lease=lease: lease
-        node.leasing.on_request(2, LeaseRequest(term=1, context=lease, renew=(lease,), query=(9,)))
-    node.leasing.renew_while_applying(SimpleNamespace(confirmed_read_round=(1, 0), raft=SimpleNamespace(log=None)))
-    assert [left.lease for _, reply in node.sent for left in reply.leases] == [1]
-
-
 @pytest.mark.parametrize("is_refused", [False, True], ids=["lost", "refused"])
 def test_the_end_of_a_session_without_a_user_is_proposed_again_if_it_has_failed(is_refused: bool) -> None:
     node = Node()
@@ -627,3 +586,171 @@ def test_without_a_limit_no_session_is_ended_for_its_stored_results() -> None:
     node.apply(CommandKind.SESSION_CALL, encode_session_call(session, 1, 1, CommandKind.PUT, put))
     node.work()
     assert (node.machine.stored_result_bytes > 0, node.commands) == (True, [])
+
+
+class Busy:
+    """The replica of a leader that is applying a large command. Leases 1 and 2 exist, and were granted in term 1."""
+
+    confirmed_read_round = 0
+
+    def __init__(self, term: int, *applied: tuple[CommandKind, Message]) -> None:
+        self.node = node = Node()
+        node.lead()
+        for lease in (1, 2):
+            node.grant(lease)
+        for kind, message in applied:
+            node.apply(kind, message.SerializeToString())
+        if term > 1:
+            node.leasing.lessor.demote()
+            node.term = term
+        node.leasing.next_read_round = lambda: self.confirmed_read_round + 1
+        self.raft = self
+        self.log = Log(SimLog(ConfState(voters=(1,))), HardState(0, 0, 0), 0, 1 << 20)
+        for _ in range(node.machine.applied_index):
+            self.append(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=1), term=1)  # applied, so it must not be read
+
+    @property
+    def has_queued_leader_commands(self) -> bool:
+        return bool(self.node.commands)
+
+    def append(self, kind: CommandKind, message: Message | bytes, *, term: int = 0, commits: bool = True) -> None:
+        payload = message if isinstance(message, bytes) else message.SerializeToString()
+        data = encode_batch([Group(2, 1, (Command(1, kind, payload),))])
+        self.log.append([Entry(self.log.last + 1, term or self.node.term, EntryKind.NORMAL, data)])
+        self.log.commit_to(self.log.last * commits)
+
+    def ask(self, *leases: int) -> dict[int, int]:
+        self.node.leasing.on_request(2, LeaseRequest(self.node.term, 9, leases, query=(9,)))
+        self.node.leasing.renew_while_applying(self)
+        assert self.answers() == {}, "the round is not confirmed yet"
+        return self.confirm()
+
+    def confirm(self) -> dict[int, int]:
+        for _ in range(BATCH_INTERVAL_TICKS):
+            self.node.leasing.tick()
+        self.confirmed_read_round += 1
+        self.node.leasing.renew_while_applying(self)
+        return self.answers()
+
+    def answers(self) -> dict[int, int]:
+        sent, self.node.sent = self.node.sent, []
+        return {left.lease: left.granted_ms // 1000 for _, reply in sent for left in reply.leases}
+
+    def apply_next(self) -> None:
+        machine = self.node.machine
+        [entry] = self.log.slice(machine.applied_index + 1, machine.applied_index + 2, 0)
+        machine.apply(entry.index, entry.term, decode_batch(entry.data))
+        self.node.leasing.applied()
+
+
+def checkpoint(lease: int, remaining_ms: int, term: int = 1) -> tuple[CommandKind, Message]:
+    leases = [{"id": lease, "remaining_ms": remaining_ms}]
+    return CommandKind.LEASE_CHECKPOINT, LeaseCheckpoints(proposer_term=term, leases=leases)
+
+
+any_leader = pytest.mark.parametrize("term", [1, 2], ids=["old leader", "new leader"])
+REVOKE_CALL = encode_session_call(5, 1, 1, CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2).SerializeToString())
+
+
+@any_leader
+@pytest.mark.parametrize(
+    "ending",
+    [
+        (CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=2)),
+        (CommandKind.AS_USER, encode_as_user(bytes(16), CommandKind.SESSION_CALL, REVOKE_CALL)),
+        (CommandKind.LEASE_EXPIRE, LeaseExpire(proposer_term=1, ids=[2])),
+    ],
+    ids=["revoked", "revoked in a session", "expired"],
+)
+@pytest.mark.parametrize("commits", [True, False], ids=["committed", "in flight"])
+def test_a_long_apply_holds_up_only_the_leases_that_it_may_create_or_end(
+    term: int, ending: tuple[CommandKind, Message], commits: bool
+) -> None:
+    busy = Busy(term)
+    busy.append(CommandKind.LEASE_REVOKE, b"\xff", term=1)
+    busy.append(CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=5), term=1)  # it exists, so this is refused
+    busy.append(CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=3, TTL=5), term=1)
+    busy.append(*ending, term=1, commits=commits)
+    assert busy.ask(1, 2, 3, 4) == {1: 60, 4: 0}
+    busy.append(CommandKind.PUT, PutRequest(key=b"k"))
+    for _ in range(5):
+        busy.apply_next()
+    busy.node.confirm_all()
+    is_refused = ending[0] is CommandKind.AS_USER  # the session does not exist
+    assert busy.answers() == {2: 60 * is_refused, 3: 5, 9: 0}
+
+
+@any_leader
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_during_a_long_apply_a_renewal_waits_until_its_checkpoint_is_cleared_in_the_committed_log(
+    term: int, is_applied: bool
+) -> None:
+    busy = Busy(term, *[checkpoint(1, 1000)] * is_applied)
+    node = busy.node
+    if not is_applied:
+        busy.append(*checkpoint(1, 1000), term=1)
+    busy.append(*checkpoint(1, 0, term=7))  # not from this entry's term, so it clears nothing
+    node.now += 0.9
+    assert busy.ask(1, 2) == {2: 60}
+    assert busy.confirm() == {}
+    [(kind, payload, _)] = node.commands
+    node.commands.clear()
+    busy.append(kind, payload, commits=False)
+    assert (busy.confirm(), node.commands) == ({}, [])
+    busy.log.commit_to(busy.log.last)
+    assert busy.confirm() == {1: 60}
+    while node.machine.applied_index < busy.log.last - 1:  # all but the entry that clears the checkpoint
+        busy.apply_next()
+    node.work(60)
+    assert CommandKind.LEASE_EXPIRE not in [kind for kind, _, _ in node.commands]
+    node.work(2)
+    node.commit()
+    assert node.machine.leases == {}
+
+
+def test_during_a_long_apply_a_checkpoint_counts_before_it_is_in_the_log() -> None:
+    busy = Busy(1)
+    busy.node.work(31)
+    assert [kind for kind, _, _ in busy.node.commands] == [CommandKind.LEASE_CHECKPOINT]
+    assert busy.ask(1) == {}
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.parametrize(("alarm", "answers"), [(CORRUPT, {}), (NOSPACE, {1: 60})])
+def test_during_a_long_apply_a_checkpoint_is_not_cleared_by_an_entry_that_an_alarm_refuses(
+    alarm: int, answers: dict[int, int], is_applied: bool
+) -> None:
+    activation = (CommandKind.ALARM, AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=alarm))
+    busy = Busy(1, checkpoint(1, 1000), *[activation] * is_applied)
+    if not is_applied:
+        busy.append(*activation)
+    busy.append(*checkpoint(1, 0))
+    assert (busy.ask(1), busy.node.commands) == (answers, [])
+
+
+@pytest.mark.parametrize("change", [{"leader": 2}, {"term": 3}, {"reunion": True}], ids=str)
+def test_during_a_long_apply_only_the_leader_of_the_requests_term_answers(change: dict[str, int]) -> None:
+    busy = Busy(2)
+    busy.node.leasing.on_request(2, LeaseRequest(2, 9, (1,), ()))
+    vars(busy.node).update(change)
+    assert busy.confirm() == {}
+
+
+def test_the_log_is_read_ahead_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lookahead, "STEP_BYTES", 1)
+    busy = Busy(1)
+    for lease in (7, 8, 2):
+        busy.append(CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=lease))
+    assert [busy.ask(1, 2), busy.confirm(), busy.confirm()] == [{}, {}, {1: 60}]
+
+
+def test_a_long_apply_needs_no_renewal_to_be_waiting() -> None:
+    assert Busy(1).confirm() == {}
+
+
+def test_a_long_apply_answers_a_confirmed_round_although_a_later_one_waits() -> None:
+    busy = Busy(1)
+    for lease in (1, 2):
+        busy.node.leasing.next_read_round = lambda lease=lease: lease
+        busy.node.leasing.on_request(2, LeaseRequest(term=1, context=lease, renew=(lease,), query=(9,)))
+    assert busy.confirm() == {1: 60}
