@@ -11,11 +11,12 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
+from tests.support.kinds import KINDS
 
 
-@pytest.fixture(scope="session", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+@pytest.fixture(scope="package", params=KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The cluster under test, one for the whole session: tests keep to keys of their own."""
+    """The cluster under test, one for this folder: tests keep to keys of their own."""
     with running_cluster(request.param, tmp_path_factory.mktemp(request.param)) as running:
         yield running
 

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.clusters import Cluster, Etcdctl
 from tests.support.commands import RAFTKV
+from tests.support.kinds import KINDS
 from tests.support.users import PASSWORD, add_user, cluster_with_auth, raftkv
 
 pytestmark = pytest.mark.integration
@@ -43,7 +44,7 @@ STORY = (
 )
 
 
-@pytest.fixture(scope="module", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+@pytest.fixture(scope="module", params=KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 1) as running:
         add_user(running, "web", "shop/")

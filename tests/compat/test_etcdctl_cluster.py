@@ -180,6 +180,7 @@ def test_every_member_takes_writes(etcdctl: Etcdctl, prefix: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(180)
+@pytest.mark.full
 def test_check_perf(tmp_path: Path) -> None:
     """etcdctl's small load, up to 150 writes a second for a minute, runs to its verdict without an error.
 

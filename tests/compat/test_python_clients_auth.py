@@ -11,6 +11,7 @@ import pytest
 from raftkv.client import Client
 from tests.compat import stories
 from tests.support.clusters import Cluster
+from tests.support.kinds import KINDS
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = [pytest.mark.full, pytest.mark.integration]
@@ -18,7 +19,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration]
 PREFIX = "shop/"
 
 
-@pytest.fixture(scope="module", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+@pytest.fixture(scope="module", params=KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 1) as running:
         add_user(running, "web", PREFIX)

@@ -19,6 +19,7 @@ from raftkv._pb import session_pb2
 from raftkv.local import AsyncLocalCluster
 from tests.compat.logins import BAD_TOKEN, DENIED, METHODS, NO_USER, OK, Login, under
 from tests.support.clusters import COMMANDS
+from tests.support.kinds import KINDS
 
 pytestmark = pytest.mark.integration
 
@@ -167,7 +168,7 @@ SESSION_METHODS = {
 }
 
 
-@pytest.fixture(params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+@pytest.fixture(params=KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support import ROOT
 from tests.support.ports import free_row
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
 
 README, TUTORIAL = ROOT / "README.md", ROOT / "docs/start/tutorial.md"
 BLOCK = re.compile(r"^(?:<!-- (.+) -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)

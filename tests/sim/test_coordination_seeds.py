@@ -60,6 +60,7 @@ def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
     check_that_something_happened(reports)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(LONG_PARTS))

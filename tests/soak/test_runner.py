@@ -42,6 +42,7 @@ def soak(folder, *arguments):
     return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.full
 @pytest.mark.slow
 def test_a_gap_is_listed_and_fails_nothing(tmp_path):
     bug = "from tests.soak.finding import Gap; raise Gap('no test fails')"
@@ -51,6 +52,7 @@ def test_a_gap_is_listed_and_fails_nothing(tmp_path):
     assert "Gaps in the tests. Replay with:\n    scripts/soak --only consensus --seed 12 --cases 1" in done.stdout
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("bug", "message", "played"),

@@ -24,11 +24,12 @@ from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.local import LocalCluster
 from tests.support.clusters import running_cluster
 from tests.support.commands import call_raftkv, environment
+from tests.support.kinds import KINDS
 from tests.support.pseudo_terminal import run_on_terminal
 from tests.support.users import PASSWORD, QUICK_HASHES, ROOT
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
 
 NEIGHBOURS = [b"app/raftkv-bench-0123456789abcdef/keys/0000000", b"app/theirs"]
 SHORT = ("--prefix=app/", "--callers=3", "--duration=0.1", "--warmup=0")
@@ -79,7 +80,7 @@ class Site:
         assert (self.keys(), self.root.leases()) == (NEIGHBOURS, (self.lease,))
 
 
-@pytest.fixture(scope="module", params=[pytest.param("etcd", marks=pytest.mark.system), "raftkv"])
+@pytest.fixture(scope="module", params=KINDS)
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     with running_cluster(request.param, tmp_path_factory.mktemp("bench"), 1, tls=True, arguments=QUICK_HASHES) as made:
         with Client(made.endpoints, tls=made.local.tls, timeout=30) as setup:

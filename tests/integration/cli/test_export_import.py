@@ -12,6 +12,7 @@ import pytest
 from raftkv.client import Client, Put, Unavailable
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
 from tests.support.commands import call_raftkv
+from tests.support.kinds import KINDS
 from tests.support.pseudo_terminal import run_on_terminal
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
@@ -45,7 +46,7 @@ class Store:
         return self.client.range("any").revision
 
 
-@pytest.fixture(scope="module", params=["raftkv", "etcd"])
+@pytest.fixture(scope="module", params=KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with running_cluster(request.param, tmp_path_factory.mktemp("node"), 1, arguments=LIMITS) as cluster:
         yield cluster
@@ -190,7 +191,7 @@ def test_an_import_that_stops_half_way_says_so_and_can_be_repeated(store: Store)
     assert store.content() == pairs
 
 
-@pytest.mark.parametrize("kind", ["raftkv", "etcd"])
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_user_with_rights_to_one_prefix(kind: str, tmp_path: Path) -> None:
     with cluster_with_auth(kind, tmp_path, 1) as cluster, Client(cluster.endpoints, timeout=30, **ROOT) as root:
         add_user(cluster, "web", "shop/")

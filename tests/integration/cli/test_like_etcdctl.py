@@ -19,6 +19,7 @@ import pytest
 from raftkv.local import LocalCluster
 from tests.support.clusters import COMMANDS
 from tests.support.commands import RAFTKV, call_raftkv, environment
+from tests.support.kinds import KINDS
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
 
@@ -26,7 +27,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(3
 NEWER = re.compile(rb',"(storageVersion|dbSizeQuota|downgradeInfo|hash_revision)":("[^"]*"|\d+|\{[^}]*\})')
 
 
-@pytest.fixture(scope="module", params=["raftkv", "etcd"])
+@pytest.fixture(scope="module", params=KINDS)
 def endpoint(request: pytest.FixtureRequest) -> Iterator[str]:
     with LocalCluster(1, command=COMMANDS[request.param]) as cluster:
         yield cluster.endpoints[0]

@@ -24,7 +24,7 @@ from raftkv.client import (
 )
 from raftkv.local import LocalCluster
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 WORKER = Path(__file__).with_name("fencing_worker.py")
 

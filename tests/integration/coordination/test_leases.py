@@ -67,25 +67,23 @@ async def gone(holder: Holder, lease: int, timeout_s: float) -> float:
     return time.monotonic() - holder.safe_until[lease]
 
 
-async def test_a_lease_through_any_node_ends_in_time() -> None:
-    async with AsyncLocalCluster(3) as cluster:
-        await cluster.wait_leader()
-        holders = [Holder(cluster.endpoint(name)) for name in cluster.names]
-        leases = [await holder.grant(KEPT_TTL_S) for holder in holders]
-        for holder, other in zip(holders, [*holders[1:], holders[0]], strict=True):
-            for lease in leases:
-                assert await other.renew(lease) == KEPT_TTL_S * 1000
-            look = await holder.leases.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=leases[0], keys=True))
-            assert look.grantedTTL == KEPT_TTL_S
-            assert 0 < look.ttl_ms <= KEPT_TTL_S * 1000
-            assert list(look.keys) == [b"lease/%x" % leases[0]]
-        holders[0].safe_until[leases[0]] = max(holder.safe_until.get(leases[0], 0.0) for holder in holders)
-        # Half a second and two per cent are promised; the rest is the machine's, and less than having its time again.
-        assert await gone(holders[0], leases[0], 60) < KEPT_TTL_S - 1
-        for holder in holders:
-            assert await holder.renew(leases[0]) == 0
-            look = await holder.leases.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=leases[0]))
-            assert look.TTL == -1
+async def test_a_lease_through_any_node_ends_in_time(endpoints: tuple[str, ...]) -> None:
+    holders = [Holder(endpoint) for endpoint in endpoints]
+    leases = [await holder.grant(KEPT_TTL_S) for holder in holders]
+    for holder, other in zip(holders, [*holders[1:], holders[0]], strict=True):
+        for lease in leases:
+            assert await other.renew(lease) == KEPT_TTL_S * 1000
+        look = await holder.leases.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=leases[0], keys=True))
+        assert look.grantedTTL == KEPT_TTL_S
+        assert 0 < look.ttl_ms <= KEPT_TTL_S * 1000
+        assert list(look.keys) == [b"lease/%x" % leases[0]]
+    holders[0].safe_until[leases[0]] = max(holder.safe_until.get(leases[0], 0.0) for holder in holders)
+    # Half a second and two per cent are promised; the rest is the machine's, and less than having its time again.
+    assert await gone(holders[0], leases[0], 60) < KEPT_TTL_S - 1
+    for holder in holders:
+        assert await holder.renew(leases[0]) == 0
+        look = await holder.leases.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=leases[0]))
+        assert look.TTL == -1
 
 
 @pytest.mark.parametrize("how", ["kill", "stop", "pause"])

@@ -25,7 +25,7 @@ from raftkv.local import LocalCluster
 from tests.support.clusters import etcdctl_environment
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 
 @pytest.fixture

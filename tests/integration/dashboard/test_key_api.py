@@ -16,6 +16,7 @@ from tests.browser.browsers import serving
 from tests.integration.dashboard.api import Api
 from tests.support.clusters import Cluster
 from tests.support.commands import Terminal
+from tests.support.kinds import KINDS
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -30,7 +31,7 @@ def put_all(client: Client, keys: list[bytes]) -> None:
         client.txn().then(*(Put(key, "") for key in keys[start : start + 128])).commit()
 
 
-@pytest.fixture(scope="module", params=["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
+@pytest.fixture(scope="module", params=KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("keys"), 1) as made:
         add_user(made, "guest", "guest/")

@@ -14,7 +14,7 @@ from raftkv.local import LocalCluster
 from raftkv.recipes import blocking
 from tests.support import ROOT
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.full, pytest.mark.integration]
 
 EXAMPLES = ROOT / "examples"
 ON_A_CLUSTER = {

@@ -26,7 +26,7 @@ from tests.integration.recipes.faults import expire
 from tests.support.load import Pace
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
 

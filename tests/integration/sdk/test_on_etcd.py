@@ -26,7 +26,7 @@ from tests.support.clusters import Etcdctl
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 
 @pytest.fixture

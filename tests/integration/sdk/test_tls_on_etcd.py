@@ -20,7 +20,7 @@ from raftkv.local.layout import TLS_FOLDER
 from tests.support.clusters import Etcdctl, running_cluster
 from tests.support.commands import environment, run_raftkv
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 
 
 @dataclass(frozen=True)

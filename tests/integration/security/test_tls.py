@@ -203,6 +203,7 @@ def test_a_bad_file_ends_the_start_before_anything_is_made(tmp_path, user):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)  # it starts a dozen nodes, one after another
 def test_a_cluster_moves_to_tls_while_it_takes_writes(tmp_path):
     authority = Authority(tmp_path / "certificates")
     flags, user = authority.issue(NODE_NAME).node_arguments(), authority.issue("alice")

@@ -17,6 +17,7 @@ def test_every_scenario_is_played() -> None:
     assert tuple(scenarios.SCENARIOS) == SCENARIOS
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_a_node_has_what_it_acknowledged(player: Player, scenario: str) -> None:
@@ -25,6 +26,7 @@ def test_a_node_has_what_it_acknowledged(player: Player, scenario: str) -> None:
     assert covered["injected errors"] > 10
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("mutant", "scenario", "error_step"),

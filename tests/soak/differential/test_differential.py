@@ -13,7 +13,13 @@ from tests.soak.differential.differences import DIFFERENCES, Difference
 from tests.soak.differential.pair import Mismatch
 
 ROOT = Path(__file__).parents[3]
-needs_servers = (pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400))
+needs_servers = (
+    pytest.mark.full,
+    pytest.mark.system,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+)
 
 
 def with_servers(test: Callable[..., None]) -> Callable[..., None]:
@@ -45,19 +51,16 @@ def mismatch_of(mutant: Callable[[], None], seed: int, shrink_attempts: int = 0)
 
 
 @with_servers
-@pytest.mark.full
 def test_mutant_of_watches_is_found() -> None:
     assert mismatch_of(mutants.ignores_watch_filters, seed=0).method.startswith("Watch")
 
 
 @with_servers
-@pytest.mark.full
 def test_mutant_of_permissions_is_found() -> None:
     assert "expected: Status(code='PERMISSION_DENIED'" in str(mismatch_of(mutants.forgets_prev_kv_needs_read, seed=0))
 
 
 @with_servers
-@pytest.mark.full
 def test_mutant_of_transactions_is_found_and_shrunk() -> None:
     mismatch = mismatch_of(mutants.compares_missing_key_as_version_one, seed=0, shrink_attempts=SHRINK_ATTEMPTS)
     assert mismatch.method == "Txn"

@@ -55,6 +55,7 @@ def plant(function: Callable[..., Any], old: str, new: str, patch: Callable[...,
 
 
 @pytest.mark.parametrize("name", TARGETS)
+@pytest.mark.full
 def test_no_mutation_of_a_seed_breaks_a_parser(name: str) -> None:
     try_blindly(name)
 

@@ -21,6 +21,7 @@ from tests.support.mutants import named
 BY_NAME = {search.name: search for search in QUICK}
 
 
+@pytest.mark.full
 @pytest.mark.parametrize("name", BY_NAME)
 def test_no_state_breaks_an_invariant(name):
     assert Explorer(BY_NAME[name]).run()[f"states of {name}"] > 100

@@ -14,6 +14,7 @@ PROGRAM = Path(__file__).with_name("state_million.py")
 MIB = 1 << 20
 
 
+@pytest.mark.full
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_a_million_keys_with_256_bytes_each(tmp_path: Path) -> None:

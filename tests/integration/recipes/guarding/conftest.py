@@ -12,6 +12,7 @@ import pytest
 from raftkv import AsyncClient
 from tests.integration.recipes.guarding.helpers import StartWorker
 from tests.support.clusters import Cluster, running_cluster
+from tests.support.kinds import KINDS
 
 
 @pytest.fixture(scope="module")
@@ -20,7 +21,7 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(params=["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
+@pytest.fixture(params=KINDS)
 def endpoints(request: pytest.FixtureRequest) -> list[str]:
     return list(request.getfixturevalue("etcd" if request.param == "etcd" else "raftkv_cluster").endpoints)
 

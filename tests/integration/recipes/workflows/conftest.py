@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from raftkv.local import LocalCluster
+from tests.support.kinds import KINDS
 
 
-@pytest.fixture(params=["raftkv", pytest.param("etcd", marks=pytest.mark.system)])
+@pytest.fixture(params=KINDS)
 def cluster(request: pytest.FixtureRequest) -> LocalCluster:
     return request.getfixturevalue("etcd" if request.param == "etcd" else "raftkv_cluster")
 

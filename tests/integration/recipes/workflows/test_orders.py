@@ -13,7 +13,7 @@ import pytest
 from raftkv.cli.local.orders import send
 from tests.support.commands import Terminal, wait_gone
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(400)]
 
 
 def test_the_books_are_exact_and_the_shop_serves_until_ctrl_c(terminal: Terminal, tmp_path: Path) -> None:
