@@ -1,4 +1,4 @@
-"""Where `.ci/install` puts the clients and tools that are too heavy for the extra `dev`."""
+"""Where `.ci/install --full` puts the clients and tools that are too heavy for the extra `dev`."""
 
 from __future__ import annotations
 
@@ -10,5 +10,5 @@ from tests.support import ROOT
 def installed(name: str) -> Path:
     """The folder for `node`, `go`, `tools` or `servers`. The head of `.ci/install` says what each holds."""
     folder = ROOT / f".venv-{name}"
-    assert folder.is_dir(), f"{folder} is missing: run .ci/install"
+    assert folder.is_dir(), f"{folder} is missing: run .ci/install --full"
     return folder
