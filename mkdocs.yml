@@ -47,6 +47,7 @@ nav:
       - start/performance.md
       - start/growth.md
       - start/dashboard.md
+      - start/glossary.md
   - Build:
       - Basics:
           - build/keys.md
