@@ -9,6 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.client import DEFAULT, AsyncClient, Duration, Lease
+from raftkv.client.coordination import expiry
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.support.background import BackgroundTasks
@@ -46,7 +47,8 @@ class WorkerLease:
     @property
     def usable(self) -> bool:
         """Whether the lease can get new references."""
-        return not self.retired and (not self._grant_task.done() or self.lease.remaining() > 0)
+        is_alive = not self._grant_task.done() or self.lease.remaining() > 0
+        return is_alive and not self.retired and self._reference_count < expiry.KEYS_MAX
 
     async def add_reference(self) -> None:
         """Add a reference, and wait until the lease is granted."""
@@ -80,7 +82,7 @@ _worker_leases: Final = weakref.WeakKeyDictionary[AsyncClient, dict[tuple[bytes,
 
 
 def worker_lease(client: AsyncClient, ttl_s: float, key: bytes) -> WorkerLease:
-    """Return the worker lease for `key`, which all keys of the same recipe's name share.
+    """Return the worker lease for `key`, which up to `KEYS_MAX` keys of the same recipe's name share.
 
     Renewing a lease needs the right to write all its keys. So with one lease for several names, a permission that is
     revoked for one of them would end the work of all.

@@ -62,6 +62,24 @@ async def test_only_so_many_answers_share_a_lease(client: AsyncClient, monkeypat
     assert (keys_by_lease.total(), max(keys_by_lease.values())) == (12, 4)
 
 
+async def test_only_so_many_running_calls_share_a_lease(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.client.coordination.expiry.KEYS_MAX", 4)
+    all_running = asyncio.Barrier(13)
+
+    @once(client, key="id")
+    async def call(id: int) -> int:
+        await all_running.wait()
+        await all_running.wait()
+        return id
+
+    answers = asyncio.gather(*map(call, range(12)))
+    await all_running.wait()
+    keys_by_lease = Counter(item.lease for item in await client.range("", prefix=True))
+    await all_running.wait()
+    assert await answers == list(range(12))
+    assert list(keys_by_lease.values()) == [4, 4, 4]
+
+
 async def test_the_late_result_of_a_worker_that_was_taken_for_dead_is_refused(
     client: AsyncClient, other: AsyncClient
 ) -> None:
