@@ -8,9 +8,11 @@ One line of the summary says what a run has left out.
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import shutil
 import signal
+from collections.abc import Iterator
 from typing import Any
 
 import hypothesis
@@ -51,6 +53,24 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     own, given = item.get_closest_marker("timeout"), item.config.getoption("timeout")
     if own and given and given > own.args[0]:
         item.add_marker(pytest.mark.timeout(given), append=False)
+
+
+@pytest.fixture
+def virtual() -> Iterator[Any]:
+    """A `tests.support.virtual.cluster.Cluster` without nodes. An async test that uses it runs in virtual time."""
+    from tests.support.virtual.cluster import Cluster
+
+    with Cluster() as cluster:
+        yield cluster
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    test, fixtures = inspect.unwrap(pyfuncitem.obj, stop=inspect.iscoroutinefunction), pyfuncitem.funcargs
+    if "virtual" not in fixtures or not inspect.iscoroutinefunction(test):
+        return None
+    fixtures["virtual"].run(test(**{name: fixtures[name] for name in inspect.signature(test).parameters}))
+    return True
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -11,19 +11,17 @@ buffer or sent by a deposed leader.
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv.server.pending_requests import Waiter
+from raftkv.server.tasks import Clock
 
 AGE_UNKNOWN_US: Final = 2**64 - 1
 """The age bound before the first linearizable read has completed. It acts as infinity."""
 CLOCK_DRIFT_MAX: Final = 0.01
 """The fraction by which this node's clock may run slow."""
-_clock_including_suspend: Final = partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 class Freshness:
@@ -33,7 +31,7 @@ class Freshness:
     `Waiter`, a protocol with the methods of a future.
     """
 
-    def __init__(self, read: Callable[[Waiter], None], clock: Callable[[], float] = _clock_including_suspend) -> None:
+    def __init__(self, read: Callable[[Waiter], None], clock: Clock) -> None:
         """
         Args:
             read: starts a linearizable read with no timeout, and delivers the result to the given waiter.

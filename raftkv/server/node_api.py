@@ -1,7 +1,6 @@
 """`NodeApi`: the interface through which the gRPC services access their node.
 
-`runtime.Runtime` is the real implementation, and the tests have a fake. Call all methods on the node's event loop
-unless their documentation says otherwise.
+Call all methods on the node's event loop unless their documentation says otherwise.
 """
 
 from __future__ import annotations
@@ -9,20 +8,30 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from raftkv._pb.common_pb2 import ResponseHeader
+from raftkv.raft.core import Raft
 from raftkv.raft.status import ProgressStatus
 from raftkv.raft.types import ConfChange, ConfState
+from raftkv.replica.admission.gate import Gate
+from raftkv.replica.admission.history import LEGACY_ID
 from raftkv.replica.leases.lessor import LeaseTimeLeft
+from raftkv.replica.leases.manager import LeaseManager
+from raftkv.server.consensus import Consensus
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.space import SpaceManager
+from raftkv.server.environment import Environment
 from raftkv.server.freshness import Freshness
+from raftkv.server.health.read_probe import ReadProbe
+from raftkv.server.health.serving_status import ServingStatus
 from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
-from raftkv.server.pending_requests import Waiter
+from raftkv.server.pending_requests import PendingRequests
 from raftkv.server.settings.config import NodeConfig
-from raftkv.state.commands import CommandKind
+from raftkv.server.snapshots.sender import SnapshotSender
+from raftkv.server.tasks import Tasks, Turns
 from raftkv.state.machine import StateMachine
-from raftkv.state.results import Result
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,39 +61,8 @@ class NodeStatus:
     state_bytes_in_use: int  # the estimated size after a defragmentation
 
 
-class AppendMark(NamedTuple):
-    """The end of the leader's log at some moment, typically when a read arrives.
-
-    A mark can make a read linearizable without a round of heartbeats. Suppose that the leader's log ends at index 7
-    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. That commit
-    proves that no later leader had committed anything when the read arrived. Any write that was committed by then
-    therefore has an index below 8 (Ongaro's thesis, section 3.6.3). So once entry 8 has been applied, the state
-    contains every write that the read must see.
-    """
-
-    term: int  # 0 if this node was not the leader, in which case `NodeApi.has_applied_past` is always false
-    last: int  # the index of the last entry in the log
-
-
-class SpooledSnapshot(Protocol):
-    """A consistent copy of the state, in a file. One reader may use it, in any thread."""
-
-    @property
-    def size_bytes(self) -> int:
-        """The length of the file."""
-        ...
-
-    def read(self, offset: int, length: int) -> bytes:
-        """Read exactly `length` bytes."""
-        ...
-
-    def close(self) -> None:
-        """Release the file."""
-        ...
-
-
 class MembersApi(Protocol):
-    """The cluster's members. `members.Members` is the real implementation."""
+    """The cluster's members. `members.Members` implements this, and itself uses `NodeApi`."""
 
     peer_urls_lock: asyncio.Lock
     """Keeps peer URLs unique. Hold this lock while checking and storing a new URL."""
@@ -114,171 +92,125 @@ class MembersApi(Protocol):
         ...
 
 
-class SpaceApi(Protocol):
-    """The node's disk space. `SpaceManager` is the real implementation."""
+class NodeApi:
+    """What the services may do with their node. `Consensus` describes the methods that take a `deadline`."""
 
-    @property
-    def disk_is_full(self) -> bool:
-        """Whether disk space is so low that a disk write might fail. A failed disk write terminates the node."""
-        ...
-
-    def used_bytes(self) -> int:
-        """Return the size of the state, excluding disk space that is waiting to be reclaimed."""
-        ...
-
-    async def make_room(self, limit: int) -> None:
-        """Compact old revisions until the state is smaller than `limit` bytes, or there are none left to compact."""
-        ...
-
-    async def defragment(self) -> None:
-        """Reclaim the disk space of compacted and deleted keys. The node keeps serving meanwhile."""
-        ...
-
-
-class NodeApi(Protocol):
-    """The node operations that are available to services. See `Runtime` for details on arguments and exceptions.
-
-    Every `deadline` is an absolute `loop.time()` value. A request times out at its deadline or after
-    `config.request_timeout_s`, whichever comes first.
-    """
-
-    on_applied: Callable[[], None]
-    """Called after entries were applied or a snapshot has replaced the state machine, before any other task runs."""
-
-    out_of_service: str
-    """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
-
-    on_out_of_service: Callable[[str], None]
-    """Called with the reason when `out_of_service` is set."""
-
-    measures: Measures
-
-    @property
-    def members(self) -> MembersApi: ...
-
-    @property
-    def space(self) -> SpaceApi: ...
-
-    @property
-    def config(self) -> NodeConfig: ...
-
-    @property
-    def node_id(self) -> int: ...
-
-    @property
-    def cluster_id(self) -> int: ...
-
-    @property
-    def history_id(self) -> int:
-        """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
-        ...
-
-    @property
-    def machine(self) -> StateMachine:
-        """The state machine. Installing a snapshot replaces it, so do not keep a reference across an `await`."""
-        ...
+    def __init__(
+        self,
+        config: NodeConfig,
+        environment: Environment,
+        storage: NodeStorage,
+        raft: Raft,
+        gate: Gate,
+        consensus: Consensus,
+        requests: PendingRequests,
+        leases: LeaseManager,
+        members: MembersApi,
+        space: SpaceManager,
+        snapshots: SnapshotSender,
+        local_readers: LocalReaders,
+        freshness: Freshness,
+        serving_status: ServingStatus,
+        read_probe: ReadProbe,
+        measures: Measures,
+        turns: Turns,
+        tasks: Tasks,
+    ) -> None:
+        self._storage, self._raft, self._gate, self._requests, self._leases = storage, raft, gate, requests, leases
+        self._consensus, self._serving_status, self._read_probe = consensus, serving_status, read_probe
+        self._turns, self._tasks = turns, tasks
+        self.config, self.environment, self.clock = config, environment, environment.clock
+        self.node_id: int = storage.identity.node_id
+        self.cluster_id: int = storage.identity.cluster_id
+        self.machine: StateMachine = storage.machine
+        """Installing a snapshot replaces the state machine, so do not keep a reference across an `await`."""
+        self.members, self.space, self.measures, self.freshness = members, space, measures, freshness
+        self.local_readers = local_readers
+        """Services report here that clients read or watch. The leader then announces each commit without delay."""
+        self.on_applied: Callable[[], None] = lambda: None
+        """Called after entries were applied or a snapshot has replaced the state, before any other task runs."""
+        self.out_of_service = ""
+        """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
+        self.on_out_of_service: Callable[[str], None] = lambda reason: None
+        """Called with the reason when `out_of_service` is set, to end the calls that are open."""
+        self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
+        self.read_barrier, self.submit_read = consensus.read_barrier, consensus.submit_read
+        self.submit_read_with_waiter, self.abandon = consensus.submit_read_with_waiter, consensus.abandon
+        self.mark_log_end, self.has_applied_past = consensus.mark_log_end, consensus.has_applied_past
+        self.transfer_leadership = consensus.transfer_leadership
+        self.spool_snapshot = snapshots.backup
+        self.exit_fatal = storage.exit_fatal
 
     @property
     def leader(self) -> int:
         """The id of the current leader, or 0 if unknown."""
-        ...
+        return self._consensus.leader
 
     @property
     def leaderless_s(self) -> float:
         """How long this node has been without a leader, accurate to about 0.1 s. 0 while it has a leader."""
-        ...
+        return 0.0 if self.leader else self._serving_status.leaderless_s
 
     @property
-    def term(self) -> int: ...
-
-    async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
-        """Propose a command, and return its result once this node has applied it."""
-        ...
-
-    def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
-        """Like `propose`, but deliver the result to the future-like `waiter`. Use `abandon` to cancel."""
-        ...
-
-    def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
-        """Like `read_barrier`, but notify `waiter`. Call `abandon` if the read is no longer needed."""
-        ...
-
-    def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
-        """Like `read_barrier`, but return a future. Use `abandon` to cancel."""
-        ...
+    def term(self) -> int:
+        """This node's term."""
+        return self._raft.term
 
     @property
-    def local_readers(self) -> LocalReaders:
-        """The tracker to which services report that clients are reading or watching on this node.
-
-        If a follower has such readers, the leader announces each new commit index to that follower without delay.
-        """
-        ...
-
-    @property
-    def freshness(self) -> Freshness:
-        """The tracker that bounds how stale this node's state can be."""
-        ...
-
-    def mark_log_end(self) -> AppendMark:
-        """Return a mark for the current end of the log, to be passed to `has_applied_past`."""
-        ...
-
-    def has_applied_past(self, mark: AppendMark) -> bool:
-        """Return whether this node has applied an entry that was appended after `mark`, in the same term."""
-        ...
-
-    def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
-        """Ask the leader for a lease's remaining time. If `renew` is true, the leader renews the lease first."""
-        ...
-
-    def abandon(self, waiter: Waiter) -> None:
-        """Cancel a request, given its waiter or future. A command not yet sent to the leader is dropped."""
-        ...
-
-    @property
-    def is_applying_long(self) -> bool:
-        """Whether one batch of entries is taking long to apply."""
-        ...
-
-    async def read_barrier(self, deadline: float | None) -> None:
-        """Wait until everything that was committed at the time of this call is applied here."""
-        ...
-
-    async def transfer_leadership(self, target: int, deadline: float | None) -> None:
-        """Transfer leadership to `target`, and wait until it leads."""
-        ...
-
-    def status(self) -> NodeStatus: ...
+    def stopping(self) -> bool:
+        """Whether the node has begun to stop."""
+        return self._tasks.stopping
 
     @property
     def not_serving_reasons(self) -> frozenset[str]:
-        """The reasons why this node is not serving clients. Empty if it is serving."""
-        ...
+        """The reasons why this node cannot serve requests; empty if it is healthy."""
+        return self._serving_status.reasons
+
+    @property
+    def is_applying_long(self) -> bool:
+        """Whether one batch of entries is taking long to apply. Every node does that work, so this one is healthy."""
+        return self._read_probe.is_excused
 
     @property
     def conf(self) -> ConfState:
         """The members of the cluster, as of the last entry that this node has applied."""
-        ...
+        return self._raft.conf
 
     @property
     def feature_level(self) -> int:
-        """The newest version of the log entry format that all members are known to support.
+        """The highest feature level (version of the log entry formats) that all members are known to support."""
+        return self._gate.feature_level
 
-        This node's own version is `raftkv.replica.levels.FEATURE_LEVEL`.
+    def status(self) -> NodeStatus:
+        """Return this node's current status."""
+        status = self._raft.status()
+        size = self._storage.state.size_bytes()
+        return NodeStatus(
+            term=status.term,
+            leader=self.leader,
+            commit=status.commit,
+            applied=self.machine.applied_index,
+            last_index=status.last,
+            is_learner=not status.conf.is_voter(self.node_id),
+            state_bytes=size,
+            state_bytes_in_use=min(size, self.space.used_bytes()),
+        )
+
+    @property
+    def history_id(self) -> int:
+        """Identifies the bootstrap, restore or recovery from which the node's data stems; 0 if that is unknown."""
+        return 0 if self._gate.history.id == LEGACY_ID else self._gate.history.id
+
+    def ask_lease(self, lease: int, *, renew: bool, deadline: float | None) -> asyncio.Future[LeaseTimeLeft]:
+        """Ask the leader for a lease's remaining time. If `renew` is set, the leader renews the lease first.
+
+        The leader answers only after it has confirmed that it still leads. If no answer arrives in time, the future
+        raises RequestTimeout. The lease may have been renewed even then.
         """
-        ...
-
-    async def spool_snapshot(self) -> SpooledSnapshot:
-        """Return a copy of the current state in a file, for a backup."""
-        ...
-
-    def exit_fatal(self, error: BaseException) -> None:
-        """Exit the process and send no more responses. Call this when the disk or the state cannot be trusted.
-
-        docs/internals/invariants.md describes this fail-stop behaviour as invariant Z1.
-        """
-        ...
+        future = self._requests.create_future(deadline)
+        self._leases.submit_request(lease, future, renew=renew)
+        self._turns.schedule()
+        return future  # type: ignore[return-value]  # a Future is not covariant
 
 
 def fill_header(node: NodeApi, header: ResponseHeader) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from time import monotonic
 from typing import Any, Protocol
 
 from raftkv.raft.types import NodeId
@@ -21,6 +20,7 @@ from raftkv.replica.reads import PendingRead
 from raftkv.replica.replica import Replica
 from raftkv.server.errors import Executed, OutcomeHidden, OutOfService, RequestTimeout, TimeoutKind
 from raftkv.server.observe.measures import Histogram, Measures
+from raftkv.server.tasks import Clock
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
 
@@ -53,7 +53,7 @@ class PendingRequests:
     """The waiting requests of one node. Use it only on the node's event loop."""
 
     def __init__(
-        self, replica: Replica, leader: Callable[[], NodeId], request_timeout_s: float, measures: Measures
+        self, replica: Replica, leader: Callable[[], NodeId], request_timeout_s: float, measures: Measures, clock: Clock
     ) -> None:
         """
         Args:
@@ -63,6 +63,7 @@ class PendingRequests:
             measures: the metrics that record the latency of commands and reads.
         """
         self._measures = measures
+        self._clock = clock
         self._replica = replica
         self._leader = leader
         self._timeout_s = request_timeout_s
@@ -98,7 +99,7 @@ class PendingRequests:
     ) -> None:
         """Like `submit`, but pass the result to `waiter`."""
         handle = self._replica.propose(kind, payload, waiter, leader_only=leader_only)
-        self._waiting[waiter] = (self.effective_deadline(deadline), handle, monotonic())
+        self._waiting[waiter] = (self.effective_deadline(deadline), handle, self._clock())
 
     def read(self, deadline: float | None) -> asyncio.Future[object]:
         """Return a future that resolves when a linearizable read may be served."""
@@ -108,7 +109,7 @@ class PendingRequests:
 
     def read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
         """Notify `waiter` when a linearizable read may be served."""
-        self._waiting[waiter] = (self.effective_deadline(deadline), self._replica.read(waiter), monotonic())
+        self._waiting[waiter] = (self.effective_deadline(deadline), self._replica.read(waiter), self._clock())
 
     def create_future(self, deadline: float | None) -> asyncio.Future[object]:
         """Return a future for the caller to complete with `resolve`. The future fails if the deadline passes first."""
@@ -145,7 +146,7 @@ class PendingRequests:
                 waiter.set_exception(OutcomeHidden())
 
     def _resolve_all(self, results: list[tuple[Any, object]], wait_histogram: Histogram) -> None:
-        now, pop, observe = monotonic(), self._waiting.pop, wait_histogram.observe
+        now, pop, observe = self._clock(), self._waiting.pop, wait_histogram.observe
         for waiter, result in results:
             if (request := pop(waiter, None)) is not None:
                 _, _, arrived_at = request

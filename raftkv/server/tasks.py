@@ -1,9 +1,11 @@
-"""Helpers for running a node's work in background tasks and threads."""
+"""Runs a node's work in turns, background tasks and threads."""
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections.abc import Callable, Coroutine
+from concurrent.futures import Executor
 from typing import Any, ParamSpec, TypeVar
 
 from raftkv.storage.errors import SnapshotFailed
@@ -13,6 +15,49 @@ T = TypeVar("T")
 
 Spawn = Callable[[Coroutine[Any, Any, None], str], asyncio.Task[None]]
 """A function that starts a background task from a coroutine and a task name. Stopping the node cancels the task."""
+Clock = Callable[[], float]
+"""Returns seconds. Unless its user says otherwise, it is `Environment.clock`."""
+NewExecutor = Callable[[int, str], Executor]
+"""Creates a pool from the number of its threads and their name."""
+
+
+class Turns:
+    """Schedules the turns of one node; see `Runtime`."""
+
+    def __init__(self, run: Callable[[], None]) -> None:
+        """`run` runs a scheduled turn, and must first clear `is_scheduled`."""
+        self._run = run
+        self._loop = asyncio.get_running_loop()
+        self.is_scheduled = False
+        # A turn serves many requests, so it must not inherit the tracing context of the request that scheduled it.
+        self.context = contextvars.copy_context()
+
+    def schedule(self) -> None:
+        """Run a turn soon, together with whatever else arrives in this iteration of the event loop."""
+        if not self.is_scheduled:
+            self.is_scheduled = True
+            self._loop.call_soon(self._run, context=self.context)
+
+
+class Tasks:
+    """The background tasks of one node. If one of them fails, `group` fails."""
+
+    def __init__(self) -> None:
+        self.group = asyncio.TaskGroup()
+        self.stopping = False  # whether the node has begun to stop
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Start a background task. `group` must have been entered."""
+        task = self.group.create_task(coroutine, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    def cancel(self) -> None:
+        """Cancel all tasks."""
+        for task in self._tasks:
+            task.cancel()
 
 
 async def to_thread_uncancellable(call: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:

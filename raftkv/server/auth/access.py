@@ -193,7 +193,8 @@ class Access:
 
     def __init__(self, node: NodeApi) -> None:
         self._node = node
-        self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, load_jwt_settings(node.config.auth_token))
+        jwt = load_jwt_settings(node.config.auth_token)
+        self.tokens = Tokens(node.cluster_id, node.config.auth_token_ttl, jwt, node.environment.wall_clock)
         self._auth_revision = node.machine.auth.revision  # as of the last `on_applied`
         self._auth_change_callbacks: dict[Callable[[], None], None] = {}  # an ordered set
 

@@ -22,6 +22,7 @@ from raftkv.host_port import split_host_port
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.load.limits import RETRY_AFTER_S
 from raftkv.server.load.token_buckets import TokenBuckets
+from raftkv.server.tasks import Clock
 
 CONNECTION_GUESSES = 5  # the size of bucket 1
 USER_GUESSES = 10  # the size of bucket 2
@@ -60,11 +61,11 @@ class GuessLimits:
     that bucket holds this many tokens, or 0 if it already does.
     """
 
-    def __init__(self) -> None:
-        self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES)
-        self._by_address_and_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES)
-        self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES)
-        self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1)  # an empty bucket marks a recent wrong password
+    def __init__(self, clock: Clock) -> None:
+        self._by_connection = TokenBuckets(GUESSES_PER_S / 3, CONNECTION_GUESSES, clock)
+        self._by_address_and_user = TokenBuckets(GUESSES_PER_S, USER_GUESSES, clock)
+        self._by_address = TokenBuckets(GUESSES_PER_S, ADDRESS_GUESSES, clock)
+        self._recent_failures = TokenBuckets(1 / RECENT_FAILURE_S, 1, clock)  # empty after a recent wrong password
         self._successful_logins: dict[LoginAttempt, None] = {}  # an ordered set, oldest first
 
     def check_guess_allowed(self, attempt: LoginAttempt) -> None:

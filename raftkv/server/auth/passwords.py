@@ -12,14 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import concurrent.futures
 import hmac
 import re
-import secrets
-
-import bcrypt
 
 from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_must_wait
+from raftkv.server.environment import Environment
 from raftkv.server.errors import InvalidField, TooManyRequests
 
 PASSWORD_BYTES_MAX = 72
@@ -35,14 +32,15 @@ _BCRYPT_HASH = re.compile(rb"\$2[aby]\$(0[4-9]|1[0-6])\$[./A-Za-z0-9]{21}[.Oeu][
 class Passwords:
     """The password checks of one node. Token buckets limit the guesses and the failed bcrypt checks."""
 
-    def __init__(self, cost: int) -> None:
+    def __init__(self, cost: int, environment: Environment) -> None:
+        self._environment = environment
         self._cost = cost  # bcrypt's cost factor for new hashes
-        self._thread = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-passwords")
+        self._thread = environment.executor(1, "raftkv-passwords")
         self._bcrypt_lock = asyncio.Lock()  # held while the thread checks a password
-        self._limits = GuessLimits()
+        self._limits = GuessLimits(environment.clock)
         self._pending_checks: dict[bytes, asyncio.Task[bool]] = {}  # by `_digest`
         self._cached_results: dict[bytes, bool] = {}  # whether a password is correct, by `_digest`; oldest first
-        self._digest_key = secrets.token_bytes(32)
+        self._digest_key = environment.random.randbytes(32)
 
     def close(self) -> None:
         """Cancel the pending checks and stop the worker thread."""
@@ -63,7 +61,7 @@ class Passwords:
         raw = password.encode()
         if len(raw) > PASSWORD_BYTES_MAX:
             raise InvalidField("password", f"it is longer than bcrypt's limit of {PASSWORD_BYTES_MAX} bytes")
-        return await asyncio.wrap_future(self._thread.submit(bcrypt.hashpw, raw, bcrypt.gensalt(self._cost)))
+        return await asyncio.wrap_future(self._thread.submit(self._environment.hash_password, raw, self._cost))
 
     def attempt(self, connection: str, name: str, password_hash: bytes) -> LoginAttempt:
         """Describe a login as the user `name`. `password_hash` is that user's stored hash, or empty."""
@@ -136,7 +134,7 @@ class Passwords:
         try:
             async with self._bcrypt_lock:
                 self._limits.check_bcrypt_allowed(attempt)  # other checks may have reached the limit meanwhile
-                future = self._thread.submit(bcrypt.checkpw, password, attempt.password_hash)
+                future = self._thread.submit(self._environment.check_password, password, attempt.password_hash)
                 is_correct = await asyncio.wrap_future(future)
         finally:
             del self._pending_checks[digest]

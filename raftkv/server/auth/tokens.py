@@ -15,12 +15,11 @@ from __future__ import annotations
 import hmac
 import math
 import re
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv._pb.state_pb2 import StoredUser
 from raftkv.server.settings.jwt_settings import JwtSettings
+from raftkv.server.tasks import Clock
 from raftkv.state.auth import IDENTITY, AuthState
 
 CACHED_TOKENS_MAX = 20_000
@@ -42,14 +41,12 @@ class _VerifiedToken:
 class Tokens:
     """The tokens of one node."""
 
-    def __init__(
-        self, cluster_id: int, ttl_s: float, jwt: JwtSettings | None, clock: Callable[[], float] = time.time
-    ) -> None:
+    def __init__(self, cluster_id: int, ttl_s: float, jwt: JwtSettings | None, wall_clock: Clock) -> None:
         self._cluster_id = cluster_id
         self._cluster_id_hex = f"{cluster_id:x}"
         self._ttl_s = jwt.ttl_s if jwt and jwt.ttl_s else ttl_s  # a TTL in the JWT settings takes precedence
         self._jwt = jwt
-        self._clock = clock
+        self._clock = wall_clock
         self._cache: dict[str, _VerifiedToken] = {}
 
     def issue(self, user: StoredUser, revision: int) -> str:

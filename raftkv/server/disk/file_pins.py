@@ -12,11 +12,10 @@ import asyncio
 import contextlib
 import os
 import re
-import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from raftkv.server.tasks import Spawn, to_thread_uncancellable
+from raftkv.server.tasks import Clock, Spawn, to_thread_uncancellable
 
 START_BYTES = 1 << 20
 """Pinning starts after this many bytes have been written. Until then, LevelDB has little to delete."""
@@ -32,7 +31,9 @@ _DATA_FILE = re.compile(r"(\d+)\.(log|ldb)")
 class FilePins:
     """Pins the newest files of the given LevelDB databases while those databases receive writes."""
 
-    def __init__(self, get_directories: Callable[[], Sequence[Path]], pins_max: int, spawn: Spawn) -> None:
+    def __init__(
+        self, get_directories: Callable[[], Sequence[Path]], pins_max: int, spawn: Spawn, clock: Clock
+    ) -> None:
         """
         Args:
             get_directories: returns the current directories of the databases.
@@ -42,6 +43,7 @@ class FilePins:
         self._get_directories = get_directories
         self._pins_max = pins_max
         self._spawn = spawn
+        self._clock = clock
         self._descriptors: dict[str, int] = {}  # by file path
         self._written_bytes = 0  # since pinning last stopped
         self._last_write_at = 0.0
@@ -50,14 +52,14 @@ class FilePins:
     def on_written(self, byte_count: int) -> None:
         """Record a write to the databases, and start pinning if necessary."""
         self._written_bytes += byte_count
-        self._last_write_at = time.monotonic()
+        self._last_write_at = self._clock()
         if not self._is_running and self._written_bytes >= START_BYTES and self._pins_max:
             self._is_running = True
             self._spawn(self._pin_until_idle(), "file-pins")
 
     async def _pin_until_idle(self) -> None:
         try:
-            while time.monotonic() - self._last_write_at < IDLE_S:
+            while self._clock() - self._last_write_at < IDLE_S:
                 # If this task is cancelled, it still waits for the thread to finish.
                 await to_thread_uncancellable(self._pin_newest_files, self._get_directories())
                 await asyncio.sleep(REFRESH_S)

@@ -19,7 +19,6 @@ import asyncio
 import contextlib
 import queue
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TypeVar
@@ -27,6 +26,7 @@ from typing import TypeVar
 from raftkv.raft.types import Entry, HardState
 from raftkv.replica.effects import Persist
 from raftkv.server.observe.measures import Histogram
+from raftkv.server.tasks import Clock
 from raftkv.storage.log.store import LogStore
 
 T = TypeVar("T")
@@ -77,6 +77,7 @@ class RaftLogWriter:
         on_persisted: Callable[[int], None],
         on_fatal: Callable[[BaseException], None],
         durations: Histogram,
+        clock: Clock,
     ) -> None:
         """
         Args:
@@ -86,6 +87,7 @@ class RaftLogWriter:
             on_fatal: called in the thread when a write has failed.
             durations: records the duration of each synced write.
         """
+        self._clock = clock
         self._durations = durations
         self._log = log
         self._loop = loop
@@ -94,7 +96,7 @@ class RaftLogWriter:
         self._unfinished_jobs = 0  # queued jobs whose completion has not yet been reported to the loop
         # The average write duration. The initial value does not count as fast, so the first write uses the thread.
         self._average_s = FAST_WRITE_S
-        self._thread_only_until = 0.0  # a `time.perf_counter()` time; see `AFTER_STALL_S`
+        self._thread_only_until = 0.0  # see `AFTER_STALL_S`
         self._slowest_s = 0.0  # the duration of the slowest write since the last `pop_slowest_write_s`
         self._jobs: queue.SimpleQueue[_Job] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._process_jobs, name="raftkv-disk", daemon=True)
@@ -122,7 +124,7 @@ class RaftLogWriter:
             not self._unfinished_jobs
             and persist.snapshot_to_install is None
             and self._average_s < FAST_WRITE_S
-            and time.perf_counter() >= self._thread_only_until
+            and self._clock() >= self._thread_only_until
             and sum([len(entry.data) for entry in persist.entries]) <= SMALL_BYTES
         )
 
@@ -132,7 +134,7 @@ class RaftLogWriter:
         Raises:
             NodeFatal: the write failed.
         """
-        self.busy_since = time.monotonic()
+        self.busy_since = self._clock()
         self._write([persist])
         self.busy_since = None
 
@@ -180,7 +182,7 @@ class RaftLogWriter:
     def _process_jobs(self) -> None:
         try:
             while (job := self._jobs.get()) is not None:
-                self.busy_since = time.monotonic()
+                self.busy_since = self._clock()
                 if isinstance(job, Persist):
                     batch, job = self._dequeue_batch(job)
                     self._write(batch)
@@ -189,7 +191,7 @@ class RaftLogWriter:
                         return
                     if isinstance(job, Persist):
                         continue  # this job was written with the batch
-                    self.busy_since = time.monotonic()
+                    self.busy_since = self._clock()
                 if isinstance(job, _InstallJob):
                     self._install(job)
                 else:
@@ -225,9 +227,9 @@ class RaftLogWriter:
                 while entries and entries[-1].index >= persist.entries[0].index:
                     entries.pop()
                 entries.extend(persist.entries)
-        started_at = time.perf_counter()
+        started_at = self._clock()
         self._log.append(hard_state, entries)
-        duration_s = time.perf_counter() - started_at
+        duration_s = self._clock() - started_at
         self._durations.observe(duration_s)
         if duration_s > self._slowest_s:
             self._slowest_s = duration_s

@@ -13,6 +13,7 @@ the log, because entries are applied only when they are durable there.
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -26,11 +27,11 @@ from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
-from raftkv.server.process.open_files import extra_tables_max
+from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
-from raftkv.storage import store_identity
+from raftkv.storage import set_aside, store_identity
 from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
@@ -123,15 +124,7 @@ class NodeStorage:
         self.directory: Path = config.data_dir
         self.was_recreated = False
         """True if the directory was wiped because it belonged to a cluster that never finished bootstrapping."""
-        # The members with which this node was started: id to (name, peer address).
-        self._startup_members: dict[NodeId, tuple[str, str]] = {
-            member_id(name, address, config.initial_cluster_token): (name, address)
-            for name, address in config.initial_cluster.items()
-        }
-        expected_identity = Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
-        if join_info is not None:
-            self._startup_members = dict(join_info.members)
-            expected_identity = Identity(cluster_id=join_info.cluster_id, node_id=join_info.node_id, name=config.name)
+        expected_identity = self._expect(join_info)
         make_private(self.directory)
         mapping_failure = use_up_mappings(self.directory)
         self.log = self._open_log(expected_identity, has_just_joined=join_info is not None)
@@ -159,6 +152,18 @@ class NodeStorage:
         self._replaced_states: list[StateStore] = []  # replaced states that are still open
         self.machine = StateMachine(self.state)
         self._check_state()
+
+    def _expect(self, join_info: JoinInfo | None) -> Identity:
+        """Note the members with which this node was started, and return the ids that it has among them."""
+        config = self._config
+        if join_info is not None:
+            self._startup_members = dict(join_info.members)  # id to (name, peer address)
+            return Identity(cluster_id=join_info.cluster_id, node_id=join_info.node_id, name=config.name)
+        self._startup_members = {
+            member_id(name, address, config.initial_cluster_token): (name, address)
+            for name, address in config.initial_cluster.items()
+        }
+        return Identity(cluster_id=config.cluster_id, node_id=config.member_id, name=config.name)
 
     def _open_log(self, expected_identity: Identity, *, has_just_joined: bool) -> LogStore:
         """Open the log, or create it.
@@ -316,6 +321,23 @@ class NodeStorage:
         for state in self._replaced_states:
             state.retire()  # also deletes the directory, after the last reader
         self._replaced_states.clear()
+
+    def remove_unused_state(self, name: str) -> None:
+        """Delete the state of a received snapshot that was not installed. Callable from any thread."""
+        shutil.rmtree(self.directory / name, ignore_errors=True)
+
+    def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
+        """Make the next start move the data to another directory, and rejoin the cluster that `facts` describe."""
+        set_aside.mark(self.directory, facts)
+
+    def pins_max(self) -> int:
+        """Return how many of the databases' files `FilePins` may keep open."""
+        return pinned_files_max()
+
+    def disk_space(self) -> tuple[int, int]:
+        """Return the free and the total bytes of the disk."""
+        usage = shutil.disk_usage(self.directory)
+        return usage.free, usage.total
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""

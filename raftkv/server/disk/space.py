@@ -17,10 +17,8 @@ history is then compacted repeatedly, until enough space is free.
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
-import shutil
-import time
+import threading
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -32,7 +30,7 @@ from raftkv.server.errors import RequestError
 from raftkv.server.load.limits import stored_results_max
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.settings.retention import AutoCompaction, parse_retention
-from raftkv.server.tasks import Spawn, to_thread_uncancellable
+from raftkv.server.tasks import Clock, NewExecutor, Spawn, to_thread_uncancellable
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
@@ -76,6 +74,8 @@ class SpaceManager:
         propose: Callable[[CommandKind, bytes, float | None], Awaitable[Result]],
         submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
         spawn: Spawn,
+        clock: Clock,
+        executor: NewExecutor,
     ) -> None:
         """
         Args:
@@ -91,18 +91,20 @@ class SpaceManager:
         self._propose = propose
         self._submit_as_leader = submit_as_leader
         self._spawn = spawn
+        self._clock = clock
         self._tick_s = config.tick_ms / 1000
         self._quota_bytes = config.quota_backend_bytes
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
-        self._auto_compaction = None if retention is None else AutoCompaction(retention, time.monotonic())
+        self._auto_compaction = None if retention is None else AutoCompaction(retention, self._clock())
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
         self._dead_bytes_after_rewrite = 0  # the dead space that the last rewrite could not reclaim
         # The state machine whose size measurement was started last. Installing a snapshot replaces `storage.machine`.
         self._measured_machine: StateMachine | None = None
-        self._executor = concurrent.futures.ThreadPoolExecutor(1, thread_name_prefix="raftkv-space")
-        self._is_auto_compacting = self._is_rewriting = self._is_closing = False
+        self._executor = executor(1, "raftkv-space")
+        self._is_auto_compacting = self._is_rewriting = False
+        self._closing = threading.Event()
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
         self._deleted_keys = 0  # the state machine's count at the last `work`
         self.disk_is_full = False
@@ -113,7 +115,7 @@ class SpaceManager:
 
         Call this after the node's tasks have ended.
         """
-        self._is_closing = True
+        self._closing.set()
         self._executor.shutdown(wait=True)
 
     def used_bytes(self) -> int:
@@ -134,7 +136,7 @@ class SpaceManager:
             self._measured_machine = machine
             self._start_measuring_size(machine)
         is_leader = self._is_leader()
-        now = time.monotonic()
+        now = self._clock()
         if self._auto_compaction is not None and not self._is_auto_compacting:
             revision = self._auto_compaction.due_revision(now, machine.revision, is_leader=is_leader)
             if revision is not None:
@@ -197,7 +199,7 @@ class SpaceManager:
         """Return the next revision to compact to. If there is none, the result is <= `machine.compact_revision`."""
         if self._auto_compaction is not None:
             # `compactable` is the highest revision to which the retention setting allows compacting.
-            return min(self._auto_compaction.compactable(time.monotonic(), machine.revision), machine.revision - keep)
+            return min(self._auto_compaction.compactable(self._clock(), machine.revision), machine.revision - keep)
         first, last = max(machine.compact_revision, 1), machine.revision - keep
         return (first + last + 1) // 2 if first < last else 0
 
@@ -230,7 +232,7 @@ class SpaceManager:
                 return
             result = done.result()
             if not isinstance(result, Refusal) or result.code is RefusalCode.COMPACTED:
-                schedule.record_compaction(time.monotonic(), revision)
+                schedule.record_compaction(self._clock(), revision)
 
         future.add_done_callback(on_done)
 
@@ -247,13 +249,13 @@ class SpaceManager:
             """Return the size, or None if the node closes or a snapshot replaces the state meanwhile."""
             try:
                 steps = count_steps(view)  # a generator that yields between steps and returns the size
-                while not self._is_closing and self._storage.machine is machine:
+                while not self._closing.is_set() and self._storage.machine is machine:
                     try:
                         next(steps)
                     except StopIteration as stop:
                         size: int = stop.value
                         return size
-                    time.sleep(MEASURE_PAUSE_S)
+                    self._closing.wait(MEASURE_PAUSE_S)
                 return None
             finally:
                 view.close()
@@ -270,14 +272,13 @@ class SpaceManager:
         self._spawn(count_in_thread(), "count-state")
 
     def _check_disk(self) -> None:
-        directory = self._storage.directory
-        usage = shutil.disk_usage(directory)
-        is_full = usage.free < min(RESERVE_BYTES, usage.total // 4)
+        free_bytes, total_bytes = self._storage.disk_space()
+        is_full = free_bytes < min(RESERVE_BYTES, total_bytes // 4)
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(
                 "disk_nearly_full",
-                free=usage.free,
-                directory=str(directory),
+                free=free_bytes,
+                directory=str(self._storage.directory),
                 detail="this node is rejecting writes",
                 way_out="free some space on this disk, then run `raftkv alarm disarm`",
             )

@@ -14,13 +14,13 @@ process was suspended or blocked, or was applying one large command.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.raft.types import Index, NodeId
 from raftkv.server.pending_requests import Waiter
 from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Clock
 
 PAUSE_S: Final = 1.0
 """The pause between two reads."""
@@ -42,7 +42,12 @@ class ReadProbe:
     """Issues the probe reads, and receives their results through the future-like `Waiter` interface."""
 
     def __init__(
-        self, config: NodeConfig, node_id: NodeId, read: Callable[[Waiter], None], update_interval_s: float
+        self,
+        config: NodeConfig,
+        node_id: NodeId,
+        read: Callable[[Waiter], None],
+        update_interval_s: float,
+        clock: Clock,
     ) -> None:
         """
         Args:
@@ -51,13 +56,14 @@ class ReadProbe:
             read: starts a linearizable read; the waiter gets its result.
             update_interval_s: how often `update` is called.
         """
+        self._clock = clock
         self._node_id = node_id
         self._start_read = read
         self._update_gap_max_s = max(UPDATE_GAP_MAX_S, 2 * update_interval_s)
         self._stall_timeout_s = max(STALL_S, STALL_ELECTION_TIMEOUTS * config.election_ms / 1000)
         # A read that has its read index but takes longer than this is reported as a problem, even if it makes progress.
         self._total_timeout_s = max(self._stall_timeout_s, config.request_timeout_s)
-        self._updated_at = time.monotonic()
+        self._updated_at = self._clock()
         self._is_reading = False
         self._elapsed_s = 0.0  # the duration of the current read or pause
         self._stalled_s = 0.0  # since the read last made progress
@@ -81,7 +87,7 @@ class ReadProbe:
         """
         self.is_excused = is_applying and applied == self._applied
         self._applied = applied
-        now = time.monotonic()
+        now = self._clock()
         waited_s = now - self._updated_at
         if self._is_reading:  # a pause counts in full, because an idle node updates less often
             waited_s = min(waited_s, self._update_gap_max_s)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable
 
 import structlog
 
 from raftkv.raft.types import NodeId
 from raftkv.server.health.service import STOPPING
+from raftkv.server.tasks import Clock
 
 DISK_STALLED_S = 1.0
 """A disk write becomes *late* once it has taken several times as long as the average write. A node reports
@@ -22,13 +22,14 @@ finishes sooner."""
 class ServingStatus:
     """Tracks the reasons why this node is not serving."""
 
-    def __init__(self, election_s: float) -> None:
+    def __init__(self, election_s: float, clock: Clock) -> None:
         """
         Args:
             election_s: the election timeout.
         """
+        self._clock = clock
         self._no_leader_grace_s = election_s * NO_LEADER_GRACE_FRACTION
-        self._leaderless_since = time.monotonic()  # inf while there is a leader
+        self._leaderless_since = self._clock()  # inf while there is a leader
         self._had_leader = False
         self.on_change: Callable[[frozenset[str]], None] = lambda reasons: None
         """Called with the new reasons when they change."""
@@ -62,7 +63,7 @@ class ServingStatus:
             reasons.add(STOPPING)
         if self._lacks_leader(leader):
             reasons.add("no leader")
-        if disk_late_since is not None and time.monotonic() - disk_late_since > DISK_STALLED_S:
+        if disk_late_since is not None and self._clock() - disk_late_since > DISK_STALLED_S:
             reasons.add("disk stalled")
         if restoring:
             reasons.add("restoring")
@@ -74,7 +75,7 @@ class ServingStatus:
     @property
     def leaderless_s(self) -> float:
         """Seconds since this node lost its leader, or since startup if it never had one. 0 if it has a leader."""
-        return max(0.0, time.monotonic() - self._leaderless_since)
+        return max(0.0, self._clock() - self._leaderless_since)
 
     def _lacks_leader(self, leader: NodeId) -> bool:
         """Return whether to report "no leader".
@@ -86,5 +87,5 @@ class ServingStatus:
             self._leaderless_since = math.inf
             self._had_leader = True
             return False
-        self._leaderless_since = min(self._leaderless_since, time.monotonic())
+        self._leaderless_since = min(self._leaderless_since, self._clock())
         return not self._had_leader or self.leaderless_s >= self._no_leader_grace_s

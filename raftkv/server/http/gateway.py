@@ -13,7 +13,6 @@ import asyncio
 import codecs
 import math
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
 from typing import Final
 
@@ -29,6 +28,7 @@ from raftkv.server.http import json_codec
 from raftkv.server.http.connection import JSON, HttpConnection, HttpRequest
 from raftkv.server.http.json_codec import IncompleteJson, InvalidJson
 from raftkv.server.http.routes import GatewayRoute  # a gRPC method, with its request and response classes
+from raftkv.server.tasks import NewExecutor
 
 SMALL_MESSAGE_BYTES: Final = 16 << 10
 """Messages above this size are converted to or from JSON in a thread. A message with many keys can take seconds to
@@ -71,7 +71,12 @@ class Gateway:
     """Serves a node's JSON API requests, and owns the threads and the buffer budget that they share."""
 
     def __init__(
-        self, serve: Callable[[Call], None], message_bytes_max: int, buffered_bytes_max: int, txn_ops_max: int
+        self,
+        serve: Callable[[Call], None],
+        message_bytes_max: int,
+        buffered_bytes_max: int,
+        txn_ops_max: int,
+        executor: NewExecutor,
     ) -> None:
         """
         Args:
@@ -88,7 +93,7 @@ class Gateway:
         self._free_buffer_bytes = max(buffered_bytes_max, self._json_bytes_max)
         self._values_max = max(JSON_VALUES_MAX, VALUES_PER_OPERATION * txn_ops_max)
         self._parse_executor, self._render_executor, self._bulk_render_executor = (
-            ThreadPoolExecutor(1, "raftkv-json") for _ in range(3)
+            executor(1, "raftkv-json") for _ in range(3)
         )
 
     def close(self) -> None:

@@ -1,6 +1,6 @@
 """The Prometheus endpoint, /metrics, with etcd's names where they exist; see docs/operate/monitoring.md.
 
-Values are collected at scrape time. `runtime` is the running node, and `runtime.machine` is its state machine. Between
+Values are collected at scrape time. Between
 scrapes, the node only updates plain counters and histograms, which it keeps in objects named `measures`.
 """
 
@@ -29,14 +29,18 @@ from prometheus_client.exposition import choose_encoder
 
 import raftkv
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmType
+from raftkv.raft.core import Raft
 from raftkv.raft.ready import EVENT_KINDS
 from raftkv.raft.types import Role
 from raftkv.rpc.server import Server
 from raftkv.server.grpc_errors import REFUSALS
 from raftkv.server.http.connection import HttpConnection, HttpRequest
+from raftkv.server.node_api import NodeApi
 from raftkv.server.observe.measures import Durations, Histogram
+from raftkv.server.peers.incoming import IncomingStreams
+from raftkv.server.peers.links import Peers
+from raftkv.server.pending_requests import PendingRequests
 from raftkv.server.process.tls import NodeTls
-from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.services import Services
 from raftkv.server.services.maintenance import ETCD_VERSION
 from raftkv.state.results import RefusalCode
@@ -76,8 +80,18 @@ class _Scrape:
 class Metrics:
     """The metrics of one node."""
 
-    def __init__(self, runtime: Runtime, services: Services, client_server: Server, tls: NodeTls) -> None:
-        self._runtime = runtime
+    def __init__(
+        self,
+        node: NodeApi,
+        raft: Raft,
+        requests: PendingRequests,
+        peers: Peers,
+        incoming: IncomingStreams,
+        services: Services,
+        client_server: Server,
+        tls: NodeTls,
+    ) -> None:
+        self._node, self._raft, self._requests, self._peers, self._incoming = node, raft, requests, peers, incoming
         self._services = services
         self._server = client_server
         self._tls = tls
@@ -110,22 +124,22 @@ class Metrics:
         connection.respond(HTTPStatus.OK, body, content_type, (("Vary", "Accept-Encoding"), *encoding))
 
     async def _count_keys_if_unknown(self) -> None:
-        runtime, is_counting = self._runtime, self._key_counting is not None and not self._key_counting.done()
-        if runtime.machine.key_count.value is None and not is_counting and not runtime.stopping:
-            # Not `runtime.spawn`, because the metrics port may be scraped before the runtime has started.
+        node, is_counting = self._node, self._key_counting is not None and not self._key_counting.done()
+        if node.machine.key_count.value is None and not is_counting and not node.stopping:
+            # Not `Tasks.spawn`, because the metrics port may be scraped before the node has started.
             self._key_counting = asyncio.create_task(self._services.count_keys())
             await asyncio.wait([self._key_counting], timeout=_KEY_COUNT_WAIT_S)
 
     def _consensus_metrics(self) -> Iterator[Metric]:
-        runtime, measures, raft = self._runtime, self._runtime.measures, self._runtime.replica.raft
-        status, tick_s = raft.status(), runtime.config.tick_ms / 1000
-        yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(runtime.leader))
-        yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", runtime.leader == runtime.node_id)
+        node, measures, raft = self._node, self._node.measures, self._raft
+        status, tick_s = raft.status(), node.config.tick_ms / 1000
+        yield _gauge("etcd_server_has_leader", "1 if this node knows a leader.", bool(node.leader))
+        yield _gauge("etcd_server_is_leader", "1 if this node is the leader.", node.leader == node.node_id)
         yield _gauge("etcd_server_is_learner", "1 if this node has no vote.", not status.conf.is_voter(status.id))
         yield _counter("etcd_server_leader_changes_seen", "Leader changes seen by this node.", measures.leader_changes)
         yield _gauge("etcd_server_proposals_committed_total", "The commit index.", status.commit)
-        yield _gauge("etcd_server_proposals_applied_total", "The applied index.", runtime.machine.applied_index)
-        yield _gauge("etcd_server_proposals_pending", "Writes in flight on this node.", runtime.requests.command_count)
+        yield _gauge("etcd_server_proposals_applied_total", "The applied index.", node.machine.applied_index)
+        yield _gauge("etcd_server_proposals_pending", "Writes in flight on this node.", self._requests.command_count)
         yield _counter(
             "etcd_server_proposals_failed", "Writes that timed out or whose outcome is unknown.", measures.writes_failed
         )
@@ -159,9 +173,9 @@ class Metrics:
         yield _counter("raftkv_snapshots", "Snapshot transfers between nodes.", snapshots, "outcome")
 
     def _state_metrics(self) -> Iterator[Metric]:
-        runtime, machine, status = self._runtime, self._runtime.machine, self._runtime.status()
-        measures, watches = runtime.measures, self._services.watches
-        yield _gauge("etcd_server_quota_backend_bytes", "The storage quota.", runtime.config.quota_backend_bytes)
+        node, machine, status = self._node, self._node.machine, self._node.status()
+        measures, watches = node.measures, self._services.watches
+        yield _gauge("etcd_server_quota_backend_bytes", "The storage quota.", node.config.quota_backend_bytes)
         yield _gauge("etcd_mvcc_db_total_size_in_bytes", "Database size on disk.", status.state_bytes)
         yield _gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
@@ -203,7 +217,7 @@ class Metrics:
         yield _gauge("etcd_debugging_server_alarms", "1 per active alarm.", by_member, "server_id", "alarm_type")
 
     def _operation_metrics(self) -> Iterator[Metric]:
-        measures = self._runtime.measures
+        measures = self._node.measures
         operations, ranges = measures.operations, _by_success(measures.ranges)
         range_count = operations.ranges + sum(histogram.count for histogram in ranges.values())
         yield _counter("etcd_mvcc_range", "Reads of a key or a range, including compares.", range_count)
@@ -220,13 +234,13 @@ class Metrics:
         yield _histogram("etcd_server_request_duration_seconds", "Response latency.", requests, "type", "success")
 
     def _network_metrics(self) -> Iterator[Metric]:
-        runtime, server = self._runtime, self._server
-        links = {f"{link.peer:x}": link for link in runtime.peers.links()}  # a link is the connection to one peer
-        active = {(f"{runtime.node_id:x}", peer): link.is_connected for peer, link in links.items()}
+        node, server = self._node, self._server
+        links = {f"{link.peer:x}": link for link in self._peers.links()}  # a link is the connection to one peer
+        active = {(f"{node.node_id:x}", peer): link.is_connected for peer, link in links.items()}
         yield _gauge("etcd_network_active_peers", "1 while the stream to a peer is open.", active, "Local", "Remote")
         sent = {peer: link.measures.sent_bytes for peer, link in links.items()}
         yield _counter("etcd_network_peer_sent_bytes", "Bytes of messages to a peer.", sent, "To")
-        received = {peer: runtime.incoming.received_bytes.get(link.peer, 0) for peer, link in links.items()}
+        received = {peer: self._incoming.received_bytes.get(link.peer, 0) for peer, link in links.items()}
         yield _counter("etcd_network_peer_received_bytes", "Bytes of messages from a peer.", received, "From")
         dropped = {peer: link.measures.dropped for peer, link in links.items()}
         yield _counter(
@@ -257,7 +271,7 @@ class Metrics:
         yield _counter("grpc_server_handled", "Calls that have ended.", handled, *_METHOD_LABELS, "grpc_code")
         durations = {labels: counts.durations for labels, counts in methods.items() if counts.durations.count}
         yield _histogram("grpc_server_handling_seconds", "Duration of unary calls.", durations, *_METHOD_LABELS)
-        consensus_latencies = {"write": self._runtime.measures.writes, "read": self._runtime.measures.reads}
+        consensus_latencies = {"write": self._node.measures.writes, "read": self._node.measures.reads}
         yield _histogram(
             "raftkv_request_duration_seconds", "Time that requests wait for consensus.", consensus_latencies, "kind"
         )
@@ -272,7 +286,7 @@ class Metrics:
         yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.calls.total)
 
     def _process_metrics(self) -> Iterator[Metric]:
-        runtime = self._runtime
+        node = self._node
         yield _gauge(
             "etcd_server_version",
             "The etcd version that raftkv is compatible with.",
@@ -285,20 +299,20 @@ class Metrics:
             {ETCD_VERSION.rpartition(".")[0]: 1},
             "cluster_version",
         )
-        checks = runtime.measures.health_checks
+        checks = node.measures.health_checks
         yield UnknownMetricFamily("etcd_server_health_success", "Requests for /health that passed.", checks[True])
         yield UnknownMetricFamily("etcd_server_health_failures", "Requests for /health that failed.", checks[False])
-        yield _gauge("etcd_server_id", "The id of this member.", {f"{runtime.node_id:x}": 1}, "server_id")
+        yield _gauge("etcd_server_id", "The id of this member.", {f"{node.node_id:x}": 1}, "server_id")
         yield _gauge(
             "raftkv_node_info",
             "This node's name and raftkv version.",
-            {(runtime.config.name, raftkv.__version__): 1},
+            {(node.config.name, raftkv.__version__): 1},
             "name",
             "version",
         )
-        yield _gauge("raftkv_serving", "1 while the gRPC health status is SERVING.", not runtime.not_serving_reasons)
+        yield _gauge("raftkv_serving", "1 while the gRPC health status is SERVING.", not node.not_serving_reasons)
         yield _histogram(
-            "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", runtime.measures.loop_lag
+            "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", node.measures.loop_lag
         )
         # `setting` is the name of the setting that specifies the certificate's file.
         expiry_timestamps = {

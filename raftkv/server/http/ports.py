@@ -11,10 +11,9 @@ from raftkv.server.http.connection import Handler
 from raftkv.server.http.gateway import Gateway
 from raftkv.server.http.metrics import Metrics
 from raftkv.server.http.router import HttpRouter
+from raftkv.server.node_api import NodeApi
 from raftkv.server.process import listeners
 from raftkv.server.process.tls import NodeTls
-from raftkv.server.runtime.runtime import Runtime
-from raftkv.server.services import Services
 from raftkv.user_text import split_list
 
 METRICS_CONNECTIONS_MAX: Final = 16
@@ -29,26 +28,23 @@ class HttpPorts:
     With `--listen-metrics`, the client port does not serve the health checks and /metrics.
     """
 
-    def __init__(self, runtime: Runtime, services: Services, client_server: Server, tls: NodeTls) -> None:
-        """
-        Args:
-            runtime: the running node.
-            services: the node's gRPC services.
-            client_server: the gRPC server on the client port.
-        """
-        config = self._config = runtime.config
+    def __init__(self, node: NodeApi, metrics: Metrics, client_server: Server, tls: NodeTls) -> None:
+        config = self._config = node.config
         limits, cors_origins = listeners.client_limits(config), split_list(config.cors)
         self._gateway = Gateway(
-            client_server.serve, limits.message_bytes_max, config.inflight_bytes_max, config.max_txn_ops
+            client_server.serve,
+            limits.message_bytes_max,
+            config.inflight_bytes_max,
+            config.max_txn_ops,
+            node.environment.executor,
         )
         self._gateway.buffers = client_server.buffers
         # A *page* is a GET endpoint. The client port always serves the page /version, because clients of the JSON
         # gateway request that page before their first call.
         version_page: dict[str, Handler] = {"/version": probes.version}
-        metrics = Metrics(runtime, services, client_server, tls)
         pages: dict[str, Handler] = {
             **version_page,
-            **probes.Probes(runtime).pages(),
+            **probes.Probes(node).pages(),
             "/metrics": metrics.handle_scrape,
         }
         client_pages = version_page if config.listen_metrics else pages

@@ -7,11 +7,11 @@ are not counted, because an overloaded node must still renew leases and report i
 
 from __future__ import annotations
 
-import random
-import time
+from collections.abc import Callable
 
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Clock
 from raftkv.state.validate import RequestLimits
 
 RETRY_AFTER_S = 0.1
@@ -28,32 +28,34 @@ SPREAD_S_MAX = 4.0
 UNARY_RETRIES_PER_S = 250
 UNARY_SPREAD_S_MAX = 30.0
 
+Uniform = Callable[[float, float], float]
+"""Returns a random number between its arguments."""
+
 
 class RetrySchedule:
     """Chooses retry delays so that rejected callers return at a steady rate, instead of all at once."""
 
-    __slots__ = ("_group_delay_s", "_interval_s", "_last_retry_at", "_rejection_count", "_spread_s_max")
-
-    def __init__(self, retries_per_s: float, spread_s_max: float) -> None:
+    def __init__(self, retries_per_s: float, spread_s_max: float, clock: Clock, uniform: Uniform) -> None:
         """
         Args:
             retries_per_s: the rate at which callers should return.
             spread_s_max: the maximum extra delay on top of `RETRY_AFTER_S`. Once retries are scheduled that far ahead,
                 the schedule is *full*, and further callers get a random extra delay of 50% to 100% of this maximum.
         """
+        self._clock, self._uniform = clock, uniform
         self._interval_s = 1 / retries_per_s
         self._spread_s_max = spread_s_max
-        self._last_retry_at = 0.0  # the time of the last scheduled retry, as a `time.monotonic()` value
+        self._last_retry_at = 0.0  # the time of the last scheduled retry
         self._rejection_count = 0
         self._group_delay_s = 0.0  # the additional delay for the current `RETRY_GROUP`
 
     def next_delay_s(self) -> float:
         """Add one rejected caller to the schedule, and return its retry delay."""
-        now, spread_s_max = time.monotonic(), self._spread_s_max
+        now, spread_s_max = self._clock(), self._spread_s_max
         backlog_s = max(0.0, self._last_retry_at - now)  # how far ahead retries are already scheduled
         if not backlog_s or self._rejection_count % RETRY_GROUP == 0:
             is_full = backlog_s > spread_s_max
-            self._group_delay_s = random.uniform(spread_s_max / 2, spread_s_max) if is_full else backlog_s
+            self._group_delay_s = self._uniform(spread_s_max / 2, spread_s_max) if is_full else backlog_s
         self._rejection_count += 1
         # The backlog may exceed `spread_s_max` by a second, so the schedule stays full if rejections pause briefly.
         self._last_retry_at = now + min(backlog_s, spread_s_max + 1) + self._interval_s
@@ -63,7 +65,7 @@ class RetrySchedule:
 class Inflight:
     """Counts and limits in-flight requests and their bytes. Both counters are 0 when no request is in flight."""
 
-    def __init__(self, requests_max: int, bytes_max: int, kind: str = "") -> None:
+    def __init__(self, requests_max: int, bytes_max: int, clock: Clock, uniform: Uniform, kind: str = "") -> None:
         """
         Args:
             kind: names the limits in errors. For example, "lock_waiters" gives `lock_waiters_max` and
@@ -71,8 +73,8 @@ class Inflight:
         """
         self._requests_limit_name = f"{kind}_max" if kind else "inflight_requests_max"
         self._bytes_limit_name = f"{kind}_bytes_max" if kind else "inflight_bytes_max"
-        self._stream_retries = RetrySchedule(RETRIES_PER_S, SPREAD_S_MAX)
-        self._unary_retries = RetrySchedule(UNARY_RETRIES_PER_S, UNARY_SPREAD_S_MAX)
+        self._stream_retries = RetrySchedule(RETRIES_PER_S, SPREAD_S_MAX, clock, uniform)
+        self._unary_retries = RetrySchedule(UNARY_RETRIES_PER_S, UNARY_SPREAD_S_MAX, clock, uniform)
         self.requests = 0
         self.requests_max = requests_max
         self.bytes = 0
@@ -120,8 +122,8 @@ class Inflight:
 class InflightShare(Inflight):
     """Limits the requests of one kind to 3/4 of `parent.requests_max`. They also count against `parent`."""
 
-    def __init__(self, parent: Inflight, kind: str) -> None:
-        super().__init__(parent.requests_max - parent.requests_max // 4, parent.bytes_max, kind)
+    def __init__(self, parent: Inflight, clock: Clock, uniform: Uniform, kind: str) -> None:
+        super().__init__(parent.requests_max - parent.requests_max // 4, parent.bytes_max, clock, uniform, kind)
         self._parent = parent
 
     def enter(self, size: int, is_unary: bool = False) -> None:
@@ -141,7 +143,7 @@ class InflightShare(Inflight):
 
 def unlimited_inflight() -> Inflight:
     """Return an `Inflight` that never rejects a request."""
-    return Inflight(requests_max=1 << 62, bytes_max=1 << 62)
+    return Inflight(requests_max=1 << 62, bytes_max=1 << 62, clock=lambda: 0.0, uniform=lambda low, high: low)
 
 
 def stored_results_max(quota_bytes: int) -> int:

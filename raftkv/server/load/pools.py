@@ -7,13 +7,13 @@ others. A *holder* is a user id, or an IP address if there is no user.
 from __future__ import annotations
 
 import contextlib
-import time
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from dataclasses import dataclass
 
 from raftkv.rpc.shares import Shares, allows
 from raftkv.server.errors import TooManyRequests
+from raftkv.server.tasks import Clock
 
 RETRY_AFTER_S = 1.0
 UNKNOWN_OUTCOME_S = 600.0
@@ -59,7 +59,8 @@ class ReplicatedPool:
     The state does not record addresses, so each node counts what callers have got through it since it started.
     """
 
-    def __init__(self, limit_name: str, limit: int, existing: Callable[[], Mapping[int, object]]) -> None:
+    def __init__(self, limit_name: str, limit: int, existing: Callable[[], Mapping[int, object]], clock: Clock) -> None:
+        self._clock = clock
         self._limit_name = limit_name
         self._existing = existing
         self._shares = Shares(limit)
@@ -72,7 +73,7 @@ class ReplicatedPool:
         self._forget_ended(2 if total <= self._shares.limit else 32)
         if not allows(self._shares.limit, total, max(self._shares.held[holder], at_least_held) + 1):
             raise TooManyRequests(self._limit_name, RETRY_AFTER_S)
-        claim = Claim(holder, id, time.monotonic() + pending_s)
+        claim = Claim(holder, id, self._clock() + pending_s)
         self._claims.append(claim)
         self._shares.add(holder)
         self._unknown_ids += id is None
@@ -85,7 +86,7 @@ class ReplicatedPool:
 
     def _forget_ended(self, count: int) -> None:
         """Look at the next few claims, in a circle."""
-        existing, now = self._existing(), time.monotonic()
+        existing, now = self._existing(), self._clock()
         for _ in range(min(count, len(self._claims))):
             claim = self._claims.popleft()
             if claim.pending_until > now or claim.id in existing:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Hashable
+from collections.abc import Hashable
+
+from raftkv.server.tasks import Clock
 
 _SWEEP_SIZE_MIN = 1024
 """A *sweep* forgets all full buckets. No sweep runs below this number of buckets."""
@@ -16,7 +17,7 @@ class TokenBuckets:
     than `burst` tokens at once.
     """
 
-    def __init__(self, tokens_per_s: float, burst: float, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, tokens_per_s: float, burst: float, clock: Clock) -> None:
         """
         Args:
             tokens_per_s: how many tokens each bucket gains per second; 0 means no limit.

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 from urllib.parse import urlsplit
@@ -139,7 +138,7 @@ class MemberChanges:
             raise InvalidField(field="", problem=f"a cluster can have at most {MEMBERS_MAX} members")
         if request.isLearner and len(set(node.conf.learners) - set(node.conf.joining)) >= LEARNERS_MAX:
             raise TooManyLearners
-        new_member_id = secrets.randbelow(NODE_ID_MAX) + 1
+        new_member_id = node.environment.random.randint(1, NODE_ID_MAX)
         attributes = MemberAttributes(id=new_member_id, name=request.name, peer_urls=urls)
         # With JOIN, the member is a learner until it has caught up, and is then promoted automatically.
         kind = ConfChangeKind.ADD_LEARNER if request.isLearner else ConfChangeKind.JOIN

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Callable, Sequence
 
 import structlog
@@ -19,6 +17,7 @@ from raftkv.replica.admission.standing import Standing
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.environment import Environment
 from raftkv.server.peers.incoming import IncomingStreams
 from raftkv.server.peers.links import RECONNECT_MAX_S, Peers
 from raftkv.server.settings.config import NodeConfig
@@ -32,6 +31,7 @@ class NodeGateHost:
     def __init__(
         self,
         config: NodeConfig,
+        environment: Environment,
         storage: NodeStorage,
         raft: Raft,
         peers: Peers,
@@ -47,6 +47,7 @@ class NodeGateHost:
             restart: restarts the node, whose data is marked to be set aside.
         """
         self._config = config
+        self._environment = environment
         self._storage = storage
         self._raft = raft
         self._peers = peers
@@ -94,7 +95,7 @@ class NodeGateHost:
         structlog.get_logger().info("history", id=f"{history.id:x}", superseded=history.is_superseded)
 
     def new_history(self) -> tuple[int, int]:
-        return LEGACY_ID + 1 + secrets.randbits(63), max(0, int(time.time()))
+        return LEGACY_ID + 1 + self._environment.random.getrandbits(63), max(0, int(self._environment.wall_clock()))
 
     def term_starts(self) -> Sequence[TermStart]:
         return self._storage.log.term_starts
@@ -157,7 +158,7 @@ class NodeGateHost:
             members = {peer: (storage.name_of(peer), greeting.address)} if greeting.address else {}
             facts |= storage.describe_membership(raft.conf, greeting.cluster_id, members)
         try:
-            set_aside.mark(storage.directory, facts)
+            storage.mark_to_set_aside(facts)
         except OSError as error:
             storage.exit_fatal(error)
         self._restart()

@@ -33,6 +33,7 @@ from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial  # a function that takes (address, connect timeout) and opens a connection
 from raftkv.rpc.trailers import ERROR_TRAILER
 from raftkv.server.disk.node_storage import JoinInfo
+from raftkv.server.environment import Environment
 from raftkv.server.errors import NoLeader, RequestError
 from raftkv.server.grpc_errors import status_for_error
 from raftkv.server.logs.repeated import RateLimitedLog
@@ -40,7 +41,6 @@ from raftkv.server.members.changes import MemberChanges
 from raftkv.server.node_api import NodeApi
 from raftkv.server.peers.link_log import describe_connection_error
 from raftkv.server.peers.links import DIAL_TIMEOUT_S
-from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings.config import NodeConfig, address_of
 from raftkv.state.results import Refusal, RefusalCode, Refused
 
@@ -74,7 +74,7 @@ class _AddressUnusable(JoinRefused):
     """This node can never join through one address. Another address may work."""
 
 
-async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
+async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
     """Become a member of a running cluster, however long that takes.
 
     Raises:
@@ -93,8 +93,8 @@ async def join(config: NodeConfig, tls: NodeTls) -> JoinInfo:
         for address in _contact_addresses(config):
             try:
                 if config.join:
-                    return await _join_at_either_port(config, tls, address)
-                return await _join_at(config, tls.dial_peer, address, _PEER_PATHS)
+                    return await _join_at_either_port(config, environment, address)
+                return await _join_at(config, environment.dial_peer, address, _PEER_PATHS)
             except _AddressUnusable as error:
                 unusable = error
             except CallStatus as status:  # the call ended with a gRPC error
@@ -125,17 +125,17 @@ def _add_command(config: NodeConfig) -> str:
     return f"raftkv member add {config.name} --peer {config.peer_address}"
 
 
-async def _join_at_either_port(config: NodeConfig, tls: NodeTls, address: str) -> JoinInfo:
+async def _join_at_either_port(config: NodeConfig, environment: Environment, address: str) -> JoinInfo:
     """Try `address` as a client port, and as a peer port if no node answers that way."""
     client_error: CallStatus | OSError
     try:
-        return await _join_at(config, tls.dial_client_port, address, _CLIENT_PATHS)
+        return await _join_at(config, environment.dial_client_port, address, _CLIENT_PATHS)
     except (CallStatus, OSError) as error:
         if _is_answer(error):
             raise
         client_error = error
     try:
-        return await _join_at(config, tls.dial_peer, address, _PEER_PATHS)
+        return await _join_at(config, environment.dial_peer, address, _PEER_PATHS)
     except (CallStatus, OSError) as error:
         is_peer_port = isinstance(client_error, CallStatus) and client_error.code is grpc.StatusCode.UNIMPLEMENTED
         if problem := "" if _is_answer(error) else _tls_problem(client_error):

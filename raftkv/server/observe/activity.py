@@ -4,7 +4,7 @@ The latest events are kept even if no client is subscribed, so a dashboard that 
 show the failover. Messages are counted only while a client is subscribed.
 
 The `on_*` hooks run once per batch of messages or entries, never per request.
-Times come from `time.perf_counter`, which all processes of a machine share.
+Times come from `Environment.machine_clock`, which all processes of a machine share.
 
 The Raft core emits most events (see `raft.ready.EVENT_KINDS`). This module adds the following kinds:
 
@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -32,6 +31,7 @@ from raftkv.raft.core import Raft
 from raftkv.raft.messages import PreVoteReply, VoteReply
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import NodeId
+from raftkv.server.tasks import Clock
 
 EVENTS_MAX = 256
 """This many events cover a few dozen failovers."""
@@ -49,10 +49,11 @@ class Subscription:
 class Activity:
     """The recent activity of one node. The node's `Runtime`, which drives Raft, calls the hooks."""
 
-    def __init__(self, raft: Raft, incarnation: int, revision: int, applied_index: int) -> None:
+    def __init__(self, raft: Raft, incarnation: int, revision: int, applied_index: int, clock: Clock) -> None:
+        self.clock = clock
         self.raft = raft
         self.incarnation = incarnation  # identifies this start of the node
-        self.leader_since = time.perf_counter()  # when the known leader last changed
+        self.leader_since = self.clock()  # when the known leader last changed
         self.last_write_at = 0.0  # when this node last applied a write; 0 if it has not yet
         self._revision = revision  # the current revision of this node's state
         self._leader: NodeId = 0  # the current leader; 0 if none is known
@@ -82,7 +83,7 @@ class Activity:
                 subscription.message_counts[sender, type(message)] += 1
         if self.raft.leader:
             if sender == self.raft.leader:
-                self._leader_heard_at = time.perf_counter()
+                self._leader_heard_at = self.clock()
             return
         for message in messages:
             if isinstance(message, PreVoteReply | VoteReply) and not message.granted:
@@ -91,7 +92,7 @@ class Activity:
                 # A granted pre-vote carries the term of the planned election. It is stale unless that term lies ahead.
                 self._add_event("pre_vote_won", self.raft.term, peer=sender)
             elif isinstance(message, VoteReply):
-                self._last_vote = (message.term, time.perf_counter())
+                self._last_vote = (message.term, self.clock())
 
     def on_applied(self, revision: int, term: int, index: int) -> None:
         """Record applied entries, given the state's new revision, and the term and index of the last entry."""
@@ -104,12 +105,12 @@ class Activity:
                 self._add_event("inherited_write", term)
                 if self.raft.log.term(index - 1) == term:  # there is more than the empty entry that begins a term
                     self._note_first_write(revision, "at most")
-                has_written, self._revision, self.last_write_at = False, revision, time.perf_counter()
+                has_written, self._revision, self.last_write_at = False, revision, self.clock()
         self._applied_index = index
         if has_written:
             if self._awaits_first_write:
                 self._note_first_write(self._revision + 1)
-            self._revision, self.last_write_at = revision, time.perf_counter()
+            self._revision, self.last_write_at = revision, self.clock()
 
     def _note_first_write(self, revision: int, detail: str = "") -> None:
         if self._awaits_first_write and self._applied_term == self._leader_term:
@@ -129,7 +130,7 @@ class Activity:
             if self._leader and self._leader_heard_at:
                 self._add_event("last_heard", self._leader_term, at=self._leader_heard_at, peer=self._leader)
             self._leader_heard_at = 0.0
-            peer, self._leader, self.leader_since = self._leader, event.leader, time.perf_counter()
+            peer, self._leader, self.leader_since = self._leader, event.leader, self.clock()
             if event.leader:
                 self._leader_term = event.term
         # Backdate an election victory to the deciding vote. Raft's event arrives only after this node has done its
@@ -143,7 +144,7 @@ class Activity:
     def _add_event(self, kind: str, term: int, at: float = 0.0, **fields: Any) -> None:
         """Record an event that happened at the time `at`, or now if `at` is 0."""
         number = self._events[-1].number + 1 if self._events else 1
-        event = ActivityEvent(number=number, at=at or time.perf_counter(), kind=kind, term=term, **fields)
+        event = ActivityEvent(number=number, at=at or self.clock(), kind=kind, term=term, **fields)
         self._events.append(event)
         for subscription in self._subscriptions:
             subscription.events.append(event)

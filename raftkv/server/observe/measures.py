@@ -6,13 +6,13 @@ cost ten times as much per put.
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
 from typing import Final
 
 from raftkv.raft.types import NodeId
+from raftkv.server.tasks import Clock
 from raftkv.state.operations import Operations
 
 BOUNDS_S: Final = tuple(0.001 * 2.0**power for power in range(-3, 14))
@@ -51,23 +51,24 @@ class Durations:
         self.succeeded = Histogram()
         self.failed = Histogram()
 
-    def timer(self) -> _Timer:
+    def timer(self, clock: Clock) -> _Timer:
         """Return a context manager that times its block. An exception counts as a failure."""
-        return _Timer(self)
+        return _Timer(self, clock)
 
 
 class _Timer:
-    __slots__ = ("_durations", "_started_at")
+    __slots__ = ("_clock", "_durations", "_started_at")
 
-    def __init__(self, durations: Durations) -> None:
+    def __init__(self, durations: Durations, clock: Clock) -> None:
+        self._clock = clock
         self._durations = durations
 
     def __enter__(self) -> None:
-        self._started_at = time.monotonic()
+        self._started_at = self._clock()
 
     def __exit__(self, error_type: object, error: object, traceback: object) -> None:
         histogram = self._durations.succeeded if error_type is None else self._durations.failed
-        histogram.observe(time.monotonic() - self._started_at)
+        histogram.observe(self._clock() - self._started_at)
 
 
 @dataclass(slots=True)
@@ -114,18 +115,16 @@ class Measures:
         """The monotonic time of the last contact with the leader, or 0 if there has been no leader yet."""
         self._leader_term = 0  # the term of the last recorded leader
 
-    def record_heartbeats(self, term: int, count: int, interval_s: float) -> None:
+    def record_heartbeats(self, term: int, count: int, interval_s: float, now: float) -> None:
         """Record a heartbeat to each of `count` peers. As in etcd, they are late after more than two intervals."""
         last_term, last_at = self._last_heartbeat
-        now = time.monotonic()
         if term == last_term and now - last_at > 2 * interval_s:
             self.late_heartbeats += count
         self._last_heartbeat = (term, now)
 
-    def record_leader(self, leader: NodeId, term: int) -> None:
+    def record_leader(self, leader: NodeId, term: int, now: float) -> None:
         """Record the current leader (0 if none). Regaining contact within the same term is not a leader change."""
         if leader and term != self._leader_term:
-            now = time.monotonic()
             if self._leader_term:
                 self.failovers.observe(now - self.leader_heard_at)
             self.leader_changes += 1

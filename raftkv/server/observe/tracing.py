@@ -27,7 +27,6 @@ import re
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar, Token
 from dataclasses import dataclass
-from time import monotonic
 from typing import Final
 from zlib import crc32
 
@@ -38,6 +37,7 @@ from raftkv._pb.kv_pb2 import PutResponse
 from raftkv.raft.core import Raft
 from raftkv.raft.types import Entry, EntryKind, NodeId
 from raftkv.replica.effects import Apply, Forward
+from raftkv.server.tasks import Clock
 from raftkv.state.commands import decode_batch_or_empty
 
 SLOW_S: Final = 0.5
@@ -66,13 +66,14 @@ def add_trace_id(logger: object, method: str, event: EventDict) -> EventDict:
 class RequestTrace:
     """The steps of one traced request. In a `with` block it is the current trace."""
 
-    def __init__(self, traceparent: str, method: str, node: str) -> None:
+    def __init__(self, traceparent: str, method: str, node: str, clock: Clock) -> None:
+        self._clock = clock
         match = _TRACEPARENT.match(traceparent)  # the W3C specification requires ignoring a malformed header
         self.trace_id = match[1] if match else ""
         self.is_sampled = bool(match and int(match[2], 16) & 1)  # W3C's flag that asks for the trace to be recorded
         self.is_finished = False
         self._method, self._node = method, node
-        self._started_at = monotonic()
+        self._started_at = self._clock()
         self._steps: list[tuple[str, str, float, float]] = []  # (step name, node name, start time, end time)
         self._context_tokens: list[Token[RequestTrace | None]] = []
 
@@ -89,7 +90,7 @@ class RequestTrace:
 
     def finish(self, error: str = "") -> bytes:
         """Finish the trace and return the encoded steps, which the caller appends to the serialized response."""
-        self.is_finished, now = True, monotonic()
+        self.is_finished, now = True, self._clock()
         if not self.is_sampled:
             return b""
         log = structlog.get_logger().bind(trace_id=self.trace_id, method=self._method)
@@ -151,8 +152,13 @@ class CommandTracer:
     """
 
     def __init__(
-        self, raft: Raft, send: Callable[[NodeId, TraceRequest | TraceReply], None], name_of: Callable[[NodeId], str]
+        self,
+        raft: Raft,
+        send: Callable[[NodeId, TraceRequest | TraceReply], None],
+        name_of: Callable[[NodeId], str],
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._raft = raft
         self._send = send
         self._name_of = name_of
@@ -171,7 +177,7 @@ class CommandTracer:
             return
         timing = self.timings.get((self._raft.node_id, message.checksum))
         if timing is not None and timing.trace is not None and timing.forwarded_at:
-            now = monotonic()
+            now = self._clock()
             timing.trace.add("forward", timing.forwarded_at, now)
             # Estimate the network delay: subtract the time spent on the leader from the round trip, and halve the rest.
             one_way_s = max(0.0, now - timing.forwarded_at - message.committed_us / 1e6) / 2
@@ -181,7 +187,7 @@ class CommandTracer:
 
     def _start_timing(self, origin: NodeId, checksum: int, trace: RequestTrace | None) -> None:
         if len(self.timings) < COMMANDS_MAX:
-            self.timings[origin, checksum] = _Timing(trace, monotonic())
+            self.timings[origin, checksum] = _Timing(trace, self._clock())
 
     def proposed(self, entries: Sequence[Entry]) -> None:
         """Record that this node, as the leader, has started to write and replicate `entries`."""
@@ -190,17 +196,17 @@ class CommandTracer:
             for group in decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ():
                 for _, _, payload in group.commands:
                     if (timing := self.timings.get((group.origin, crc32(payload)))) is not None:
-                        timing.index, timing.proposed_at, timing.synced_at = entry.index, monotonic(), 0.0
+                        timing.index, timing.proposed_at, timing.synced_at = entry.index, self._clock(), 0.0
 
     def synced(self, index: int) -> None:
         """Record that the local log is durable up to `index`."""
         for timing in self.timings.values():
             if 0 < timing.index <= index and not timing.synced_at:
-                timing.synced_at = monotonic()
+                timing.synced_at = self._clock()
 
     def before_send(self, messages: Sequence[tuple[NodeId, object]]) -> None:
         """Send the `TraceRequest` and `TraceReply` messages that must precede the outgoing `messages`."""
-        raft, now = self._raft, monotonic()
+        raft, now = self._raft, self._clock()
         for peer, message in messages:
             # A `Forward` message carries a follower's commands to the leader.
             for command in message.commands if isinstance(message, Forward) else ():
@@ -233,7 +239,7 @@ class CommandTracer:
 
         `took_s` is how long it took to apply all these entries.
         """
-        now = monotonic()
+        now = self._clock()
         for group in (group for apply in applies for group in apply.groups):
             for _, _, payload in group.commands:
                 timing = self.timings.pop((group.origin, crc32(payload)), None)
@@ -242,7 +248,7 @@ class CommandTracer:
 
     def drop_expired_timings(self) -> None:
         """Drop commands older than `COMMAND_AGE_S_MAX`. They were abandoned or lost in a leader change."""
-        cutoff = monotonic() - COMMAND_AGE_S_MAX
+        cutoff = self._clock() - COMMAND_AGE_S_MAX
         self.timings = {key: timing for key, timing in self.timings.items() if timing.arrived_at > cutoff}
 
 

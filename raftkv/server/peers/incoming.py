@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import grpc
@@ -25,9 +25,6 @@ class IncomingHandler(Protocol):
 
     def on_greeted(self, caller: Caller | None) -> None:
         """React to a greeting that the gate has judged. `caller` is None unless a stream was admitted."""
-
-    def on_messages(self, caller: Caller, messages: list[PeerMessage]) -> None:
-        """Handle messages from a peer, in the order they were sent."""
 
     def on_stream_lost(self, peer: NodeId) -> None:
         """Handle the loss of a stream from `peer`."""
@@ -89,17 +86,25 @@ class IncomingStreams:
 class PeerService:
     """Implements the gRPC method `Peer.Stream`, over which a peer sends its messages to this node."""
 
-    def __init__(self, node_id: NodeId, gate: Gate, handler: IncomingHandler, streams: IncomingStreams) -> None:
+    def __init__(
+        self,
+        node_id: NodeId,
+        gate: Gate,
+        handler: IncomingHandler,
+        streams: IncomingStreams,
+        on_messages: Callable[[Caller, list[PeerMessage]], None],
+    ) -> None:
         """
         Args:
             node_id: id of this node.
             gate: judges each caller by its greeting.
-            handler: receives the messages.
+            handler: is notified when a stream opens or closes.
             streams: records each stream and message.
         """
         self._node_id = node_id
         self._gate = gate
         self._handler = handler
+        self._on_messages = on_messages
         self._streams = streams
         # A rejected peer keeps retrying, so repeats of this log event (same peer and reason) are rate-limited.
         self._refusal_log = RateLimitedLog(structlog.get_logger(), "stream_refused", distinct_by=("peer", "reason"))
@@ -122,7 +127,7 @@ class PeerService:
         sender, parse, handle_messages, count_message = (
             caller.node,
             raft_pb2.PeerBatch.FromString,
-            self._handler.on_messages,
+            self._on_messages,
             self._streams.received,
         )
 

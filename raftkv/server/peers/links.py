@@ -234,18 +234,19 @@ class Link:
 class Peers:
     """The streams from one node to all others."""
 
-    def __init__(self, node_id: NodeId, incarnation: int, handler: PeerHandler, dial: Dial = dial) -> None:
+    handler: PeerHandler
+    """Is notified when a stream opens or closes. It is built from this object, so it is set afterwards."""
+
+    def __init__(self, node_id: NodeId, incarnation: int, dial: Dial) -> None:
         """
         Args:
             node_id: id of this node.
             incarnation: a number that changes each time the node starts. Every gRPC call to a peer carries it.
-            handler: is notified when a stream opens or closes.
             dial: connects to a peer.
         """
         self.dial = dial
         self._node_id = node_id
         self._incarnation = incarnation
-        self._handler = handler
         self._links: dict[NodeId, Link] = {}
         self._link_tasks: dict[NodeId, asyncio.Task[None]] = {}  # the task that runs each link
         self._removal_timers: dict[NodeId, asyncio.TimerHandle] = {}  # these close the links to removed members
@@ -257,7 +258,7 @@ class Peers:
             ("raftkv-from", f"{self._node_id:x}"),
             ("raftkv-to", f"{peer:x}"),
             ("raftkv-incarnation", f"{self._incarnation:x}"),
-            *to_headers(self._handler.greeting(peer, with_snapshot=with_snapshot)),
+            *to_headers(self.handler.greeting(peer, with_snapshot=with_snapshot)),
         )
 
     def update(self, spawn: Spawn, addresses: Mapping[NodeId, Sequence[str]]) -> None:
@@ -278,7 +279,7 @@ class Peers:
             if peer in self._links:
                 self._links[peer].prefer(peer_addresses)
             else:
-                link = Link(peer, peer_addresses, lambda peer=peer: self.metadata(peer), self._handler, self.dial)  # type: ignore[misc]
+                link = Link(peer, peer_addresses, lambda peer=peer: self.metadata(peer), self.handler, self.dial)  # type: ignore[misc]
                 self._link_tasks[peer] = spawn(link.run(), f"peer-{peer:x}")
                 self._links[peer] = link
 

@@ -17,9 +17,9 @@ import structlog
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.server.errors import RequestError
+from raftkv.server.node_api import NodeApi
 from raftkv.server.recovery import preserved
 from raftkv.server.recovery.restore import RestoreFailed
-from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
 from raftkv.state.commands import CommandKind
 from raftkv.state.mvcc import Reader
@@ -30,10 +30,10 @@ RETRY_S = 0.5
 _SCRATCH_DIR = "state-000.tmp"  # named like an unfinished state, so that a start after a crash removes it
 
 
-async def report_lost_writes(runtime: Runtime) -> None:
+async def report_lost_writes(node: NodeApi) -> None:
     """Report every preserved directory that has not been reported yet, however long that takes."""
-    log = structlog.get_logger().bind(node=runtime.config.name)
-    directories = unreported(runtime.storage.directory.absolute())
+    log = structlog.get_logger().bind(node=node.config.name)
+    directories = unreported(node.config.data_dir.absolute())
     for directory in directories:
         log.error(
             "writes_preserved",
@@ -43,16 +43,14 @@ async def report_lost_writes(runtime: Runtime) -> None:
             way_out=f"keep the directory; {_way_out(directory)}",
         )
     # Compare all before waiting for other members, because the cluster may compact meanwhile.
-    losses = [preserved.load_loss(directory) or await _compare(runtime, directory) for directory in directories]
+    losses = [preserved.load_loss(directory) or await _compare(node, directory) for directory in directories]
     for directory, loss in zip(directories, losses, strict=True):
         loss.directory = str(directory).encode(errors="replace").decode()
-        loss.detail = f"{preserved.describe(loss)}; on {runtime.config.name}, {_way_out(Path(loss.directory))}"
+        loss.detail = f"{preserved.describe(loss)}; on {node.config.name}, {_way_out(Path(loss.directory))}"
         log.error("lost_writes", path=loss.directory, detail=loss.detail)
     for directory, loss in zip(directories, losses, strict=True):
-        request = AlarmRequest(
-            action=AlarmRequest.ACTIVATE, memberID=runtime.node_id, alarm=LOST_WRITES, lost_writes=loss
-        )
-        while not await _propose(runtime, request):  # noqa: ASYNC110 - a retry
+        request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=node.node_id, alarm=LOST_WRITES, lost_writes=loss)
+        while not await _propose(node, request):  # noqa: ASYNC110 - a retry
             await asyncio.sleep(RETRY_S)
         with contextlib.suppress(OSError):  # the operator may have moved the directory
             await to_thread_uncancellable(mark_reported, directory)
@@ -62,11 +60,11 @@ def _way_out(directory: Path) -> str:
     return f"export them with `raftkv lost-writes {shlex.quote(str(directory))}`"
 
 
-async def _compare(runtime: Runtime, directory: Path) -> LostWrites:
+async def _compare(node: NodeApi, directory: Path) -> LostWrites:
     """Wait until this node has caught up, and compare `directory` with its state."""
     while True:
         with contextlib.suppress(RequestError):
-            await runtime.read_barrier(None)
+            await node.read_barrier(None)
             break
         await asyncio.sleep(RETRY_S)
     stopped = threading.Event()
@@ -76,7 +74,7 @@ async def _compare(runtime: Runtime, directory: Path) -> LostWrites:
             with preserved.open_preserved(directory, directory.with_name(_SCRATCH_DIR)) as (own, is_whole):
                 loss = preserved.compare(own, cluster, stopped.is_set)
         except RestoreFailed as error:  # the alarm is due all the same
-            structlog.get_logger().error("lost_writes_unknown", node=runtime.config.name, detail=str(error))
+            structlog.get_logger().error("lost_writes_unknown", node=node.config.name, detail=str(error))
             return LostWrites()
         loss.exact &= is_whole
         if not stopped.is_set():
@@ -84,15 +82,15 @@ async def _compare(runtime: Runtime, directory: Path) -> LostWrites:
                 preserved.save_loss(directory, loss)
         return loss
 
-    with contextlib.closing(runtime.machine.view()) as view:
-        return await in_stoppable_thread(stopped.set, compare, runtime.machine.reader(view))
+    with contextlib.closing(node.machine.view()) as view:
+        return await in_stoppable_thread(stopped.set, compare, node.machine.reader(view))
 
 
-async def _propose(runtime: Runtime, request: AlarmRequest) -> bool:
+async def _propose(node: NodeApi, request: AlarmRequest) -> bool:
     """Try to raise the alarm, and return whether it is committed."""
-    if runtime.feature_level < ROLLBACK_LEVEL:
+    if node.feature_level < ROLLBACK_LEVEL:
         return False  # an older member would refuse the command, and its state would differ
     try:
-        return not isinstance(await runtime.propose(CommandKind.ALARM, request.SerializeToString(), None), Refusal)
+        return not isinstance(await node.propose(CommandKind.ALARM, request.SerializeToString(), None), Refusal)
     except RequestError:
         return False

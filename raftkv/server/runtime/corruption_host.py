@@ -2,9 +2,6 @@
 
 The check compares the hashes of the nodes' states at one log index. A `Finding` is the result of one comparison. A
 node whose hash differs from the majority's is sent a `StateHashVerdict`.
-
-A *store* is a data directory with a unique id. The Raft membership records the store of each voter, and a voter is *on
-record* while it still uses that store.
 """
 
 from __future__ import annotations
@@ -24,7 +21,6 @@ from raftkv.server.peers.links import Peers
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Result
-from raftkv.storage.set_aside import mark as mark_for_rebuild
 
 
 class NodeCorruptionHost(RaftView):
@@ -98,16 +94,13 @@ class NodeCorruptionHost(RaftView):
             + (" until it has received a fresh copy of the state" if can_rebuild else ""),
         )
         if can_rebuild:
-            # Write a marker file. At the next start, the marker makes the node move its data to another directory. The
-            # node then rejoins the cluster with the cluster id, node id and members that are stored in the marker.
-            mark_for_rebuild(
-                storage.directory,
+            storage.mark_to_set_aside(
                 {
                     "term": verdict.term,
                     "index": verdict.index,
                     "own": f"{local_hash:x}",
                     "right": f"{verdict.hash:x}",  # the correct hash
                     **storage.describe_membership(raft.conf),
-                },
+                }
             )
         self._on_corrupt_state(can_rebuild)

@@ -10,7 +10,8 @@ from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.server.node_api import NodeApi
+from raftkv.server.consensus import Consensus
+from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.peers.links import Peers
 from raftkv.server.pending_requests import PendingRequests
 from raftkv.state.commands import CommandKind
@@ -22,39 +23,26 @@ class NodeLeaseHost:
     """Implements `LeaseHost`, the interface through which `LeaseManager` uses its node."""
 
     def __init__(
-        self,
-        node: NodeApi,
-        raft: Raft,
-        peers: Peers,
-        requests: PendingRequests,
-        submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
+        self, storage: NodeStorage, raft: Raft, peers: Peers, requests: PendingRequests, consensus: Consensus
     ) -> None:
-        """
-        Args:
-            node: this node.
-            raft: its Raft logic.
-            peers: sends messages to the other nodes.
-            requests: this node's in-flight client requests.
-            submit_as_leader: proposes a command that is valid only during this node's current term as leader.
-        """
-        self._node = node
+        self._storage = storage
         self._raft = raft
         self._peers = peers
         self._requests = requests
-        self._submit_as_leader = submit_as_leader
-        self.node_id = node.node_id
+        self._consensus = consensus
+        self.node_id = raft.node_id
 
     @property
     def machine(self) -> StateMachine:
-        return self._node.machine
+        return self._storage.machine
 
     @property
     def leader(self) -> NodeId:
-        return self._node.leader
+        return self._consensus.leader
 
     @property
     def term(self) -> int:
-        return self._node.term
+        return self._raft.term
 
     @property
     def reunion(self) -> bool:
@@ -65,14 +53,14 @@ class NodeLeaseHost:
 
     def submit_as_leader(self, kind: CommandKind, payload: bytes, then: Callable[[Result | None], None]) -> None:
         """Propose a command, and call `then` with its result, or with None if the proposal fails."""
-        future = self._submit_as_leader(kind, payload)
+        future = self._consensus.submit_as_leader(kind, payload)
         future.add_done_callback(
             lambda done: self._run_callback(lambda: then(done.result() if _succeeded(done) else None))
         )
 
     def read_barrier(self, then: Callable[[], None]) -> None:
         """Call `then` once everything committed so far has been applied locally, or never if that wait fails."""
-        future = self._node.submit_read(deadline=None)
+        future = self._consensus.submit_read(deadline=None)
         future.add_done_callback(lambda done: self._run_callback(then) if _succeeded(done) else None)
 
     def resolve(self, waiter: object, time_left: LeaseTimeLeft) -> None:
@@ -84,7 +72,7 @@ class NodeLeaseHost:
         try:
             callback()
         except Exception as error:  # noqa: BLE001 - any error here is fatal
-            self._node.exit_fatal(error)
+            self._storage.exit_fatal(error)
 
 
 def _succeeded(future: asyncio.Future[Any]) -> bool:

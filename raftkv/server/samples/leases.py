@@ -24,6 +24,7 @@ from raftkv.server.samples.sampler import (
     StoreWrites,
     split_attachment,
 )
+from raftkv.server.tasks import Clock
 from raftkv.state.keys import (
     KEYS_BY_LEASE_PREFIX,
     LEASE_ID,
@@ -57,12 +58,17 @@ class LeaseSampler(Sampler):
     """
 
     def __init__(
-        self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
+        self,
+        machine: StateMachine,
+        request: SampleRequest,
+        readable_keys: KeyRanges,
+        expiry_times: ExpiryTimes,
+        clock: Clock,
     ) -> None:
         self._machine = machine
         self._request = request
         self._readable_keys = readable_keys
-        self._lease_encoder = LeaseEncoder(machine, expiry_times)  # adds only new or changed leases to a sample
+        self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)  # adds only new or changed leases to a sample
         self._lease_ids: list[int] = []  # on the page
         self._scans: dict[int, _KeyScan] = {}  # unfinished scans by lease id, the oldest first
         self._previews: dict[int, list[bytes]] = {}  # the result of the last finished scan, by lease id

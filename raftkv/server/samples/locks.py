@@ -27,6 +27,7 @@ from raftkv.server.samples.sampler import (
     scan_step,
     split_attachment,
 )
+from raftkv.server.tasks import Clock
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
@@ -66,7 +67,12 @@ class LockSampler(Sampler):
     """
 
     def __init__(
-        self, machine: StateMachine, request: SampleRequest, readable_keys: KeyRanges, expiry_times: ExpiryTimes
+        self,
+        machine: StateMachine,
+        request: SampleRequest,
+        readable_keys: KeyRanges,
+        expiry_times: ExpiryTimes,
+        clock: Clock,
     ) -> None:
         """
         Args:
@@ -81,7 +87,7 @@ class LockSampler(Sampler):
         self._names_by_store_key: dict[bytes, bytes] = {}  # the lock name of each contender
         # The encoders skip the key versions and leases that the client already has.
         self._version_encoder = VersionEncoder(machine)
-        self._lease_encoder = LeaseEncoder(machine, expiry_times)
+        self._lease_encoder = LeaseEncoder(machine, expiry_times, clock)
         self._lease_ids: list[int] = []  # the leases of the contenders in the last sample
         self._has_changed = True
         self._scan_position = KEYS_BY_LEASE_PREFIX  # KEYS_BY_LEASE_END when the scan of all attachments is complete

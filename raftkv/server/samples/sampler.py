@@ -12,12 +12,12 @@ whose `id` is the change id.
 from __future__ import annotations
 
 import abc
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from raftkv._pb.samples_pb2 import KeyVersion, Sample
+from raftkv.server.tasks import Clock
 from raftkv.state.keys import (
     CHANGE_ID,
     EXPIRED,
@@ -41,7 +41,7 @@ KEYS_BY_LEASE_END = prefix_end(KEYS_BY_LEASE_PREFIX)
 StoreWrites = Mapping[bytes, bytes | None]
 """The store entries that one batch of commands has written. A value of None is a deletion."""
 ExpiryTimes = Callable[[Iterable[int]], dict[int, float]]
-"""Maps lease ids to their expiry times, as `time.monotonic` values. The result is empty on a follower."""
+"""Maps lease ids to their expiry times, by `Environment.clock`. The result is empty on a follower."""
 
 
 class Sampler(abc.ABC):
@@ -134,7 +134,8 @@ class VersionEncoder:
 class LeaseEncoder:
     """Fills `Sample.changed_leases` with the leases that are new, renewed, or passed to `invalidate`."""
 
-    def __init__(self, machine: StateMachine, expiry_times: ExpiryTimes) -> None:
+    def __init__(self, machine: StateMachine, expiry_times: ExpiryTimes, clock: Clock) -> None:
+        self._clock = clock
         self._machine = machine
         self._expiry_times = expiry_times
         self._sent_ids: set[int] = set()
@@ -151,7 +152,7 @@ class LeaseEncoder:
     def encode(self, sample: Sample, lease_ids: Sequence[int]) -> None:
         """Fill `sample.lease_ids` and `sample.changed_leases`. The caller adds each lease's keys."""
         sample.lease_ids.extend(lease_ids)
-        times, now = self._expiry_times(lease_ids), time.monotonic()
+        times, now = self._expiry_times(lease_ids), self._clock()
         for lease in lease_ids:
             expires_at = times.get(lease)
             if lease not in self._sent_ids or expires_at != self._sent_expiry_times.get(lease):

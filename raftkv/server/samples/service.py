@@ -103,7 +103,7 @@ class SampleService:
                     continue
                 if (sample := sampler.sample()) is not None:  # None means that the page has not changed
                     yield sample
-                yield seconds_to_next_multiple(INTERVAL_S)  # aligns the samples with the wall clock
+                yield seconds_to_next_multiple(INTERVAL_S, self._node.environment.wall_clock())
         finally:
             self._stream_count -= 1
             machine.write_observers.remove(sampler.observe)
@@ -115,7 +115,7 @@ class SampleService:
             return KeySampler(machine, request)
         # `rights().read` describes the keys that the caller may read.
         if request.subject == SampleRequest.LOCKS:
-            return LockSampler(machine, request, caller.rights().read, self._expiry_times)
+            return LockSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         if request.subject == SampleRequest.LEASES:
-            return LeaseSampler(machine, request, caller.rights().read, self._expiry_times)
+            return LeaseSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         raise InvalidField("subject", "must be KEYS, LOCKS or LEASES")

@@ -34,6 +34,7 @@ from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session import SessionService
 from raftkv.server.services.watch import WatchService
 from raftkv.server.settings.parsing import request_parser
+from raftkv.server.watch.history import LOOP_REVISIONS_MAX
 from raftkv.server.watch.hub import WatchHub
 
 HEALTH_NAME = "grpc.health.v1.Health"
@@ -43,10 +44,10 @@ SMALL_RESPONSES_BYTES = 64 << 20
 
 
 class Services:
-    """The running services of one node."""
+    """The running services of one node: the standard ones, and one from each factory. `server` has not started yet."""
 
     def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
-        admission = Admission(node.config)
+        admission = Admission(node.config, node.environment)
         self.inflight = admission.inflight
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         config = node.config
@@ -60,12 +61,13 @@ class Services:
             asyncio.get_running_loop(),
             self._background_reads.start_in_thread,
             node.exit_fatal,
+            LOOP_REVISIONS_MAX,
             on_watched=node.local_readers.set_watched,  # a node with watches must learn of each commit at once
             revision_bytes_max=config.max_response_bytes,
             make_room=self.buffers.outgoing.make_room,
         )
         access = self._access = Access(node)
-        self._passwords = Passwords(node.config.bcrypt_cost)
+        self._passwords = Passwords(node.config.bcrypt_cost, node.environment)
         node.on_applied = self._on_applied
         node.on_out_of_service = self._on_out_of_service
         registry = MethodRegistry(node, access, admission)
@@ -130,8 +132,3 @@ class Services:
         self._lock_queue.close()
         self._passwords.close()
         self._background_reads.close()
-
-
-def register(server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> Services:
-    """Register the standard services of `node`, plus one from each factory, on a server that has not started yet."""
-    return Services(server, node, *service_factories)

@@ -7,7 +7,6 @@ events and message counts since its last report. `Measures` holds the node's met
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncGenerator, Callable
 
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket, NodeFacts
@@ -29,13 +28,13 @@ LOG_TERMS_REPORTED = 16
 """A report lists the Raft terms of this many entries at the end of the log."""
 
 
-def seconds_to_next_multiple(interval_s: float) -> float:
-    """Return the time until the wall clock reaches the next multiple of `interval_s`.
+def seconds_to_next_multiple(interval_s: float, now: float) -> float:
+    """Return the time until the wall clock, which shows `now`, reaches the next multiple of `interval_s`.
 
     All nodes therefore report at the same moments, which makes their log indexes comparable.
     """
     margin_s = 0.01  # the margin keeps a slightly early timer from firing twice
-    return interval_s + margin_s - (time.time() + margin_s) % interval_s
+    return interval_s + margin_s - (now + margin_s) % interval_s
 
 
 class _HistogramDelta:
@@ -101,7 +100,8 @@ class ActivityService:
                     report.facts.CopyFrom(self._facts())
                     facts_due_at = report.at + FACTS_INTERVAL_S
                 yield report.SerializeToString()
-                timer = loop.call_later(seconds_to_next_multiple(interval_s), subscription.report_due.set)
+                pause_s = seconds_to_next_multiple(interval_s, self._node.environment.wall_clock())
+                timer = loop.call_later(pause_s, subscription.report_due.set)
                 await subscription.report_due.wait()  # set by the timer, or earlier by an event
                 timer.cancel()
                 if subscription.events:
@@ -123,7 +123,7 @@ class ActivityService:
         node, activity, raft = self._node, self._activity, self._activity.raft
         log = raft.log
         report = ActivityReport(
-            at=time.perf_counter(),  # `leader_since` and `written_at` use this clock too
+            at=activity.clock(),  # `leader_since` and `written_at` use this clock too
             incarnation=activity.incarnation,  # identifies this start of the node
             role=raft.role.value,
             leader=raft.leader,

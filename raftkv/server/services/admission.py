@@ -17,12 +17,14 @@ from raftkv._pb.session_pb2 import SessionError
 from raftkv.rpc.budget import Budget
 from raftkv.rpc.trailers import RETRY_AFTER_TRAILER
 from raftkv.server.auth.access import Caller
+from raftkv.server.environment import Environment
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.grpc_errors import ErrorStatus, status_for_error
 from raftkv.server.load.limits import RETRY_AFTER_S, Inflight, InflightShare
 from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.services import budgets
 from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Clock
 
 
 class RateLimiter:
@@ -31,9 +33,9 @@ class RateLimiter:
     A rate of 0 means no limit.
     """
 
-    def __init__(self, requests_per_s: int, bytes_per_s: int) -> None:
-        self._requests = TokenBuckets(requests_per_s, burst=requests_per_s)
-        self._bytes = TokenBuckets(bytes_per_s, burst=bytes_per_s)
+    def __init__(self, requests_per_s: int, bytes_per_s: int, clock: Clock) -> None:
+        self._requests = TokenBuckets(requests_per_s, burst=requests_per_s, clock=clock)
+        self._bytes = TokenBuckets(bytes_per_s, burst=bytes_per_s, clock=clock)
 
     def charge_request(self, caller: Caller, size: int) -> None:
         """Count a request of `size` bytes.
@@ -71,12 +73,13 @@ class RateLimiter:
 class Admission:
     """The limits of one node."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(self, config: NodeConfig, environment: Environment) -> None:
+        clock, uniform = environment.clock, environment.random.uniform
         rates = (config.client_requests_per_s, config.client_bytes_per_s)
-        self.rate_limiter = RateLimiter(*rates) if any(rates) else None
-        self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max)
+        self.rate_limiter = RateLimiter(*rates, clock) if any(rates) else None
+        self.inflight = Inflight(config.inflight_requests_max, config.inflight_bytes_max, clock, uniform)
         # Reads may use only part of the in-flight limit.
-        self.inflight_reads = InflightShare(self.inflight, kind="inflight_reads")
+        self.inflight_reads = InflightShare(self.inflight, clock, uniform, kind="inflight_reads")
         self.intake_budget = Budget(budgets.INTAKE_PER_ITERATION)
         """Limits how many requests from session streams go through steps 1 and 2 in one iteration. A *session stream*
         is the gRPC stream over which raftkv's SDK sends its requests."""

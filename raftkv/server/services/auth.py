@@ -10,7 +10,6 @@ parses even a request without fields, in order to reject malformed bytes.
 
 from __future__ import annotations
 
-import secrets
 from typing import Any
 
 from raftkv._pb import auth_pb2 as pb
@@ -189,7 +188,8 @@ class AuthService:
         # Instead of a password, the client may send its bcrypt hash as `hashedPassword`.
         password_hash = await self._passwords.hash(request.password, request.hashedPassword)
         # `token_key` is the secret that signs this user's tokens.
-        return StoredUser(name=request.name, password_hash=password_hash, token_key=secrets.token_bytes(32))
+        token_key = self._node.environment.random.randbytes(32)
+        return StoredUser(name=request.name, password_hash=password_hash, token_key=token_key)
 
 
 def _copy_user(auth: AuthState, name: str) -> StoredUser:

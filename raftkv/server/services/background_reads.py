@@ -18,7 +18,6 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import AsyncGenerator, Callable, Generator, Iterator
-from time import monotonic
 from typing import TypeVar, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
@@ -61,7 +60,7 @@ class BackgroundReads:
     def __init__(self, node: NodeApi, outgoing: HeldBytes) -> None:
         self._node = node
         self._room = ResponseRoom(outgoing, node.config.inflight_requests_max)
-        self._executor = concurrent.futures.ThreadPoolExecutor(THREADS, thread_name_prefix="raftkv-reads")
+        self._executor = node.environment.executor(THREADS, "raftkv-reads")
         self._closing = False
         self._builders = asyncio.Semaphore(THREADS)  # so that few responses are built but not counted yet
 
@@ -83,7 +82,7 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
             ResponseTooLarge: see `max_response_bytes`.
         """
-        with self._node.measures.ranges.timer():
+        with self._node.measures.ranges.timer(self._node.clock):
             return await self._range(request, context)
 
     async def _range(self, request: RangeRequest, context: Context | None) -> Payload:
@@ -112,13 +111,13 @@ class BackgroundReads:
             Refused: FUTURE_REVISION or COMPACTED.
         """
         node = self._node
-        durations, started_at = node.measures.ranges, monotonic()  # `timer` would slow down the most common read
+        durations, started_at = node.measures.ranges, node.clock()  # `timer` would slow down the most common read
         try:
             response = node.machine.range(request)
         except Refused:
-            durations.failed.observe(monotonic() - started_at)
+            durations.failed.observe(node.clock() - started_at)
             raise
-        durations.succeeded.observe(monotonic() - started_at)
+        durations.succeeded.observe(node.clock() - started_at)
         response.age_us = request.max_staleness_us
         fill_header(node, response.header)
         return response.SerializeToString()
@@ -306,7 +305,7 @@ class BackgroundReads:
         try:
             while True:
                 next_chunk = self._submit(lambda: next(chunks))
-                with node.measures.ranges.timer():  # each chunk counts as a range
+                with node.measures.ranges.timer(node.clock):  # each chunk counts as a range
                     chunk = await asyncio.wrap_future(next_chunk)
                 if is_last := chunk.HasField("header"):
                     fill_header(node, chunk.header)

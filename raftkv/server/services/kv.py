@@ -127,9 +127,9 @@ class KVService:
         """Evaluate the comparisons, then run the success or the failure operations."""
         request = self.parse_txn(raw)
         if is_read_only(request):
-            with self._node.measures.requests["ReadonlyTxn"].timer():
+            with self._node.measures.requests["ReadonlyTxn"].timer(self._node.clock):
                 return await self.read_txn(self._access.caller(context), request, deadline_of(context), context)
-        with self._node.measures.requests["Txn"].timer():
+        with self._node.measures.requests["Txn"].timer(self._node.clock):
             if self._reads.may_be_too_much_work(request):
                 await self.check_work(self._access.caller(context), request, deadline_of(context))
             if needs_space(request):

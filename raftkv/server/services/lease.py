@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import secrets
 from collections import deque
 from functools import partial
 from itertools import islice
@@ -71,7 +70,7 @@ class LeaseService:
         self._reads = reads  # reads this node's state, in a thread if necessary
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
-        self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases)
+        self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases, node.clock)
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -214,7 +213,7 @@ class LeaseService:
             raise WrongVersion(
                 "a member runs an older version of raftkv: upgrade all nodes before using negative lease ids"
             )
-        lease = request.ID or secrets.randbelow((1 << 63) - 1) + 1
+        lease = request.ID or self._node.environment.random.randrange(1, 1 << 63)
         if lease not in self._node.machine.leases:
             self.pool.claim(caller.rate_limit_key, lease, self._node.config.request_timeout_s)
         # Build a new message, so that unknown fields from the client do not end up in the Raft log.

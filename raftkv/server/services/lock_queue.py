@@ -39,7 +39,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -154,7 +153,7 @@ class LockQueue:
         self._calls_by_key: dict[bytes, _KeyCalls] = {}
         self._withdrawal_tasks: set[asyncio.Task[None]] = set()
         self._is_stopping = False
-        self._listeners: set[Listener] = set()  # of the calls that are waiting for a change
+        self._listeners: dict[Listener, None] = {}  # of the calls that are waiting for a change
         self.waiters = CallPool("lock_waiters", WAITERS_MAX, WAITER_BYTES_MAX)
         """Counts and limits the waiting calls. The Lock and Election services register their calls here."""
 
@@ -306,11 +305,11 @@ class LockQueue:
 
         with Listener(self._hub) as listener, self._access.on_auth_change(recheck):
             self._check_serving()
-            self._listeners.add(listener)
+            self._listeners[listener] = None
             try:
                 yield listener
             finally:
-                self._listeners.discard(listener)
+                del self._listeners[listener]
 
     def end_waiting(self, reason: str) -> None:
         """Make waiting calls fail because the node is out of service. Their keys are kept, as in a shutdown."""
@@ -336,7 +335,7 @@ class LockQueue:
 
     async def _grant_lease(self, caller: Caller, deadline: float | None) -> int:
         while True:
-            lease = secrets.randbelow(LEASE_ID_MAX) + 1
+            lease = self._node.environment.random.randint(1, LEASE_ID_MAX)
             self._leases.claim(caller.rate_limit_key, lease, self._node.config.request_timeout_s)
             payload = LeaseGrantRequest(ID=lease, TTL=IMPLICIT_LEASE_TTL_S).SerializeToString()
             result = await caller.propose(CommandKind.LEASE_GRANT, payload, deadline)

@@ -36,9 +36,10 @@ from raftkv._pb.maintenance_pb2 import (
 )
 from raftkv.server.auth.access import Access, RequiredLogin
 from raftkv.server.errors import InvalidField, NotLeader, NotSupported
-from raftkv.server.node_api import NodeApi, SpooledSnapshot, fill_header
+from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
+from raftkv.server.snapshots.sender import SpooledBackup
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import alarm_matches
 from raftkv.state.results import Refusal, Refused
@@ -234,7 +235,7 @@ class MaintenanceService:
         raise NotSupported("Downgrade: there is no earlier version of raftkv to go back to")
 
 
-def _read_blob(snapshot_file: SpooledSnapshot, offset: int, padded_size: int) -> bytes:
+def _read_blob(snapshot_file: SpooledBackup, offset: int, padded_size: int) -> bytes:
     """Return the blob at `offset`, treating the file as zero-padded to `padded_size` bytes."""
     length = min(BLOB_BYTES, padded_size - offset)
     blob = snapshot_file.read(offset, min(length, snapshot_file.size_bytes - offset))

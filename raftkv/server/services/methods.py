@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
@@ -215,7 +214,7 @@ class MethodRegistry:
             return handle_traced(request, context, traceparent) if traceparent else handle(request, context)
 
         async def handle_traced(request: bytes, context: Context, traceparent: str) -> Payload:
-            trace = RequestTrace(traceparent, method.name, node.config.name)
+            trace = RequestTrace(traceparent, method.name, node.config.name, node.clock)
             try:
                 with trace:
                     # `finish` returns the encoded trace. Protobuf merges concatenated messages, so the client finds
@@ -227,7 +226,7 @@ class MethodRegistry:
 
         async def handle(request: bytes, context: Context) -> Payload:
             counts.started += 1
-            started_at = time.monotonic()
+            started_at = node.clock()
             size = len(request)
             has_succeeded = False
             try:
@@ -257,7 +256,7 @@ class MethodRegistry:
                 await self._fail(error, method, counts, context, size)
                 raise AssertionError("abort does not return") from error
             finally:
-                duration_s = time.monotonic() - started_at
+                duration_s = node.clock() - started_at
                 if not method.waits_for_others:
                     counts.durations.observe(duration_s)
                 if durations is not None:

@@ -72,7 +72,7 @@ class SessionService:
         self._quota = quota
         self._admission = admission
         self._counts = counts
-        self._pool = ReplicatedPool("sessions_max", SESSIONS_MAX, lambda: node.machine.sessions)
+        self._pool = ReplicatedPool("sessions_max", SESSIONS_MAX, lambda: node.machine.sessions, node.clock)
         for name in ("Open", "Close"):
             # The metric labels are the call type, the service and the method.
             counts[f"raftkv.v1.Session/{name}"] = MethodCounts(labels=("unary", "raftkv.v1.Session", name))

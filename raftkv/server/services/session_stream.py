@@ -26,7 +26,6 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any
 
 import grpc
@@ -116,7 +115,7 @@ class StreamRequest:
         self.method = message.method
         self.route = stream.routes.get(self.method, _UNKNOWN_ROUTE)
         self.durations = self.route.durations
-        self.arrived_at = monotonic()
+        self.arrived_at = stream.clock()
         self.trace: RequestTrace | None = None
         self.size = size  # the payload's length
         self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
@@ -197,6 +196,7 @@ class SessionStreamHandler:
         self._admission = admission
         self._stream = stream
         self.routes = routes
+        self.clock = node.clock
         self._loop = asyncio.get_running_loop()
         self._in_flight: dict[int, StreamRequest] = {}  # by id
         self._pending_count = 0  # requests whose responses have not been sent
@@ -337,7 +337,7 @@ class SessionStreamHandler:
         route.counts.started += 1
         if message.traceparent and request.method not in _METHODS_WITHOUT_HEADER:
             _rpc_type, _service_name, method_name = route.counts.labels
-            request.trace = RequestTrace(message.traceparent, method_name, self._node.config.name)
+            request.trace = RequestTrace(message.traceparent, method_name, self._node.config.name, self.clock)
         try:
             route.inflight.enter(size)
         except TooManyRequests as error:
@@ -553,7 +553,7 @@ class SessionStreamHandler:
             session_error = to_session_error(status)
         request.route.counts.add_error(status)
         if request.durations is not None:
-            request.durations.failed.observe(monotonic() - request.arrived_at)
+            request.durations.failed.observe(self.clock() - request.arrived_at)
         if request.trace is not None:
             request.trace.finish(status.name)
         self._queue_response(request, payload=b"", error=session_error)
@@ -563,7 +563,7 @@ class SessionStreamHandler:
             route = request.route
             route.counts.ok += 1
             if request.durations is not None:
-                request.durations.succeeded.observe(monotonic() - request.arrived_at)
+                request.durations.succeeded.observe(self.clock() - request.arrived_at)
             if request.trace is not None:
                 payload += request.trace.finish()  # appends the encoded trace data
             size = len(payload)

@@ -117,9 +117,9 @@ class Streams:
     def __init__(self, node: NodeApi) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
-        self._interrupt_on_stop: set[Interrupt] = set()  # one for each stream that never finishes by itself
-        self._interrupt_without_leader: set[Interrupt] = set()  # one for each stream that requires a leader
-        self._interrupt_out_of_service: set[Interrupt] = set()  # one for each stream that serves data
+        self._interrupt_on_stop: dict[Interrupt, None] = {}  # one for each stream that never finishes by itself
+        self._interrupt_without_leader: dict[Interrupt, None] = {}  # one for each stream that requires a leader
+        self._interrupt_out_of_service: dict[Interrupt, None] = {}  # one for each stream that serves data
         self._checks_without_leader = 0  # how many consecutive checks have found no leader
         self._check_scheduled = False
         self._stopping = False
@@ -146,18 +146,18 @@ class Streams:
             raise NoLeader
         interrupt = Interrupt()
         if endless:
-            self._interrupt_on_stop.add(interrupt)
+            self._interrupt_on_stop[interrupt] = None
         if serves_data:
-            self._interrupt_out_of_service.add(interrupt)
+            self._interrupt_out_of_service[interrupt] = None
         if requires_leader:
-            self._interrupt_without_leader.add(interrupt)
+            self._interrupt_without_leader[interrupt] = None
             self._schedule_check()
         try:
             yield interrupt
         finally:
-            self._interrupt_on_stop.discard(interrupt)
-            self._interrupt_without_leader.discard(interrupt)
-            self._interrupt_out_of_service.discard(interrupt)
+            self._interrupt_on_stop.pop(interrupt, None)
+            self._interrupt_without_leader.pop(interrupt, None)
+            self._interrupt_out_of_service.pop(interrupt, None)
 
     def end_data_streams(self, reason: str) -> None:
         """Interrupt all streams that serve data, because the node has gone out of service for `reason`."""

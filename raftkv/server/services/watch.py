@@ -13,8 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import random
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
@@ -28,7 +27,7 @@ from raftkv.server.services.admission import Admission, RateLimiter
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
 from raftkv.server.settings.config import MIB
-from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
+from raftkv.server.watch.buffers import STREAM_BYTES_MAX, StreamBuffer, StreamWaker
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import key_interval
 from raftkv.state.results import Refused
@@ -89,13 +88,22 @@ class WatchService:
                 await self._node.read_barrier(None)  # a new or restored node learns its history from the first leader
             await self._serve(stream, caller)
 
+    def _progress_delay_s(self) -> float:
+        """Return the time until a stream's next progress report, with jitter so that not all report at once."""
+        return self._node.config.watch_progress_notify_interval * self._node.environment.random.uniform(1.0, 1.1)
+
     async def _serve(self, stream: Stream, caller: Caller) -> None:
         rate_limiter = self._admission.rate_limiter
-        buffer = StreamBuffer(self._hub, self._waker, self._encode_header)
+        buffer = StreamBuffer(self._hub, self._waker, self._encode_header, STREAM_BYTES_MAX)
         buffer.on_overfull, buffer.response_cost = stream.context.set_queued_bytes, stream.context.response_cost
-        interval_s = self._node.config.watch_progress_notify_interval
         watches = _Watches(
-            self._hub, buffer, self._limits, interval_s, self.watches, caller.rate_limit_key, self._node.history_id
+            self._hub,
+            buffer,
+            self._limits,
+            self._progress_delay_s,
+            self.watches,
+            caller.rate_limit_key,
+            self._node.history_id,
         )
         try:
             # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
@@ -176,7 +184,7 @@ class _Watches:
         hub: WatchHub,
         buffer: StreamBuffer,
         limits: RequestLimits = DEFAULT_LIMITS,
-        progress_interval_s: float = 600.0,
+        progress_delay_s: Callable[[], float] = lambda: 600.0,
         pool: CallPool | None = None,
         holder: Hashable = "",
         history_id: int = 0,
@@ -190,7 +198,7 @@ class _Watches:
         self._holder = holder
         self._history_id = history_id
         self._limits = limits
-        self._progress_interval_s = progress_interval_s
+        self._progress_delay_s = progress_delay_s
         self._hub = hub
         self._buffer = buffer
         self._by_id: dict[int, Watcher] = {}
@@ -335,9 +343,7 @@ class _Watches:
     def _schedule_progress_report(self) -> None:
         if self._timer is None and self._with_progress_notify:
             self._buffer.recently_sent.clear()  # start tracking which watches get a response during this interval
-            # Jitter, so that streams do not all report at once.
-            delay_s = self._progress_interval_s * random.uniform(1.0, 1.1)
-            self._timer = asyncio.get_running_loop().call_later(delay_s, self._report_progress)
+            self._timer = asyncio.get_running_loop().call_later(self._progress_delay_s(), self._report_progress)
 
     def _report_progress(self) -> None:
         self._timer = None

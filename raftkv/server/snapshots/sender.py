@@ -10,7 +10,6 @@ interrupted transfer therefore resumes where it stopped, even after a restart or
 from __future__ import annotations
 
 import asyncio
-import time
 from typing import Protocol
 
 import structlog
@@ -23,7 +22,7 @@ from raftkv.server.errors import NoBackup
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
 from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
-from raftkv.server.tasks import Spawn, in_stoppable_thread, to_thread_uncancellable
+from raftkv.server.tasks import Clock, Spawn, in_stoppable_thread, to_thread_uncancellable
 from raftkv.state.keys import STATE_KEY
 from raftkv.storage.data_dir import COPY_NAME
 from raftkv.storage.errors import SnapshotFailed
@@ -63,7 +62,9 @@ APPLY_POLLS = 200
 class SnapshotSender:
     """Sends the snapshots that Raft requests. At most one transfer per peer runs at a time."""
 
-    def __init__(self, storage: NodeStorage, raft: Raft, peers: Peers, spawn: Spawn, on_sent: OnSent) -> None:
+    def __init__(
+        self, storage: NodeStorage, raft: Raft, peers: Peers, spawn: Spawn, on_sent: OnSent, clock: Clock
+    ) -> None:
         """
         Args:
             storage: this node's state machine (`machine`), its database (`state`) and the log.
@@ -77,12 +78,16 @@ class SnapshotSender:
         self._peers = peers
         self._spawn = spawn
         self._on_sent = on_sent
+        self._clock = clock
         self._peers_in_transfer: set[NodeId] = set()
         self._catch_up_indexes: dict[NodeId, Index] = {}
         """Maps each follower that is receiving a snapshot, or catching up afterwards, to a log index. The follower
         still needs the entries after that index."""
-        self._spool = SnapshotSpool(storage.directory / "snapshots")
+        self._spool = self._open_spool()
         self._spool_lock = asyncio.Lock()
+
+    def _open_spool(self) -> SnapshotSpool:
+        return SnapshotSpool(self._storage.directory / "snapshots")
 
     def start(self, peer: NodeId, index: Index) -> None:
         """Start sending `peer` a snapshot at `index` or later, unless a transfer to that peer is already running."""
@@ -182,11 +187,11 @@ class SnapshotSender:
         try:
             file = await self._snapshot_file(index)
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
-            started_at = time.monotonic()
+            started_at = self._clock()
             log.info("snapshot_sending", index=snapshot_index, bytes=file.size)
             sent_bytes = await self._transfer(peer, file, term)
             ok = True
-            seconds = round(time.monotonic() - started_at, 3)
+            seconds = round(self._clock() - started_at, 3)
             log.info("snapshot_sent", index=snapshot_index, bytes=file.size, sent_bytes=sent_bytes, seconds=seconds)
         except (CallStatus, SnapshotFailed, OSError) as error:  # `CallStatus` is a gRPC error
             reason = error.reason if isinstance(error, CallStatus) else str(error)

@@ -98,9 +98,7 @@ class _PendingResponse:
 class StreamBuffer:
     """The sink that queues the unsent responses of one client stream."""
 
-    def __init__(
-        self, hub: WatchHub, waker: StreamWaker, header: Callable[[int], bytes], bytes_max: int = STREAM_BYTES_MAX
-    ) -> None:
+    def __init__(self, hub: WatchHub, waker: StreamWaker, header: Callable[[int], bytes], bytes_max: int) -> None:
         """
         Args:
             waker: shared by all streams of the node.

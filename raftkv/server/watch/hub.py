@@ -42,7 +42,6 @@ from raftkv.server.watch.change import WatchChange
 from raftkv.server.watch.history import (
     CHUNK_WATCHES_MAX,
     LOOP_COST_MAX,
-    LOOP_REVISIONS_MAX,
     READ_COST_BYTES,
     THREAD_REVISIONS_MAX,
     ChunkDelivery,
@@ -151,7 +150,7 @@ class WatchHub:
         loop: Loop,
         in_thread: RunInThread,
         fatal: Callable[[BaseException], None],
-        loop_revisions_max: int = LOOP_REVISIONS_MAX,
+        loop_revisions_max: int,
         on_watched: Callable[[bool], None] = lambda watched: None,
         revision_bytes_max: int = 1 << 30,
         make_room: Callable[[int], bool] = lambda size: True,

@@ -13,4 +13,4 @@ from tests.soak.services.world import World
 
 
 def run(seed: int, seconds: float) -> Counter[str]:
-    return World(seed).run()
+    return World(seed).play()

@@ -27,11 +27,11 @@ from raftkv.server.grpc_errors import REFUSALS
 from raftkv.state.results import RefusalCode
 from tests.soak.services.ledger import Request, check_undone
 from tests.soak.services.model import Login, NodeModel
-from tests.soak.services.network import Call
+from tests.support.virtual.network import Call
 
 if TYPE_CHECKING:
-    from tests.soak.services.node import Node
     from tests.soak.services.world import World
+    from tests.support.virtual.cluster import Member
 
 METHODS = {
     method.name: (f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type))
@@ -117,12 +117,12 @@ class Client:
         message: Any,
         timeout_s: float = 0,
         window: float = Call.window,
-        node: Node | None = None,
+        node: Member | None = None,
         as_sdk: bool = False,
     ) -> Iterator[tuple[Request, Call]]:
         """Start a call. If it fails, the block ends, and the request has the error."""
-        world, node = self.world, node or self.random.choice(self.world.nodes)
-        machine = node.runtime.machine
+        world, node = self.world, node or self.random.choice(self.world.members)
+        machine = node.node.api.machine
         request = Request(method, message, self._login, world.scheduler.now, self.ledger.index, machine.applied_index)
         headers = {"token": self._token, "hasleader": self.random.choice(("true", "", ""))}
         if timeout_s and not as_sdk:
@@ -130,7 +130,9 @@ class Client:
         number = next(world.scheduler.serials)
         world.scheduler.note(self.user, "calls", number, "at", node.name, "by SDK" * as_sdk, method, message)
         self.counts["calls while a batch is half applied"] += machine.is_applying
-        call = world.network.open(node.name, METHODS["Stream" if as_sdk else method][0], headers, window, request)
+        call = world.network.open(
+            node.config.listen_client, METHODS["Stream" if as_sdk else method][0], headers, window, request
+        )
         if as_sdk:
             self.counts["requests on session streams"] += 1
             wrapped = {
@@ -156,7 +158,7 @@ class Client:
         check_undone(request)
 
     async def call(
-        self, method: str, message: Any, timeout_s: float | None = None, node: Node | None = None
+        self, method: str, message: Any, timeout_s: float | None = None, node: Member | None = None
     ) -> Request:
         await self.prepare()
         timeout_s = self.random.choice((0.1, 0.5, 1.5)) if timeout_s is None else timeout_s

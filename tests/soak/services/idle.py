@@ -22,13 +22,13 @@ async def check_failover(world: World) -> None:
     """Check that sleeping followers keep a live leader, and give up a frozen one as soon as waking followers would."""
     world.network.delay_s = DELAY_S
     await asyncio.sleep(CALM_S)
-    rafts = {node: node.runtime.replica.raft for node in world.nodes}
+    rafts = {node: node.node.raft for node in world.members}
     leaders = {raft.leader for raft in rafts.values()}
     if len(leaders) > 1 or 0 in leaders:
         return  # a late message has started an election
     [leader] = [node for node, raft in rafts.items() if raft.leader == raft.node_id]
     leader_raft, followers = rafts.pop(leader), rafts
-    tick_s, heartbeat_ticks = leader.runtime.config.tick_ms / 1000, leader_raft.config.heartbeat_ticks
+    tick_s, heartbeat_ticks = leader.config.tick_ms / 1000, leader_raft.config.heartbeat_ticks
 
     for _ in range(IDLE_AFTER_TICKS + world.random.randint(0, 20)):
         await asyncio.sleep(tick_s)

@@ -19,8 +19,8 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.results import RefusalCode
 from raftkv.state.size import count_steps
 from raftkv.state.steps import finish
-from tests.soak.services.loop import Scheduler
 from tests.soak.services.model import COMMANDS, NODE, Login, NodeModel
+from tests.support.virtual.loop import Scheduler
 
 
 @dataclass(eq=False)
@@ -95,6 +95,8 @@ class Ledger:
             login = IDENTITY.unpack(identity)
         if kind == CommandKind.QUOTA_COUNT:
             self._counts["entries that only count keys"] += 1
+            return
+        if kind == CommandKind.MEMBER_ATTR:
             return
         command = COMMANDS[kind].FromString(payload)
         revision, leases = model.revision, list(model.leases)

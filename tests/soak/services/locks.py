@@ -12,8 +12,8 @@ from raftkv.state.results import RefusalCode
 from tests.soak.services.client import UNAVAILABLE, name_of, parse
 from tests.soak.services.keys import KEYS, KeyClient
 from tests.soak.services.ledger import Request
-from tests.soak.services.loop import running
 from tests.soak.services.model import NodeModel
+from tests.support.virtual.loop import running
 
 SHORT_TTL_S = 2
 LONG_TTL_S = 1000  # a waiter that misses its turn is not saved by the end of its lease

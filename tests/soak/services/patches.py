@@ -1,40 +1,23 @@
-"""Replaces the node's clocks, randomness, threads and files, and shrinks its limits so that edge cases are common."""
+"""Lets the ledger see who proposes what, and shrinks the node's limits so that edge cases are common."""
 
 from __future__ import annotations
 
-import asyncio
-import concurrent.futures
-import functools
-import random
-import secrets
-import sys
-import time
-from collections.abc import Mapping
-from pathlib import Path
-from types import ModuleType, SimpleNamespace
+from dataclasses import replace
+from types import ModuleType
 from typing import TYPE_CHECKING, Any
-from unittest import mock
 
 import pytest
-import structlog
 
 from raftkv.replica.proposals import Proposals
-from raftkv.server import grpc_errors
-from raftkv.server.auth import passwords
-from raftkv.server.auth.tokens import Tokens
+from raftkv.replica.replica import Replica
+from raftkv.server import assembly, services
 from raftkv.server.disk import log_writer, space
-from raftkv.server.freshness import Freshness
-from raftkv.server.health import leader_probe
-from raftkv.server.load.token_buckets import TokenBuckets
 from raftkv.server.runtime import runtime
-from raftkv.server.services import background_reads, lock_queue, streams, watch
-from raftkv.server.snapshots import sender
+from raftkv.server.services import background_reads, lock_queue, watch
 from raftkv.server.watch import buffers, history, hub
 from raftkv.state import lease_key_cache, listing_cache, machine, prefix_quotas, range_counts, ranges
-from raftkv.storage import set_aside
-from tests.soak.services import node
 from tests.soak.services.ledger import OwnedPayload
-from tests.soak.services.loop import Executor, running
+from tests.support.virtual.network import served_call
 
 if TYPE_CHECKING:
     from tests.soak.services.world import World
@@ -74,35 +57,16 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
 )
 
 
-class _Log:
-    """Writes a node's log to the trace."""
+def observe(patch: pytest.MonkeyPatch, world: World) -> None:
+    propose, take = Replica.propose, Proposals.take
 
-    def bind(self, **fields: object) -> _Log:
-        return self
-
-    def info(self, event: str, **fields: object) -> None:
-        fields.pop("since", None)  # the real time
-        running().scheduler.note(running().name, event, fields)
-
-    debug = warning = error = info
-
-    def log(self, level: int, event: str, **fields: object) -> None:
-        self.info(event, **fields)
-
-
-@functools.cache
-def _outside_names() -> list[tuple[ModuleType, str]]:
-    """Find the global names through which the node's modules reach the outside."""
-    outside = {"time": time, "monotonic": time.monotonic, "random": random, "secrets": secrets, "structlog": structlog}
-    modules = [module for name, module in sys.modules.items() if name.startswith(("raftkv.server.", "raftkv.rpc.b"))]
-    return [(module, name) for module in modules for name, real in outside.items() if vars(module).get(name) is real]
-
-
-def isolate(patch: pytest.MonkeyPatch, world: World) -> None:
-    scheduler, draw, take = world.scheduler, world.random, Proposals.take
-
-    def clock() -> float:
-        return asyncio.get_running_loop().time()
+    def propose_with_owner(
+        self: Replica, kind: int, payload: bytes, waiter: object, *, leader_only: bool = False
+    ) -> Any:
+        if (call := served_call.get()) and call.request and not leader_only:
+            payload = OwnedPayload(payload)
+            payload.request = call.request
+        return propose(self, kind, payload, waiter, leader_only=leader_only)
 
     def take_and_record(self: Proposals, term: int) -> Any:
         commands = take(self, term)
@@ -111,45 +75,8 @@ def isolate(patch: pytest.MonkeyPatch, world: World) -> None:
                 world.ledger.sent[self._incarnation, seq] = payload
         return commands
 
-    async def is_process_gone(address: str, has_stream: Any) -> bool:
-        await asyncio.sleep(0.01)
-        return world.network.servers[world.name_at(address)][0].is_dead
-
-    def mark(directory: Path, facts: Mapping[str, Any]) -> None:
-        next(each for each in world.nodes if each.name == directory.name).set_aside_facts = facts
-
-    def serial(self: object) -> int:
-        return vars(self).setdefault("serial", next(scheduler.serials))
-
-    fakes = {
-        "time": SimpleNamespace(monotonic=clock, perf_counter=clock, time=clock),
-        "monotonic": clock,
-        "random": draw,
-        "secrets": SimpleNamespace(randbits=draw.getrandbits, randbelow=draw.randrange, token_bytes=draw.randbytes),
-        "structlog": SimpleNamespace(get_logger=_Log),
-    }
-    for module, name in _outside_names():
-        patch.setattr(module, name, fakes[name])
-    patch.setattr(Freshness.__init__, "__defaults__", (clock,))
-    patch.setattr(TokenBuckets.__init__, "__defaults__", (clock,))
-    patch.setattr(Tokens.__init__, "__defaults__", (lambda: scheduler.now,))
-    patch.setattr(concurrent.futures, "ThreadPoolExecutor", Executor)
-    patch.setattr(runtime, "RaftLogWriter", node.LogWriter)
-    patch.setattr(runtime, "SnapshotSender", node.Sender)
-    patch.setattr(runtime, "pinned_files_max", lambda: 0)
-    patch.setattr(runtime, "shutil", SimpleNamespace(rmtree=lambda path, ignore_errors: None))
-    patch.setattr(space, "shutil", SimpleNamespace(disk_usage=lambda path: SimpleNamespace(free=1, total=1)))
-    patch.setattr(sender, "SnapshotSpool", lambda directory: mock.Mock())
-    patch.setattr(set_aside, "mark", mark)
-    patch.setattr(leader_probe, "is_process_gone", is_process_gone)
-    cheap_bcrypt = SimpleNamespace(
-        gensalt=draw.randbytes, hashpw=lambda raw, salt: salt + raw, checkpw=lambda raw, hashed: hashed.endswith(raw)
-    )
-    patch.setattr(passwords, "bcrypt", cheap_bcrypt)
-    patch.setattr(grpc_errors, "log_error", lambda error, *_: running().is_dead or scheduler.fail(error))
+    patch.setattr(Replica, "propose", propose_with_owner)
     patch.setattr(Proposals, "take", take_and_record)
-    for kept_in_sets in (streams.Interrupt, buffers.Listener):
-        patch.setattr(kept_in_sets, "__hash__", serial)
 
 
 def shrink(patch: pytest.MonkeyPatch, world: World) -> None:
@@ -162,6 +89,10 @@ def shrink(patch: pytest.MonkeyPatch, world: World) -> None:
     if "slices" in world.features:
         patch.setattr(runtime, "APPLY_STEP_S", 0)
         patch.setattr(machine, "STEP_COST", draw.choice((1, 6, 12, 20)))
-    patch.setattr(buffers.StreamBuffer.__init__, "__defaults__", (draw.choice((60, 400, 1 << 18)),))
-    _, *others = hub.WatchHub.__init__.__defaults__
-    patch.setattr(hub.WatchHub.__init__, "__defaults__", (draw.choice((1, 4, 64)), *others))
+    patch.setattr(watch, "STREAM_BYTES_MAX", draw.choice((60, 400, 1 << 18)))
+    patch.setattr(services, "LOOP_REVISIONS_MAX", draw.choice((1, 4, 64)))
+    # Without the cache, a follower that misses a compaction of the log needs a snapshot.
+    real = assembly.raft_config
+    patch.setattr(
+        assembly, "raft_config", lambda config: replace(real(config), cache_bytes_max=draw.choice((0, 0, 500)))
+    )

@@ -17,8 +17,8 @@ from raftkv.raft.messages import TimeoutNow
 from raftkv.replica.leases.lookahead import Lookahead
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.server.auth.access import Access, Caller
+from raftkv.server.consensus import Consensus
 from raftkv.server.freshness import Freshness
-from raftkv.server.runtime.runtime import Runtime
 from raftkv.server.runtime.ticker import Ticker
 from raftkv.server.services import lock_queue
 from raftkv.server.watch.buffers import Listener
@@ -27,9 +27,9 @@ from raftkv.state import machine
 from raftkv.state.machine import StateMachine
 from raftkv.state.prefix_quotas import PrefixQuotas
 from tests.soak.services import run
-from tests.soak.services.loop import Loop, Scheduler
 from tests.soak.services.world import World
 from tests.support.mutants import Patch, find_by_seed
+from tests.support.virtual.loop import Loop, Scheduler
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -76,7 +76,7 @@ def test_a_deposed_first_leader_starts_over_and_catches_up(tmp_path: Path, monke
 
 def events_of(seed: int) -> str:
     world = World(seed)
-    world.run()
+    world.play()
     return "\n".join(world.events())
 
 
@@ -98,10 +98,10 @@ def test_a_seed_determines_the_run_in_any_process() -> None:
 
 
 def reads_skip_the_quorum(patch: pytest.MonkeyPatch) -> None:
-    async def read_barrier(self: Runtime, deadline: float | None) -> None:
+    async def read_barrier(self: Consensus, deadline: float | None) -> None:
         pass
 
-    patch.setattr(Runtime, "read_barrier", read_barrier)
+    patch.setattr(Consensus, "read_barrier", read_barrier)
 
 
 def watches_skip_what_a_snapshot_brings(patch: pytest.MonkeyPatch) -> None:

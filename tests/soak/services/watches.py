@@ -11,8 +11,8 @@ from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from tests.soak.services.client import UNAVAILABLE, parse
 from tests.soak.services.keys import KeyClient
 from tests.soak.services.ledger import Request
-from tests.soak.services.loop import running
-from tests.soak.services.network import Call
+from tests.support.virtual.loop import running
+from tests.support.virtual.network import Call
 from tests.unit.state.model import inside
 
 

@@ -16,10 +16,9 @@ from tests.soak.services import idle, liveness, patches
 from tests.soak.services.keys import USERS, KeyClient, Operator
 from tests.soak.services.ledger import Ledger
 from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
-from tests.soak.services.loop import Loop, Scheduler
-from tests.soak.services.network import Network
-from tests.soak.services.node import Node
+from tests.soak.services.node import CheckedMember
 from tests.soak.services.watches import Watcher
+from tests.support.virtual.cluster import Cluster, Member
 
 FEATURES = ("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices")
 FAULTS = ("crash", "stop", "isolate", "cut", "break", "freeze", "move leader")
@@ -29,13 +28,14 @@ DRAIN_S = 40
 EVENTS_SHOWN = 60
 
 
-class World:
+class World(Cluster):
+    member_class = CheckedMember
+
     def __init__(self, seed: int) -> None:
-        self.seed = seed
-        self.scheduler = Scheduler(seed)
-        self.random = draw = self.scheduler.random
+        super().__init__(seed)
+        self.seed, draw = seed, self.random
         self.counts = Counter({"simulator seeds": 1})
-        self.network = Network(self.scheduler)
+        self.network.delay_s = draw.choice((0.001, 0.005, 0.02))
         self.ledger = Ledger(self.scheduler, self.counts)
         self.features = [feature for feature in FEATURES if draw.random() < (0.25 if "space" in feature else 0.55)]
         self.faults = [fault for fault in FAULTS if draw.random() < 0.6]
@@ -45,30 +45,20 @@ class World:
         self.is_busy = True
         self.promised: dict[int, float] = {}  # by lease: until when it must live
         self.held: set[tuple[bytes, int]] = set()  # each key and token with which a lock was granted
-        self.nodes: list[Node] = []
         self.operator = Operator(self, "root")
-        self._members = {f"n{n}": f"127.0.0.1:{n}" for n in range(1, draw.choice((1, 5, *[3] * 10)) + 1)}
+        self._size = draw.choice((1, 5, *[3] * 10))
         self._watchers: list[Watcher] = []
         self._waits_for = "the cluster to form"
 
-    def name_at(self, address: str) -> str:
-        return "n" + address.rpartition(":")[2]
-
-    def run(self) -> Counter[str]:
-        self._loop = Loop(self.scheduler, "clients")
-        with pytest.MonkeyPatch.context() as patch:
-            patches.isolate(patch, self)
+    def play(self) -> Counter[str]:
+        with pytest.MonkeyPatch.context() as patch, self:
+            patches.observe(patch, self)
             patches.shrink(patch, self)
             try:
                 self._set_deadline()
-                self.scheduler.run(self._loop.create_task(self._play()))
+                self.run(self._play())
             except Exception as error:
                 raise SeedFailed(self._describe(error)) from error
-            finally:
-                self._loop.kill()
-                for node in self.nodes:
-                    node.crash(keeps_state=True)
-                asyncio._set_running_loop(None)
         return +self.counts
 
     def _set_deadline(self) -> None:
@@ -90,7 +80,7 @@ class World:
         self._start_nodes()
         if self.seed % 20 == 19:
             await self._depose_first_leader()
-        while not self._leaders():  # noqa: ASYNC110 - in virtual time
+        while not self.leaders():  # noqa: ASYNC110 - in virtual time
             await asyncio.sleep(0.1)
         if "users" in features:
             await operator.add_users()
@@ -109,15 +99,15 @@ class World:
         work += [chore() for feature, chore in chores.items() if feature in features]
         if "watches" in features:
             self._watchers = [Watcher(self, user()) for _ in range(draw.randint(1, 3))]
-        endless = [self._loop.spawn(watcher.run()) for watcher in self._watchers]
+        endless = [self.loop.spawn(watcher.run()) for watcher in self._watchers]
         if "locks" in features:
             work += [Contender(self, user()).run() for _ in range(draw.randint(2, 4))]
-            endless.append(self._loop.spawn(Observer(self, user()).run()))
-        tasks = [self._loop.spawn(each) for each in work]
+            endless.append(self.loop.spawn(Observer(self, user()).run()))
+        tasks = [self.loop.spawn(each) for each in work]
         end = self.scheduler.now + BUSY_S
         while self.faults and self.scheduler.now < end - 0.8:
             await asyncio.sleep(draw.uniform(0, 1))
-            tasks.append(self._loop.spawn(self._inject(draw.choice(self.faults))))
+            tasks.append(self.loop.spawn(self._inject(draw.choice(self.faults))))
         await asyncio.sleep(end - self.scheduler.now)
         self.is_busy, self._waits_for = False, "a client's call (L9)"
         await asyncio.wait(tasks)
@@ -128,45 +118,42 @@ class World:
             await liveness.check_holders(self)
         await self._settle(self._leftovers)
         self._check_end()
-        if self.seed % 4 == 1 and len(self.nodes) > 1:
+        if self.seed % 4 == 1 and len(self.members) > 1:
             self._waits_for = "the end of the idle phase"
             await idle.check_failover(self)
 
     def _start_nodes(self) -> None:
         draw = self.random
+        quota_bytes = draw.choice((2000, 5000)) if "space quota" in self.features else 1 << 31
         settings = {
-            "quota_bytes": draw.choice((2000, 5000)) if "space quota" in self.features else 1 << 31,
             "snapshot_entries": draw.choice((2, 8, 10_000)),
             "snapshot_catchup_entries": draw.choice((0, 5)),
             "auto_compaction_retention": "1s" if "compaction" in self.features and draw.random() < 0.3 else "",
             "watch_progress_notify_interval": draw.choice((0.1, 0.5)),
         }
-        self.settings |= settings
+        self.settings |= {**settings, "quota_bytes": quota_bytes}
         timing = {"tick_ms": 25, "heartbeat_ms": 75, "election_ms": 400, "request_timeout_s": 2.0}
-        for name, address in self._members.items():
-            node = Node(self, name, self._members, listen_peer=address, **settings, **timing)
+        for number in range(1, self._size + 1):
+            node = self.add(number, self._size, **settings, **timing)
+            object.__setattr__(node.config, "quota_backend_bytes", quota_bytes)  # below what the setting allows
             node.start()
-            self.nodes.append(node)
 
     async def _depose_first_leader(self) -> None:
         """Let the winner of the first election reach nobody. Its history is not the cluster's, so it starts over."""
-        winners: list[Node] = []
+        winners: list[Member] = []
         while not winners:
             await asyncio.sleep(0.0005)
-            votes = [node.runtime._raft.vote for node in self.nodes]
-            winners = [node for node in self.nodes if 2 * votes.count(node.config.member_id) > len(votes)]
-        for other in self.nodes:
+            votes = [node.node.raft.vote for node in self.members]
+            winners = [node for node in self.members if 2 * votes.count(node.config.member_id) > len(votes)]
+        for other in self.members:
             self.network.cut(winners[0].name, other.name, 1.2)
         await asyncio.sleep(1.2)
 
-    def _leaders(self) -> list[Node]:
-        return [node for node in self.nodes if not node.loop.is_dead and node.runtime.leader == node.runtime.node_id]
-
     async def _inject(self, fault: str) -> None:
         draw, network = self.random, self.network
-        node = draw.choice((draw.random() < 0.5 and self._leaders()) or self.nodes)
+        node = draw.choice((draw.random() < 0.5 and self.leaders()) or self.members)
         others, seconds, loop = (
-            [other.name for other in self.nodes if other is not node],
+            [other.name for other in self.members if other is not node],
             draw.uniform(0.05, 1.5),
             node.loop,
         )
@@ -179,40 +166,19 @@ class World:
         elif fault == "freeze":
             loop.stall(seconds)
         elif fault == "break":
-            for call in [call for call in network.calls if call.loop is loop and draw.random() < 0.5]:
-                call.sever()
+            for end in [end for end in network.ends if end.loop is loop and draw.random() < 0.5]:
+                end.sever()
         elif fault in ("isolate", "cut"):
             links = [link for other in others for link in ((node.name, other), (other, node.name))]
             for link in links:
                 if fault == "isolate" or draw.random() < 0.5:
                     network.cut(*link, seconds)
         else:
-            if fault == "stop":
-                loop.post(lambda: loop.spawn(self._drain(node)))
-                await asyncio.sleep(0.3)
-            if not loop.is_dead:
-                loop.is_dead = True
-                self.scheduler.at(self.scheduler.now, node.crash, fault == "stop" or draw.random() < 0.5)
-                await asyncio.sleep(seconds)
-                self.scheduler.note("START", node.name)
+            await (node.stop() if fault == "stop" else node.crash(keeps_state=draw.random() < 0.5))
+            await asyncio.sleep(seconds)
+            if node.loop is loop:  # or another fault has restarted it
                 node.start()
         await asyncio.sleep(seconds if fault in ("freeze", "isolate", "cut") else 0)
-
-    def restart_soon(self, node: Node) -> None:
-        """Restart a node that has asked for it, unless a fault is quicker."""
-        loop = node.loop
-
-        def restart() -> None:
-            if not loop.is_dead:
-                self.scheduler.note("RESTART", node.name)
-                node.crash(keeps_state=True)
-                node.start()
-
-        self.scheduler.at(self.scheduler.now + 0.3, restart)
-
-    async def _drain(self, node: Node) -> None:
-        await node.runtime.drain()
-        node.services.end_streams()
 
     async def _settle(self, also: Callable[[], list[str]]) -> None:
         while problems := [problem for problem in (*self._lag(), *also()) if problem]:
@@ -223,21 +189,21 @@ class World:
         has_short_lease = any(ttl_ms == SHORT_TTL_S * 1000 for ttl_ms, _ in self.ledger.model.leases.values())
         return [
             "a lease to expire (L4)" * has_short_lease,
-            "a leader" * (not self._leaders()),
+            "a leader" * (not self.leaders()),
             *(
                 f"{node.name} to catch up"
-                for node in self.nodes
-                if node.runtime.machine.applied_index < self.ledger.index
+                for node in self.members
+                if node.node.api.machine.applied_index < self.ledger.index
             ),
-            *(f"{node.name} to sweep" for node in self.nodes if node.runtime.machine.sweeping),
+            *(f"{node.name} to sweep" for node in self.members if node.node.api.machine.sweeping),
         ]
 
     def _leftovers(self) -> list[str]:
         problems = []
-        for node in self.nodes:
-            services = node.services
+        for node in self.members:
+            services = node.node.services
             held = {
-                "requests": services.inflight.requests + services.inflight.bytes + (not node.runtime.requests.idle),
+                "requests": services.inflight.requests + services.inflight.bytes + (not node.node.requests.idle),
                 "watches": len(services.watches) + sum(services.watch_service.watches.calls.held.values()),
                 "buffered events": services.watches.buffered_bytes,
                 "waiters": sum(services.waiters.calls.held.values()) + len(services._lock_queue._calls_by_key),
@@ -248,8 +214,8 @@ class World:
 
     def _check_end(self) -> None:
         ledger = self.ledger
-        for node in self.nodes:
-            ledger.check_store(node.runtime.machine)
+        for node in self.members:
+            ledger.check_store(node.node.api.machine)
         for lease, expired_at in ledger.expired_at.items():
             assert expired_at >= self.promised.get(lease, 0), f"L2: lease {lease} has expired early, at {expired_at}"
         assert not self.held & ledger.withdrawn, f"held keys were withdrawn: {sorted(self.held & ledger.withdrawn)}"

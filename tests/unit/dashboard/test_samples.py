@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import random
+import time
 import weakref
 from unittest.mock import Mock
 
@@ -30,7 +31,7 @@ class View:
             self.sampler = keys.KeySampler(driver.machine, request)
         else:
             kind = locks.LockSampler if request.subject == SampleRequest.LOCKS else leases.LeaseSampler
-            self.sampler = kind(driver.machine, request, ALL_KEYS, lambda _: dict(self.expiry_times))
+            self.sampler = kind(driver.machine, request, ALL_KEYS, lambda _: dict(self.expiry_times), time.monotonic)
         driver.machine.write_observers.append(self.sampler.observe)
         self._decoder = SampleDecoder(request)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -89,7 +90,7 @@ def test_a_node_does_not_call_an_inherited_write_the_first(
     """Entry 2 is the old leader's write of revision 7, and entry 3 begins term 2. A batch is (index, revision)."""
     terms = {1: 1, 2: 1, 3: 2, 4: 2, 5: 2}
     raft: Any = SimpleNamespace(log=SimpleNamespace(term=terms.get), node_id=1)
-    activity = Activity(raft, incarnation=1, revision=6, applied_index=1)
+    activity = Activity(raft, incarnation=1, revision=6, applied_index=1, clock=time.perf_counter)
     activity.on_event(RaftEvent("leader_changed", term=2, leader=2))
     for index, revision in batches:
         activity.on_applied(revision, terms[index], index)

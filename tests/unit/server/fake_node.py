@@ -24,14 +24,17 @@ from raftkv.raft.types import ConfChange, ConfState, StoreRecord
 from raftkv.replica.leases.lessor import LeaseTimeLeft, Lessor
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.server import services
+from raftkv.server.consensus import AppendMark
+from raftkv.server.environment import Environment
 from raftkv.server.errors import NoLeader, RequestTimeout
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.service import HealthService
-from raftkv.server.node_api import AppendMark, MemberInfo, NodeStatus
+from raftkv.server.node_api import MemberInfo, NodeStatus
 from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import Waiter
 from raftkv.server.process import listeners
+from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.commands import Command, CommandKind, Group, groups_in_context
 from raftkv.state.machine import StateMachine
@@ -62,6 +65,7 @@ class FakeNode:
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         self.config = NodeConfig(name="n1", data_dir=directory, **settings)
+        self.environment, self.clock = Environment.real(NodeTls(self.config)), time.monotonic
         self.node_id = self.config.member_id
         self.cluster_id = self.config.cluster_id
         self.history_id = 0
@@ -77,7 +81,7 @@ class FakeNode:
         self.barriers = 0
         self.is_leader = False  # whether `has_applied_past` may return True
         self.expectations: list[bool] = []  # what `local_readers` has reported
-        self.freshness = Freshness(lambda waiter: waiter.set_result(None))
+        self.freshness = Freshness(lambda waiter: waiter.set_result(None), time.monotonic)
         self.local_readers = LocalReaders(asyncio.get_running_loop(), self.expectations.append)
         self.waits = 0  # calls that `hold` has made wait
         self.abandoned = 0
@@ -317,7 +321,7 @@ class Served:
 async def serve(node: FakeNode) -> AsyncIterator[Served]:
     """Serve `node` on a free port."""
     server = listeners.client_server(node.config)
-    served = services.register(server, node)
+    served = services.Services(server, node)
     health = HealthService()
     health.register(server)
     port = await server.bind("127.0.0.1:0")

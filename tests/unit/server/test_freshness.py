@@ -31,7 +31,7 @@ def test_the_age_counts_from_the_question_to_the_leader_and_not_from_its_answer(
 
 
 def test_a_node_that_lacks_the_revision_asks_the_leader() -> None:
-    freshness = Freshness(lambda _: None)
+    freshness = Freshness(lambda _: None, lambda: 0.0)
     assert resolved(freshness, min_revision=7) == (True, AGE_UNKNOWN_US)
     assert resolved(freshness, min_revision=8) == (False, 0)
     assert resolved(freshness, min_revision=1, revision=8) == (False, 0)

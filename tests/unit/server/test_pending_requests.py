@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from raftkv.replica.effects import Answers
@@ -15,7 +17,7 @@ from tests.unit.replica.nodes import Node
 
 async def test_whoever_gives_up_or_runs_out_of_time_is_forgotten() -> None:
     replica = Node(1, (1, 2, 3)).replica
-    callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures())
+    callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures(), clock=time.monotonic)
     for _ in range(100):
         callers.abandon(callers.read(None))
         callers.abandon(callers.submit(CommandKind.PUT, b"", None))
@@ -52,7 +54,7 @@ class Told:
 
 async def test_a_waiter_of_another_kind_is_told_once_and_in_the_turn() -> None:
     replica = Node(1, (1, 2, 3)).replica
-    callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures())
+    callers = PendingRequests(replica, lambda: 0, request_timeout_s=60.0, measures=Measures(), clock=time.monotonic)
     answered, hidden, late, gone = (Told() for _ in range(4))
     for waiter, deadline in ((answered, None), (hidden, None), (late, -1.0), (gone, None)):
         callers.submit_with_waiter(waiter, CommandKind.PUT, b"", deadline)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 
 import pytest
 
@@ -31,7 +32,7 @@ def test_the_reserve_of_a_pool_of_calls_is_for_small_holders(size: int, limit_na
 
 def test_sessions_count_from_the_request_until_they_end() -> None:
     sessions: dict[int, None] = {}
-    pool = ReplicatedPool("sessions_max", 100, lambda: sessions)
+    pool = ReplicatedPool("sessions_max", 100, lambda: sessions, time.monotonic)
     claims = [pool.claim("greedy", None, 60) for _ in range(100)]
     with pytest.raises(TooManyRequests):
         pool.claim("greedy", None, 60)

@@ -20,7 +20,10 @@ from raftkv.server.auth import guess_limits
 from raftkv.server.auth.guess_limits import ADDRESS_GUESSES, CONNECTION_GUESSES, USER_GUESSES, LoginAttempt
 from raftkv.server.auth.passwords import Passwords
 from raftkv.server.auth.tokens import TokenNewerThanState, Tokens
+from raftkv.server.environment import Environment
 from raftkv.server.errors import ConfigError, InvalidField, TooManyRequests
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.settings.config import NodeConfig
 from raftkv.server.settings.jwt_settings import load_jwt_settings
 from raftkv.state.auth import IDENTITY, AuthState
 from raftkv.state.store import MemoryStore
@@ -102,9 +105,9 @@ def checks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 @pytest.fixture
-def checker(monkeypatch: pytest.MonkeyPatch) -> Iterator[Passwords]:
+def checker(monkeypatch: pytest.MonkeyPatch, checks: list[bytes]) -> Iterator[Passwords]:
     monkeypatch.setattr(guess_limits, "GUESSES_PER_S", 1e-4)  # no bucket fills during a test
-    made = Passwords(4)
+    made = Passwords(4, Environment.real(NodeTls(NodeConfig(name="n1", data_dir=Path("n1")))))
     yield made
     made.close()
 

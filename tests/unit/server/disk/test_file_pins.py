@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import time
 from pathlib import Path
 
 import pytest
@@ -29,7 +30,9 @@ class Database:
 
     def pins(self, pins_max):
         directories = (self.directory, self.directory / "replaced")
-        return FilePins(lambda: directories, pins_max, lambda work, _: self.tasks.append(asyncio.create_task(work)))
+        return FilePins(
+            lambda: directories, pins_max, lambda work, _: self.tasks.append(asyncio.create_task(work)), time.monotonic
+        )
 
     def open_names(self):
         names = set()

@@ -154,7 +154,7 @@ def progress() -> dict[NodeId, Any]:
 def sender(tmp_path: Path, progress: dict[NodeId, Any]) -> SnapshotSender:
     storage = SimpleNamespace(directory=tmp_path)
     raft = SimpleNamespace(status=lambda: SimpleNamespace(progress=progress))
-    return SnapshotSender(*cast("Any", (storage, raft, None, None, None)))
+    return SnapshotSender(*cast("Any", (storage, raft, None, None, None, None)))
 
 
 def test_a_follower_holds_the_log_back_until_it_has_caught_up(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Sequence
 
 import pytest
@@ -58,7 +59,7 @@ class Harness:
             self.faults.append(fault)
             loop.call_soon_threadsafe(self.failed.set)
 
-        self.disk = RaftLogWriter(self.log, loop, self.done.put_nowait, on_fatal, Histogram())  # type: ignore[arg-type]
+        self.disk = RaftLogWriter(self.log, loop, self.done.put_nowait, on_fatal, Histogram(), time.monotonic)
         self.disk.start()
 
 
@@ -170,7 +171,7 @@ class Timed:
             append(hard_state, entries, sync=sync)
 
         monkeypatch.setattr(harness.log, "append", timed)
-        monkeypatch.setattr(log_writer.time, "perf_counter", lambda: self.now)
+        monkeypatch.setattr(harness.disk, "_clock", lambda: self.now)
 
 
 async def made_quick(h: Harness, monkeypatch: pytest.MonkeyPatch) -> Timed:

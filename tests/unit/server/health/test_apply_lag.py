@@ -13,14 +13,17 @@ from tests.unit.replica.follower import Follower
 async def test_entries_that_a_follower_gathers_on_purpose_are_no_lag() -> None:
     follower = Follower()
     config = NodeConfig(name="n2", data_dir=Path("n2"), apply_lag_max=2)
-    node = Mock(config=config, replica=follower.replica, driver=follower.driver)
+    node = Mock(config=config)
     node.machine.applied_index = follower.raft.commit
-    health = NodeHealth(node, interval_s=1)
-    health.read_probe, node.slow_log, health.serving_status = Mock(is_excused=False), Mock(), Mock()
+    status, probe = Mock(), Mock(is_excused=False)
+    others = {name: Mock() for name in ("log_writer", "requests", "gate_host", "leader_probe", "activity", "slow_log")}
+    health = NodeHealth(
+        node, follower.replica, lambda: follower.driver, serving_status=status, read_probe=probe, **others
+    )
 
     def is_restoring() -> bool:
         health.update()
-        return health.serving_status.update.call_args.kwargs["restoring"]
+        return status.update.call_args.kwargs["restoring"]
 
     for _ in range(5):
         follower.append()

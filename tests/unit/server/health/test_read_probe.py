@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from raftkv.server.health import read_probe
 from raftkv.server.health.read_probe import BEHIND, NO_QUORUM, PAUSE_S, STALL_S, UNREACHABLE, ReadProbe
 from raftkv.server.pending_requests import Waiter
 from raftkv.server.settings.config import NodeConfig
@@ -19,15 +17,14 @@ REQUEST_TIMEOUT_S = 7.0
 class Node:
     """The node that a probe looks at, and its clock."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self) -> None:
         self.now = 50.0
-        monkeypatch.setattr(read_probe, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.node_id = 1
         self.leader = 2
         self.applied, self.awaited = 10, 0
         self.reads: list[Waiter] = []
         config = NodeConfig(name="n1", data_dir=Path("n1"), election_ms=400, request_timeout_s=REQUEST_TIMEOUT_S)
-        self.probe = ReadProbe(config, self.node_id, self.reads.append, ROUND_S)
+        self.probe = ReadProbe(config, self.node_id, self.reads.append, ROUND_S, lambda: self.now)
 
     def go_on(self, seconds: float, *, applies: bool = False) -> str:
         for _ in range(round(seconds / ROUND_S)):
@@ -41,8 +38,8 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    return Node(monkeypatch)
+def node() -> Node:
+    return Node()
 
 
 def test_one_read_at_a_time_is_sent_and_its_answer_is_the_proof(node: Node) -> None:

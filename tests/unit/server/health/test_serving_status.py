@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 
 import pytest
 
-from raftkv.server.health import serving_status
 from raftkv.server.health.serving_status import DISK_STALLED_S, NO_LEADER_GRACE_FRACTION, ServingStatus
 
 ELECTION_S = 1.0
@@ -16,10 +14,9 @@ ELECTION_S = 1.0
 class Node:
     """A status, what it has reported, and its clock."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self) -> None:
         self.now = time.monotonic()
-        monkeypatch.setattr(serving_status, "time", SimpleNamespace(monotonic=lambda: self.now))
-        self.status = ServingStatus(ELECTION_S)
+        self.status = ServingStatus(ELECTION_S, lambda: self.now)
         self.reported: list[frozenset[str]] = []
         self.status.on_change = self.reported.append
 
@@ -45,8 +42,8 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    return Node(monkeypatch)
+def node() -> Node:
+    return Node()
 
 
 def test_a_node_serves_once_it_has_a_leader(node: Node) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 
@@ -20,7 +21,7 @@ class Port:
 
     def __init__(self):
         self.server = Server({"/raftkv.v1.KV/Range": self.range, "/raftkv.v1.Watch/Watch": self.watch})
-        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128)
+        self.gateway = gateway.Gateway(self.server.serve, 100_000, 0, 128, ThreadPoolExecutor)
         self.server.http1_factory = HttpRouter(
             {"/version": probes.version}, self.gateway, ["https://app.example"]
         ).create_connection

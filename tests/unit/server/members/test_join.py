@@ -16,6 +16,7 @@ from raftkv.raft.types import ConfChange, ConfChangeKind
 from raftkv.rpc.call import CallStatus
 from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
+from raftkv.server.environment import Environment
 from raftkv.server.members import join as joining
 from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, is_outdated, join
 from raftkv.server.process.tls import NodeTls
@@ -63,7 +64,7 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -
     node.hold()
     async with listing(node) as address, asyncio.timeout(20):
         config = added(tmp_path, address)
-        joined = asyncio.create_task(join(config, NodeTls(config)))
+        joined = asyncio.create_task(join(config, Environment.real(NodeTls(config))))
         await eventually(lambda: node.barriers or joined.done())
         await add(node)
         node.release()
@@ -73,7 +74,7 @@ async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -
 async def test_a_node_that_was_not_added_is_turned_away(tmp_path: Path) -> None:
     async with listing(FakeNode(tmp_path)) as address:
         with pytest.raises(JoinRefused, match="the cluster has no member n3"):
-            await join(config := added(tmp_path, address), NodeTls(config))
+            await join(config := added(tmp_path, address), Environment.real(NodeTls(config)))
 
 
 async def test_an_older_version_leaves_adding_to_the_operator(tmp_path: Path) -> None:
@@ -82,9 +83,9 @@ async def test_an_older_version_leaves_adding_to_the_operator(tmp_path: Path) ->
     async with listing(node) as address:
         config = replace(added(tmp_path, address), rejoin=True)
         with pytest.raises(JoinRefused, match=f"run `raftkv member add n3 --peer {OWN_ADDRESS}`, then start"):
-            await join(config, NodeTls(config))
+            await join(config, Environment.real(NodeTls(config)))
         await add(node)
-        assert (await join(config, NodeTls(config))).node_id == 99
+        assert (await join(config, Environment.real(NodeTls(config)))).node_id == 99
 
 
 async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(tmp_path: Path) -> None:

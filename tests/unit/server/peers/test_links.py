@@ -16,9 +16,9 @@ from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
 from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting, Refusal
-from raftkv.rpc import connection
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Connection
+from raftkv.rpc.connection import dial as rpc_dial
 from raftkv.rpc.server import Handler, Server
 from raftkv.server.peers import codec, link_log, links
 from raftkv.server.peers.incoming import IncomingStreams
@@ -270,7 +270,8 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
             return Greeting()
 
     async with serving(take) as address, asyncio.timeout(10):
-        peers = Peers(1, 7, cast("Any", Host()))
+        peers = Peers(1, 7, rpc_dial)
+        peers.handler = cast("Any", Host())
         tasks: list[asyncio.Task[None]] = []
 
         def spawn(coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -301,7 +302,7 @@ async def test_an_address_that_is_preferred_during_an_attempt_is_the_next_one(wo
             link.prefer(["new:1"])
             if not works:
                 raise ConnectionRefusedError
-        return await connection.dial(address, timeout_s)
+        return await rpc_dial(address, timeout_s)
 
     link = Link(2, ["old:1", "older:1"], lambda: (), cast("Any", Named()), dial)
     async with serving(accept) as address:

@@ -8,7 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.server import node
+from raftkv.server.assembly import publish_member_attributes
+from raftkv.server.environment import Environment
 from raftkv.server.errors import Stopping
 from raftkv.server.members.join import JoinRefused, join
 from raftkv.server.process.tls import NodeTls
@@ -19,7 +20,7 @@ async def test_a_node_without_anybody_to_ask_does_not_wait_for_ever(tmp_path: Pa
     config = NodeConfig(name="n1", data_dir=tmp_path, initial_cluster_state="existing")
     with pytest.raises(JoinRefused, match="names no other member"):
         async with asyncio.timeout(30):
-            await join(config, NodeTls(config))
+            await join(config, Environment.real(NodeTls(config)))
 
 
 async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) -> None:
@@ -28,5 +29,6 @@ async def test_a_node_that_stops_gives_up_telling_its_addresses(tmp_path: Path) 
     async def propose(*_: object, deadline: None) -> None:
         raise Stopping
 
-    runtime = SimpleNamespace(node_id=1, machine=SimpleNamespace(members={}), propose=propose, stopping=True)
-    await node._publish_member_attributes(runtime, NodeConfig(name="n1", data_dir=tmp_path), node.Systemd())
+    config = NodeConfig(name="n1", data_dir=tmp_path)
+    node = SimpleNamespace(config=config, node_id=1, machine=SimpleNamespace(members={}), propose=propose)
+    await publish_member_attributes(node, lambda: None)

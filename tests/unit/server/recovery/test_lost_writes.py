@@ -100,7 +100,7 @@ async def test_the_alarm_waits_until_every_member_understands_it(
     levels = iter((0, ROLLBACK_LEVEL - 1, ROLLBACK_LEVEL))
 
     class Node:
-        config, storage, node_id = SimpleNamespace(name="n1"), SimpleNamespace(directory=tmp_path), 7
+        config, node_id = SimpleNamespace(name="n1", data_dir=tmp_path), 7
         feature_level = property(lambda _: next(levels))
 
         async def propose(self, *_: object) -> None:

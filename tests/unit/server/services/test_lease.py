@@ -58,8 +58,8 @@ async def test_the_server_picks_another_id_if_its_first_one_is_taken(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await grant(served, 5)
-    picks = iter((4, 4, 8))  # the id is one more
-    monkeypatch.setattr("raftkv.server.services.lease.secrets.randbelow", lambda _: next(picks))
+    picks = iter((5, 5, 9))
+    monkeypatch.setattr(served.node.environment.random, "randrange", lambda *_: next(picks))
     assert await grant(served) == 9
 
 

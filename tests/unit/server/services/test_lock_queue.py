@@ -15,6 +15,7 @@ from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import NoLeader, RequestError, RequestTimeout, Stopping
 from raftkv.server.services.lock_queue import HeldKey, LockQueue
 from raftkv.server.services.quota import StorageQuota
+from raftkv.server.watch.history import LOOP_REVISIONS_MAX
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refused
@@ -31,7 +32,11 @@ def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     hub = served.services.watches
     if deaf:
         hub = WatchHub(
-            lambda: served.node.machine, asyncio.get_running_loop(), reads.start_in_thread, served.node.exit_fatal
+            lambda: served.node.machine,
+            asyncio.get_running_loop(),
+            reads.start_in_thread,
+            served.node.exit_fatal,
+            LOOP_REVISIONS_MAX,
         )
     quota = StorageQuota(served.node, served.services.inflight)
     return LockQueue(served.node, Access(served.node), reads, quota, hub, served.services._lock_queue._leases)

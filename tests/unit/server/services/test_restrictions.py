@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import random
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -289,7 +291,7 @@ async def test_a_budget_spreads_work_over_rounds_in_order() -> None:
 
 
 def test_many_refused_callers_are_spread() -> None:
-    full, waits = Inflight(0, 0), []
+    full, waits = Inflight(0, 0, time.monotonic, random.uniform), []
     for _ in range(10_000):
         try:
             full.enter(0)

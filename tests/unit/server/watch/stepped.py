@@ -126,8 +126,8 @@ class Client:
             node.hub,
             StreamWaker(node.steps.call_soon),
             lambda rev: WatchResponse(header={"revision": rev}).SerializeToString(),
+            bytes_max,
         )
-        self.buffer._bytes_max = bytes_max
         self.events: dict[int, list[Event]] = {}
         self.compacted: dict[int, int] = {}
         self.watches: dict[int, Watcher] = {}

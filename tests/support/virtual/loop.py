@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import heapq
 import itertools
-from collections.abc import Callable, Coroutine
+import math
+from collections.abc import AsyncGenerator, Callable, Coroutine
 from random import Random
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from tests.support.virtual.network import Network
+
+T = TypeVar("T")
 
 
 class Scheduler:
@@ -33,14 +40,17 @@ class Scheduler:
         """End the run. Unlike an exception, this cannot be caught by the code under test."""
         self._failures.append(error)
 
-    def run(self, until: asyncio.Future[None]) -> None:
+    def run(self, until: asyncio.Future[T], timeout_s: float = math.inf) -> T:
+        deadline = self.now + timeout_s
         while not (self._failures or until.done()):
+            assert self._events, "the run waits, but nothing can happen any more"
             time, _, call, args = heapq.heappop(self._events)
             self.now = max(self.now, time)
             call(*args)
+            assert self.now <= deadline, f"the run still waits after {timeout_s} s of virtual time"
         if self._failures:
             raise self._failures[0]
-        until.result()
+        return until.result()
 
 
 class _Handle:
@@ -69,7 +79,10 @@ class _Task(asyncio.Task):
 class Loop(asyncio.AbstractEventLoop):
     """The event loop of one process. Its clock has an offset and runs at `rate`."""
 
-    def __init__(self, scheduler: Scheduler, name: str, rate: float = 1.0) -> None:
+    def __init__(self, scheduler: Scheduler, name: str, network: Network | None = None, rate: float = 1.0) -> None:
+        if network is not None:
+            self.sock_connect, self.create_connection = network.sock_connect, network.create_connection
+            self.connect_accepted_socket = network.connect_accepted_socket
         self.scheduler = scheduler
         self.name = name
         self.busy_until = 0.0
@@ -136,7 +149,8 @@ class Loop(asyncio.AbstractEventLoop):
         while self._tasks:
             for task in list(self._tasks):
                 task.cancel()
-            self._run_ready()
+            with contextlib.suppress(Exception):  # a dead process cannot fail
+                self._run_ready()
 
     def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
@@ -154,21 +168,34 @@ class Loop(asyncio.AbstractEventLoop):
         return task
 
     def _check_task(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) and not self.is_dead:
+        if not task.cancelled() and (error := task.exception()):
+            self.fail(error)
+
+    def fail(self, error: BaseException) -> None:
+        """End the run, unless this process has ended."""
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        if not self.is_dead:
             self.scheduler.fail(error)
+
+    def close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
+        if not self.is_dead:
+            self.create_task(generator.aclose())
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> asyncio.Future[Any]:
         return asyncio.wrap_future(Executor().submit(func, *args), loop=self)
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        if not self.is_dead:
-            self.scheduler.fail(AssertionError(f"{self.name}: {context['message']}: {context.get('exception')!r}"))
+        self.fail(AssertionError(f"{self.name}: {context['message']}: {context.get('exception')!r}"))
 
     def get_debug(self) -> bool:
         return False
 
     def is_closed(self) -> bool:
         return False
+
+    def is_running(self) -> bool:
+        return True
 
 
 def running() -> Loop:

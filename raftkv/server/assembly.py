@@ -1,0 +1,373 @@
+"""`Node`: builds the parts of a node in order of dependency, starts them, and stops them.
+
+A part receives the earlier parts that it uses. Events flow the other way, into `Runtime`, which comes after the parts
+that it drives. They reach it through lambdas, none of which is called before `start`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from random import Random  # noqa: TID251 - seeded from the environment
+
+import structlog
+
+from raftkv._pb import state_pb2
+from raftkv.raft.config import RaftConfig
+from raftkv.raft.core import Raft
+from raftkv.raft.errors import RaftRefused
+from raftkv.raft.types import Index, NodeId, Role
+from raftkv.replica.corruption_check import CorruptionCheck
+from raftkv.replica.leases.manager import LeaseManager
+from raftkv.replica.replica import Replica
+from raftkv.rpc.server import Server
+from raftkv.server.consensus import Consensus
+from raftkv.server.disk.file_pins import FilePins
+from raftkv.server.disk.log_compaction import LogCompaction
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.space import SpaceManager
+from raftkv.server.environment import Environment
+from raftkv.server.errors import OutOfService, RequestError, Stopping, TransferTimeout
+from raftkv.server.freshness import Freshness
+from raftkv.server.health.leader_probe import LeaderProbe
+from raftkv.server.health.read_probe import ReadProbe
+from raftkv.server.health.service import HealthService
+from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.http.metrics import Metrics
+from raftkv.server.http.ports import HttpPorts
+from raftkv.server.load.limits import stored_results_max
+from raftkv.server.logs.slow import SlowLog
+from raftkv.server.members.gate_host import NodeGateHost
+from raftkv.server.members.join import ADD_PATH, MEMBERS_PATH, MemberListService, is_outdated
+from raftkv.server.members.members import Members
+from raftkv.server.members.rejoin import rejoin
+from raftkv.server.members.relay import CHANGE_PATH, MemberChangeService
+from raftkv.server.node_api import NodeApi
+from raftkv.server.observe.activity import Activity
+from raftkv.server.observe.measures import Measures
+from raftkv.server.observe.tracing import CommandTracer
+from raftkv.server.peers.commit_notices import CommitNotices, LocalReaders
+from raftkv.server.peers.incoming import IncomingStreams, PeerService
+from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH, Peers
+from raftkv.server.pending_requests import PendingRequests, Waiter
+from raftkv.server.process import listeners
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.runtime.corruption_host import NodeCorruptionHost
+from raftkv.server.runtime.health import NodeHealth
+from raftkv.server.runtime.lease_host import NodeLeaseHost, is_waiter_done
+from raftkv.server.runtime.peer_events import PeerEvents
+from raftkv.server.runtime.runtime import PERIODIC_WORK_TICKS, Runtime
+from raftkv.server.samples.service import SampleService
+from raftkv.server.services import Services
+from raftkv.server.services.activity import ActivityService
+from raftkv.server.settings.config import NodeConfig
+from raftkv.server.tasks import Tasks, Turns
+from raftkv.state.commands import CommandKind
+from raftkv.state.results import Refusal
+
+SHUTDOWN_GRACE_S = 5.0
+"""The grace period for in-flight requests at shutdown."""
+THRIFTY_BYTES_MAX = 4096
+"""The largest entry for *thrifty* replication. If the leader has only one entry to replicate, and that entry is small,
+it saves work by first sending the entry to just enough followers for a majority."""
+SHUTDOWN_DELAY_S = 0.3
+"""How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
+OUTDATED = "the cluster no longer has this member id"
+OUTDATED_CHECK_S = 0.5
+"""How often a founder with an empty log asks the other initial members whether it still is a member."""
+PUBLISH_RETRY_S = 1.0
+"""The pause after the cluster has refused to store this node's addresses."""
+
+
+def raft_config(config: NodeConfig) -> RaftConfig:
+    """Return Raft's settings on a node with these settings."""
+    return RaftConfig(
+        heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
+        quiet_heartbeats=True,
+        election_ticks=max(2, config.election_ms // config.tick_ms),
+        # A leader whose disk completes no write for this long transfers leadership.
+        disk_stall_ticks=max(2, config.election_ms // config.tick_ms),
+        thrifty_bytes_max=THRIFTY_BYTES_MAX,
+    )
+
+
+class Node:
+    """One run of a node. Its owner binds the two servers, and calls `start` and `stop` inside `tasks.group`."""
+
+    def __init__(
+        self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls, *, rejoins: bool = False
+    ) -> None:
+        """With `rejoins`, the node asks to be readmitted if its votes are ignored, even without `config.rejoin`."""
+        self.on_health: Callable[[frozenset[str]], None] = lambda reasons: None
+        """Called with the reasons for not serving, when they change."""
+        self.on_published: Callable[[], None] = lambda: None
+        """Called once the cluster's state has this node's name and addresses."""
+        self.on_must_restart: Callable[[str], None] = lambda reason: None
+        """Called with `OUTDATED`, or when the data is marked to be set aside."""
+        self.storage = storage
+        self._log = structlog.get_logger().bind(node=config.name)
+        self._build_core(config, environment, storage)
+        self._build_peer_server(config, environment, storage, tls)
+        self._build_client_server(config, tls)
+        if config.rejoin or rejoins:
+            # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes.
+            self._gate_host.on_votes_ignored = lambda: self.tasks.spawn(rejoin(self.api, self.gate), "rejoin")
+
+    def _build_core(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
+        loop, clock, tick_s = asyncio.get_running_loop(), environment.clock, config.tick_ms / 1000
+        node_id, machine = storage.identity.node_id, storage.machine
+
+        # Raft, which does no I/O. The incarnation is a nonzero id that distinguishes this run from earlier ones.
+        incarnation = environment.random.getrandbits(63) | 1
+        self.raft = raft = Raft(
+            node_id, raft_config(config), storage.log, machine.applied_index, Random(incarnation), storage.store
+        )
+        storage.check_membership(raft.conf)  # the log and the state machine must agree about the members
+        self.replica = replica = Replica(raft, incarnation)
+
+        # The disk, the peers, and the record of what happens.
+        self.tasks = tasks = Tasks()
+        self.turns = turns = Turns(lambda: self.runtime.scheduled_turn())
+        measures, slow_log = Measures(), SlowLog(self._log)
+        self._activity = activity = Activity(
+            raft, incarnation, machine.revision, machine.applied_index, environment.machine_clock
+        )
+        self.log_writer = log_writer = environment.log_writer(
+            storage.log,
+            loop,
+            lambda number: self.runtime.on_persisted(number),
+            storage.exit_fatal,
+            measures.fsyncs,
+            clock,
+        )
+        self.peers = peers = Peers(node_id, incarnation, environment.dial_peer)
+        self.incoming = incoming = IncomingStreams()
+        tracer = CommandTracer(raft, peers.send, storage.name_of, clock)
+
+        # Requests.
+        self.requests = requests = PendingRequests(
+            replica, lambda: raft.leader, config.request_timeout_s, measures, clock
+        )
+        commit_notices = CommitNotices(loop, is_idle=lambda: raft.log.last == raft.commit, notify=self._announce_commit)
+        self.consensus = consensus = Consensus(
+            replica,
+            storage,
+            requests,
+            tracer,
+            commit_notices,
+            turns,
+            tasks,
+            clock,
+            tick_s,
+            lambda: self.runtime.deliver_skipped_ticks(),
+        )
+        lease_host = NodeLeaseHost(storage, raft, peers, requests, consensus)
+        self.leases = leases = LeaseManager(
+            lease_host, clock, incarnation, is_waiter_done, stored_results_max(config.quota_backend_bytes)
+        )
+        local_readers = LocalReaders(loop, self._set_wants_commit_notices)
+        freshness = Freshness(consensus.read_without_timeout, environment.boot_clock)
+
+        # Upkeep of the disk.
+        snapshot_sender = environment.snapshot_sender(storage, raft, peers, tasks.spawn, self._on_snapshot_sent, clock)
+        compaction = LogCompaction(config, storage, raft, snapshot_sender.compactable_to, log_writer.run, tasks.spawn)
+        file_pins = FilePins(lambda: (storage.log.path, storage.state.path), storage.pins_max(), tasks.spawn, clock)
+        space = SpaceManager(
+            config,
+            storage,
+            consensus.is_leader,
+            consensus.propose,
+            consensus.submit_as_leader,
+            tasks.spawn,
+            clock,
+            environment.executor,
+        )
+
+        # Who is a member, and whose data can be trusted.
+        corruption_host = NodeCorruptionHost(
+            storage, raft, peers, consensus.submit_as_leader, turns.schedule, self._on_corrupt_state
+        )
+        corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
+        self._gate_host = gate_host = NodeGateHost(
+            config,
+            environment,
+            storage,
+            raft,
+            peers,
+            incoming,
+            incarnation,
+            log_writer.run,
+            raise_alarm=corruption_host.propose_alarm,
+            restart=lambda: self._on_corrupt_state(is_marked_for_replacement=True),
+        )
+        self.gate = gate = gate_host.gate
+        members = Members(config, storage, raft, gate, peers, requests, lambda: consensus.leader, turns.schedule)
+
+        # Health, and what the services see.
+        def probe_read(probe: Waiter) -> None:
+            consensus.read_without_timeout(probe)
+            freshness.refresh()  # one heartbeat round confirms both reads, so this costs no extra messages
+
+        self.serving_status = serving_status = ServingStatus(config.election_ms / 1000, clock)
+        read_probe = ReadProbe(config, node_id, probe_read, PERIODIC_WORK_TICKS * tick_s, clock)
+        leader_probe = LeaderProbe(
+            raft, peers, incoming, tasks.spawn, lambda: tasks.stopping, lambda peer: self.runtime.on_gone(peer)
+        )
+        self.api = api = NodeApi(
+            config, environment, storage, raft, gate, consensus, requests, leases, members, space, snapshot_sender,
+            local_readers, freshness, serving_status, read_probe, measures, turns, tasks,
+        )  # fmt: skip
+        self.health = health = NodeHealth(
+            api, replica, lambda: self.runtime.driver, log_writer, requests, gate_host, leader_probe, serving_status,
+            read_probe, activity, slow_log,
+        )  # fmt: skip
+        self.peer_events = peers.handler = PeerEvents(
+            storage, replica, peers, gate, leases, corruption_check, leader_probe, health, turns, tasks
+        )
+        self.runtime: Runtime = Runtime(
+            api, storage, replica, turns, tasks, log_writer, peers, incoming, self.peer_events, gate, requests, leases,
+            members, commit_notices, snapshot_sender, compaction, file_pins, corruption_check, health, activity, tracer,
+            slow_log,
+        )  # fmt: skip
+
+    def _build_peer_server(
+        self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls
+    ) -> None:
+        streams = PeerService(self.api.node_id, self.gate, self.peer_events, self.incoming, self.runtime.on_messages)
+        snapshots = environment.snapshot_receiver(
+            partial(streams.check_caller, is_snapshot=True), storage, self.raft, self.runtime.on_snapshot
+        )
+        member_list = MemberListService(self.api)
+        self.peer_server = Server(
+            {
+                STREAM_PATH: streams.stream,
+                SNAPSHOT_PATH: snapshots.snapshot,
+                MEMBERS_PATH: member_list.members,
+                ADD_PATH: member_list.add,
+                CHANGE_PATH: MemberChangeService(self.api, streams).change,
+            }
+        )
+        self.peer_server.tls = tls.peer_port
+        self.peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"
+
+    def _build_client_server(self, config: NodeConfig, tls: NodeTls) -> None:
+        api, is_open = self.api, self.incoming.is_open
+        self.client_server = server = listeners.client_server(config)
+        server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
+        server.tls = tls.client_port
+        self.services = Services(
+            server,
+            api,
+            # These two feed the dashboard.
+            lambda access: ActivityService(api, access, self._activity, api.measures, is_open, tls).service(),
+            lambda access: SampleService(api, access, self.leases.lessor.expiry_times).service(),
+        )
+        health_service = HealthService()
+        health_service.register(server)
+
+        def on_health(reasons: frozenset[str]) -> None:
+            health_service.update(reasons)
+            self.on_health(reasons)
+
+        self.serving_status.on_change = on_health
+        metrics = Metrics(api, self.raft, self.requests, self.peers, self.incoming, self.services, server, tls)
+        self.http = HttpPorts(api, metrics, server, tls)
+
+    def _announce_commit(self) -> None:
+        self.raft.notify_commit_to_all()
+        self.runtime.turn()
+
+    def _set_wants_commit_notices(self, wants_notices: bool) -> None:
+        self.raft.set_wants_commit_notice(wants_notices)
+        self.turns.schedule()
+
+    def _on_snapshot_sent(self, peer: NodeId, index: Index, ok: bool) -> None:
+        self.api.measures.snapshots["sent" if ok else "failed"] += 1
+        self.raft.snapshot_sent(peer, index, ok)
+        self.turns.schedule()
+
+    def _on_corrupt_state(self, is_marked_for_replacement: bool) -> None:
+        self.health.update()
+        if is_marked_for_replacement:
+            self.on_must_restart("the replica differs")
+
+    def start(self) -> None:
+        """Start the disk thread, the connections to the peers, and the clock."""
+        self.log_writer.start()
+        self.peer_events.update_links(self.raft.conf)
+        self.runtime.start()
+        self.tasks.spawn(publish_member_attributes(self.api, lambda: self.on_published()), "publish")
+        self.tasks.spawn(self._restart_if_outdated(), "outdated")
+
+    async def _restart_if_outdated(self) -> None:
+        """Ask for a restart if this node is a founder with an empty log that must join under another id."""
+        while self.raft.conf.founders and self.raft.log.last == 0 and not self.tasks.stopping:
+            await asyncio.sleep(OUTDATED_CHECK_S)
+            if await is_outdated(self.api, self.peers.dial):
+                self.on_must_restart(OUTDATED)
+                return
+
+    async def stop(self) -> None:
+        """Report NOT_SERVING, transfer leadership, end the open calls, and cancel all tasks."""
+        self.tasks.stopping = True
+        self.health.update()
+        await self._hand_over_leadership()
+        # Give clients that watch the health service time to switch nodes. Requests are still served meanwhile.
+        await asyncio.sleep(SHUTDOWN_DELAY_S)
+        self.services.end_streams()
+        await self.client_server.stop(SHUTDOWN_GRACE_S)
+        await self.http.stop()
+        await self.peer_server.stop(0)  # no grace period
+        self.runtime.stop()
+        self.tasks.cancel()
+
+    async def _hand_over_leadership(self) -> None:
+        """Transfer leadership to the most up-to-date voter."""
+        status = self.raft.status()
+        if self.raft.role is not Role.LEADER or len(status.conf.voters) == 1:
+            return
+        # A peer is `on_record` if it still has its registered data directory. Otherwise, its votes do not count.
+        successor = max(
+            (peer for peer in status.conf.voters if peer != self.api.node_id),
+            key=lambda peer: (
+                status.progress[peer].on_record and status.progress[peer].active,
+                status.progress[peer].match,
+            ),
+        )
+        deadline = asyncio.get_running_loop().time() + self.api.config.election_ms / 1000
+        try:
+            await self.consensus.transfer_leadership(successor, deadline)
+        except (TransferTimeout, RaftRefused) as error:
+            self._log.warning("transfer_failed", target=f"{successor:x}", reason=str(error))
+
+    def close(self) -> None:
+        """Stop the threads and close the storage, after the tasks have ended. No method may be called afterwards."""
+        self.services.close()
+        self.runtime.close()
+        self.log_writer.close()
+        self.api.space.close()
+        self.storage.close()
+
+
+async def publish_member_attributes(node: NodeApi, on_published: Callable[[], None]) -> None:
+    """Write this node's name and addresses to the cluster's state, unless they are there already."""
+    config = node.config
+    attributes = state_pb2.MemberAttributes(
+        id=node.node_id,
+        name=config.name,
+        peer_urls=config.peer_urls,
+        client_urls=config.client_urls,
+    )
+    payload = attributes.SerializeToString(deterministic=True)
+    while node.machine.members.get(node.node_id) != attributes:
+        try:
+            if isinstance(await node.propose(CommandKind.MEMBER_ATTR, payload, deadline=None), Refusal):
+                await asyncio.sleep(PUBLISH_RETRY_S)  # an active alarm is blocking all writes
+        except OutOfService:
+            pass  # the next proposal waits until the node is in service again
+        except Stopping:
+            return
+        except RequestError:
+            pass  # the proposal has already waited for its timeout, so retry immediately
+    on_published()

@@ -1,0 +1,198 @@
+"""`Consensus`: submits commands and reads to Raft on behalf of the services and of the node's own parts.
+
+Every `deadline` is an absolute `loop.time()` value. A request times out at its deadline or after
+`config.request_timeout_s`, whichever comes first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import NamedTuple
+
+from raftkv.raft.types import NodeId, Role
+from raftkv.replica.replica import Replica
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import Stopping, TransferTimeout
+from raftkv.server.observe.tracing import CommandTracer, current_trace
+from raftkv.server.peers.commit_notices import CommitNotices
+from raftkv.server.pending_requests import PendingRequests, Waiter
+from raftkv.server.tasks import Clock, Tasks, Turns
+from raftkv.state.commands import CommandKind
+from raftkv.state.results import Result
+
+
+class AppendMark(NamedTuple):
+    """The end of the leader's log at some moment, typically when a read arrives.
+
+    A mark can make a read linearizable without a round of heartbeats. Suppose that the leader's log ends at index 7
+    when the read arrives. The leader then appends entry 8 in the same term, and entry 8 is committed. That commit
+    proves that no later leader had committed anything when the read arrived. Any write that was committed by then
+    therefore has an index below 8 (Ongaro's thesis, section 3.6.3). So once entry 8 has been applied, the state
+    contains every write that the read must see.
+    """
+
+    term: int  # 0 if this node was not the leader, in which case `has_applied_past` is always false
+    last: int  # the index of the last entry in the log
+
+
+class Consensus:
+    """The way into Raft on one node."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        storage: NodeStorage,
+        requests: PendingRequests,
+        tracer: CommandTracer,
+        commit_notices: CommitNotices,
+        turns: Turns,
+        tasks: Tasks,
+        clock: Clock,
+        tick_s: float,
+        wake: Callable[[], None],
+    ) -> None:
+        """`wake` delivers the ticks that an idle node has slept through."""
+        self._replica, self._raft, self._storage, self._requests = replica, replica.raft, storage, requests
+        self._tracer, self._commit_notices, self._turns, self._tasks = tracer, commit_notices, turns, tasks
+        self._clock, self._tick_s, self._wake = clock, tick_s, wake
+        self._loop = asyncio.get_running_loop()
+
+    @property
+    def leader(self) -> NodeId:
+        """The id of the current leader, or 0 if no leader is known.
+
+        The result is also 0 while the cluster is bootstrapping. Each commit then needs every founding member
+        (`conf.founders`), so the cluster cannot tolerate a failure yet.
+        """
+        return 0 if self._raft.conf.founders else self._raft.leader
+
+    def is_leader(self) -> bool:
+        """Return whether `leader` is this node."""
+        return self.leader == self._raft.node_id
+
+    async def propose(self, kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
+        """Propose a command, wait until it is applied on this node, and return the state machine's result.
+
+        Args:
+            kind: the kind of command.
+            payload: the serialized command, usually the client's request. It must already be validated.
+            deadline: in event-loop time. The configured request timeout applies as well.
+        Raises:
+            RequestTimeout: no result arrived in time. The exception's `executed` attribute is "no" if the command was
+                certainly not executed, and otherwise "unknown".
+            OutcomeHidden: this node caught up from a snapshot, so it cannot tell whether the command was executed.
+            Stopping: the node is stopping; the command was not executed.
+        """
+        future = self.submit(kind, payload, deadline)
+        try:
+            return await future
+        except asyncio.CancelledError:
+            self.abandon(future)
+            raise
+
+    def submit(self, kind: CommandKind, payload: bytes, deadline: float | None) -> asyncio.Future[Result]:
+        """Like `propose`, but return a future. To cancel the request, pass the future to `abandon`.
+
+        Raises:
+            Stopping: the node is stopping. The other exceptions of `propose` come from the future.
+        """
+        future: asyncio.Future[Result] = self._loop.create_future()
+        self.submit_with_waiter(future, kind, payload, deadline)
+        return future
+
+    def submit_as_leader(self, kind: CommandKind, payload: bytes) -> asyncio.Future[Result]:
+        """Propose an internal command, such as a lease expiry, that only the leader may issue.
+
+        The command is only valid in the current term. It is never forwarded to another leader.
+        """
+        future = self._requests.submit(kind, payload, deadline=None, leader_only=True)
+        self._turns.schedule()
+        return future
+
+    def submit_with_waiter(self, waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
+        """Like `submit`, but pass the result directly to `waiter`, an object with the methods of a future.
+
+        The waiter is called as soon as the result is known.
+        """
+        # A stopping node can only forward commands. So it refuses them if it has no leader (0) or leads itself.
+        if self._tasks.stopping and self.leader in (0, self._raft.node_id):
+            raise Stopping
+        self._requests.submit_with_waiter(waiter, kind, payload, deadline)
+        if (trace := current_trace.get()) is not None:
+            self._tracer.submitted(trace, payload)
+        if not self._turns.is_scheduled:
+            self._turns.schedule()
+
+    async def read_barrier(self, deadline: float | None) -> None:
+        """Wait until this node has applied every entry that was committed before this call (Raft's ReadIndex).
+
+        Raises:
+            RequestTimeout: no quorum confirmed a read index in time.
+        """
+        future = self.submit_read(deadline)
+        try:
+            await future
+        except asyncio.CancelledError:
+            self.abandon(future)
+            raise
+
+    def submit_read(self, deadline: float | None) -> asyncio.Future[object]:
+        """Like `read_barrier`, but return a future."""
+        future = self._requests.read(deadline)
+        if (trace := current_trace.get()) is not None:
+            started_at = self._clock()
+            # In the request's trace, the wait for the read barrier is the span "quorum".
+            future.add_done_callback(lambda _: trace.add("quorum", started_at, self._clock()))
+        self._turns.schedule()
+        return future
+
+    def submit_read_with_waiter(self, waiter: Waiter, deadline: float | None) -> None:
+        """Like `submit_read`, but notify `waiter` directly, and do not record the wait in the request's trace."""
+        self._requests.read_with_waiter(waiter, deadline)
+        if not self._turns.is_scheduled:
+            self._commit_notices.on_linearizable_read()  # reads affect the timing of commit notices
+            self._turns.schedule()
+
+    def read_without_timeout(self, waiter: Waiter) -> None:
+        """Like `submit_read_with_waiter`, but without a timeout."""
+        self._replica.read(waiter)
+        self._turns.schedule()
+
+    def mark_log_end(self) -> AppendMark:
+        """Return a marker for the current end of the log, for use with `has_applied_past`.
+
+        If this node is not the leader, the marker's term is 0.
+        """
+        return AppendMark(self._raft.term if self._raft.role is Role.LEADER else 0, self._raft.log.last)
+
+    def has_applied_past(self, mark: AppendMark) -> bool:
+        """Return whether this node has applied an entry that it appended after `mark` was taken.
+
+        If so, the state contains every write that was committed before the mark. The result can only be True if this
+        node was the leader at the mark, and the last applied entry has the mark's term.
+        """
+        machine = self._storage.machine
+        return 0 < mark.term == machine.applied_term and machine.applied_index > mark.last
+
+    def abandon(self, waiter: Waiter) -> None:
+        """Cancel a request, given its waiter or future. A command not yet sent to the leader is dropped."""
+        self._requests.abandon(waiter)
+
+    async def transfer_leadership(self, target: NodeId, deadline: float | None) -> None:
+        """Transfer leadership to `target`, and wait until it leads.
+
+        Raises:
+            raftkv.raft.errors.NotLeader, InvalidTransferee: Raft rejected the transfer.
+            TransferTimeout: the transfer did not complete in time.
+        """
+        # Waking sets a new timer, which must not inherit this request's tracing context.
+        self._turns.context.run(self._wake)
+        self._raft.transfer_leadership(target)
+        self._turns.schedule()
+        timeout_at = self._requests.effective_deadline(deadline)
+        while self._raft.leader != target:
+            await asyncio.sleep(self._tick_s)
+            has_given_up = self._raft.role is Role.LEADER and self._raft.status().lead_transferee == 0
+            if has_given_up or self._loop.time() > timeout_at:
+                raise TransferTimeout

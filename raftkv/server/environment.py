@@ -1,0 +1,68 @@
+"""`Environment`: what a node takes from the world outside, apart from its event loop, its ports and its storage.
+
+No other part of a node reads a clock, draws a random number or creates a thread pool; a lint rule checks that. So a
+test can run the whole node in virtual time, and a seed determines the run.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from random import Random, SystemRandom
+
+import bcrypt
+
+from raftkv.rpc.connection import Dial
+from raftkv.server.disk.log_writer import RaftLogWriter
+from raftkv.server.process.tls import NodeTls
+from raftkv.server.snapshots.receiver import SnapshotReceiver
+from raftkv.server.snapshots.sender import SnapshotSender
+from raftkv.server.tasks import Clock, NewExecutor
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Environment:
+    """The environment of one node."""
+
+    clock: Clock
+    """Monotonic. Unlike `loop.time()`, it is precise, advances during a callback, and may be read in any thread."""
+    boot_clock: Clock
+    """Monotonic, and includes the time during which the machine was suspended."""
+    machine_clock: Clock
+    """Monotonic, and the same in all processes of the machine, even if a clock fault is injected."""
+    wall_clock: Clock
+    random: Random
+    """The source of ids, secrets and jitter."""
+    executor: NewExecutor
+    dial_peer: Dial
+    dial_client_port: Dial
+    hash_password: Callable[[bytes, int], bytes]
+    """Takes the password and bcrypt's cost factor."""
+    check_password: Callable[[bytes, bytes], bool]
+    """Takes the password and its hash."""
+    # These parts use threads, files or processes of their own.
+    log_writer: type[RaftLogWriter]
+    snapshot_sender: type[SnapshotSender]
+    snapshot_receiver: type[SnapshotReceiver]
+
+    @classmethod
+    def real(cls, tls: NodeTls) -> Environment:
+        """Return the environment of a node process."""
+        return cls(
+            clock=time.monotonic,
+            boot_clock=partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)),
+            machine_clock=time.perf_counter,
+            wall_clock=time.time,
+            random=SystemRandom(),
+            executor=ThreadPoolExecutor,
+            dial_peer=tls.dial_peer,
+            dial_client_port=tls.dial_client_port,
+            hash_password=lambda password, cost: bcrypt.hashpw(password, bcrypt.gensalt(cost)),
+            check_password=bcrypt.checkpw,
+            log_writer=RaftLogWriter,
+            snapshot_sender=SnapshotSender,
+            snapshot_receiver=SnapshotReceiver,
+        )

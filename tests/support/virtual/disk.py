@@ -1,0 +1,167 @@
+"""A node's storage in memory."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from raftkv.raft.types import ConfState, Index, NodeId, Store, Term, TermStart
+from raftkv.server.disk.node_storage import JoinInfo, NodeStorage
+from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH
+from raftkv.server.settings.config import NodeConfig, founding_conf
+from raftkv.server.snapshots.receiver import SnapshotReceiver
+from raftkv.server.snapshots.sender import SnapshotSender
+from raftkv.sim.disk import SimLog
+from raftkv.state.machine import StateMachine
+from raftkv.state.store import MemoryStore
+from raftkv.storage.errors import SnapshotFailed
+
+
+class Log(SimLog):
+    def save_history(self, history: bytes) -> None:
+        self.history = history
+
+    def save_term_starts(self, starts: Sequence[TermStart]) -> None:
+        self.term_starts = tuple(starts)
+
+    def needs_format_for(self, conf: ConfState) -> bool:
+        return False
+
+    def reclaim_space(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        pass
+
+
+class State(MemoryStore):
+    """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
+
+    filter_incomplete = False
+
+    def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
+        super().__init__()
+        super().write(pairs, ())
+        self.random = random
+        self.sync()
+
+    def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
+        super().write(puts, deletes)
+        if self.random and self.random.random() < 0.05:
+            self.sync()
+
+    def sync(self) -> None:
+        self.durable = self.copy()
+
+    def size_bytes(self) -> int:
+        return 0
+
+    def fill_filter(self, count: int) -> bool:
+        return False
+
+    def retire(self, *_: object) -> None:
+        pass
+
+    close = compact = compact_prefixes = retire
+
+
+@dataclass
+class Disk:
+    """What outlasts a process."""
+
+    id: Store
+    log: Log = field(default_factory=lambda: Log(ConfState(voters=())))
+    state: State = field(default_factory=State)
+    identity: Any = None
+    set_aside_facts: Mapping[str, Any] | None = None
+    """Set when the node has marked this data to be set aside."""
+    join_info: JoinInfo | None = None
+    """How to rejoin, if earlier data was set aside."""
+
+    @property
+    def has_members(self) -> bool:
+        return bool(self.log.last_index() or self.log.snapshot().conf.voters)
+
+
+class Storage(NodeStorage):
+    """An open `Disk`."""
+
+    def __init__(self, config: NodeConfig, disk: Disk, join_info: JoinInfo | None = None) -> None:
+        self._config, self._disk, self.directory = config, disk, config.data_dir
+        identity = self._expect(join_info)
+        if join_info is None and not disk.has_members:
+            disk.log = Log(founding_conf(config.initial_cluster, config.initial_cluster_token))
+        if join_info is not None or disk.identity is None:
+            disk.identity = identity
+        self.identity, self.store, self.log = disk.identity, disk.id, disk.log
+        self.states = {self.log.state_name: disk.state}
+        self._state_numbers = itertools.count()
+        self.state, self._replaced_states = disk.state, []
+        self.machine = StateMachine(self.state)
+        self._check_state()
+        self.fatal_errors: list[BaseException] = []
+
+    def left_behind(self, *, keeps_state: bool) -> Disk:
+        """Return the disk after the end of the process. Unless `keeps_state`, the state's unsynced writes are lost."""
+        log, state = self.log.copy(), self.states[self.log.state_name]
+        log.__class__ = Log
+        pairs = (state if keeps_state else state.durable).iterate(b"", None)
+        return replace(self._disk, log=log, state=State(pairs, state.random))
+
+    def add_state(self, pairs: Iterable[tuple[bytes, bytes]]) -> str:
+        name = next(name for number in self._state_numbers if (name := f"state-{number}") not in self.states)
+        self.states[name] = State(pairs, self.state.random)
+        return name
+
+    def _open_state(self, *, create: bool) -> Any:
+        return self.states[self.log.state_name]
+
+    def remove_unused_state(self, name: str) -> None:
+        del self.states[name]
+
+    def renew_store(self) -> Store:
+        self.store = self._disk.id = Store(self.store + 1)
+        return self.store
+
+    def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
+        self._disk.set_aside_facts = facts
+
+    def pins_max(self) -> int:
+        return 0
+
+    def disk_space(self) -> tuple[int, int]:
+        return 1 << 40, 1 << 40
+
+    def exit_fatal(self, error: BaseException) -> None:
+        self.fatal_errors.append(error)
+
+
+class Sender(SnapshotSender):
+    """Sends the state in one message."""
+
+    def _open_spool(self) -> Any:
+        return None
+
+    async def _snapshot_file(self, index: Index) -> Any:
+        return SimpleNamespace(meta=self._current_meta(), view=self._storage.machine.view(), size=0)
+
+    async def _transfer(self, peer: NodeId, file: Any, term: Term) -> int:
+        if (address := self._peers.address(peer)) is None:
+            raise SnapshotFailed("the peer is no longer a member")
+        connection = await self._peers.dial(address, DIAL_TIMEOUT_S)
+        call = connection.open(SNAPSHOT_PATH, self._peers.metadata(peer, with_snapshot=True))
+        call.send((term, file))
+        await call.read()
+        return 0
+
+
+class Receiver(SnapshotReceiver):
+    async def snapshot(self, call: Any) -> None:
+        sender = self._check_caller(call)
+        term, file = await call.read()
+        name = self._storage.add_state(file.view.iterate(b"", None))
+        self._on_received(sender, max(term, self._raft.term), file.meta, name)

@@ -1,0 +1,78 @@
+"""The real SDK against real nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+from raftkv.client import AsyncClient
+from tests.support.virtual.cluster import Cluster
+
+
+async def test_a_client_writes_through_the_crash_and_the_stop_of_a_leader(virtual: Cluster) -> None:
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put("k", "0")
+        for number, ending in enumerate(("crash", "stop"), 1):
+            [leader] = virtual.leaders()
+            await getattr(leader, ending)()
+            await client.put("k", str(number))
+            assert virtual.leaders() not in ([], [leader])
+            leader.start()
+            await asyncio.sleep(2)
+        assert (await client.get("k")).version == 3
+
+
+async def test_a_lease_lives_while_it_is_renewed_and_no_longer(virtual: Cluster) -> None:
+    [member] = await virtual.start()
+    started_at = time.perf_counter()
+    async with virtual.client() as client, client.lease(10) as lease:
+        await client.put("k", "v", lease=lease.id)
+        await asyncio.sleep(300)
+        assert await client.get("k")
+        virtual.network.cut("clients", member.name, 15)
+        await asyncio.sleep(20)
+        assert lease.lost.is_set()
+        assert await client.get("k") is None
+    assert time.perf_counter() - started_at < 300, "the test has run in real time"
+
+
+async def test_a_node_joins_and_a_replaced_disk_is_filled_again(virtual: Cluster) -> None:
+    first, _, third = await virtual.start(3, rejoin=True, snapshot_entries=5, snapshot_catchup_entries=0)
+    async with virtual.client(first) as client:
+        for number in range(20):
+            await client.put(f"k{number}", "v" * 100_000)
+        await third.crash()
+        third.disk = third.new_disk()
+        third.start()
+        fourth = virtual.add(4, join=first.config.listen_client)
+        fourth.start()
+        await asyncio.sleep(20)
+        assert len((await client.range("k", prefix=True)).items) == 20
+    for member in (third, fourth):
+        api = member.node.api
+        assert (api.machine.revision, api.not_serving_reasons) == (21, frozenset())
+        assert api.conf.is_voter(api.node_id)
+
+
+def test_a_seed_determines_a_run_with_the_sdk() -> None:
+    async def contend(client: AsyncClient, cluster: Cluster) -> None:
+        async with client:
+            for _ in range(10):
+                async with client.lock("l") as lock:
+                    cluster.scheduler.note(lock.key)
+                    await asyncio.sleep(0.1)
+
+    async def play(cluster: Cluster) -> None:
+        await cluster.start(3)
+        contenders = asyncio.gather(*(contend(cluster.client(), cluster) for _ in range(3)))
+        await asyncio.sleep(1)
+        await cluster.leaders()[0].stop()
+        await contenders
+
+    def trace(seed: int) -> list[tuple[object, ...]]:
+        with Cluster(seed) as cluster:
+            cluster.run(play(cluster))
+            return list(cluster.scheduler.trace)
+
+    assert trace(1) == trace(1) != trace(2)
