@@ -20,11 +20,11 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.steps import STEP_COST, Steps
 from tests.soak.services.keys import KeyClient
 from tests.soak.services.locks import SHORT_TTL_S
-from tests.soak.services.loop import running
+from tests.support.virtual.loop import running
 
 if TYPE_CHECKING:
-    from tests.soak.services.node import Node
     from tests.soak.services.world import World
+    from tests.support.virtual.cluster import Member
 
 FAULTS = ("move leader", "move leader", "stop", "crash", "isolate", "freeze", "break")
 DELAY_S_MAX = 0.002
@@ -48,7 +48,7 @@ class Holder(KeyClient):
     async def hold(self, until: float) -> None:
         """Renew like the SDK, which asks one node after the other."""
         world, ttl_s = self.world, self._ttl_s
-        nodes = itertools.cycle(self.random.sample(world.nodes, len(world.nodes)))
+        nodes = itertools.cycle(self.random.sample(world.members, len(world.members)))
         while self.lease and world.scheduler.now < until:
             promised = world.promised[self.lease]
             await asyncio.sleep(promised - ttl_s * self.random.choice((IN_TIME, IN_TIME, LATE)) - world.scheduler.now)
@@ -67,7 +67,7 @@ class Holder(KeyClient):
                 await self.call("LeaseTimeToLive", LeaseTimeToLiveRequest(ID=self.lease))
             await self._renew(None)
 
-    async def _renew(self, node: Node | None) -> None:
+    async def _renew(self, node: Member | None) -> None:
         world, lease = self.world, self.lease
         request = await self.call("LeaseKeepAlive", LeaseKeepAliveRequest(ID=lease), self._ttl_s / 2, node)
         if not request.error:
@@ -76,13 +76,13 @@ class Holder(KeyClient):
             if is_alive:
                 world.promised[lease] = max(world.promised[lease], request.sent_at + self._ttl_s)
                 self.counts["renewals during a large command"] += all(
-                    n.runtime.machine.is_applying for n in world.nodes
+                    n.node.api.machine.is_applying for n in world.members
                 )
 
 
 async def check_holders(world: World) -> None:
     """Run the phase. It needs the feature "slices", without which a node does not pause in virtual time."""
-    draw, scheduler, config = world.random, world.scheduler, world.nodes[0].config
+    draw, scheduler, config = world.random, world.scheduler, world.members[0].config
     world.network.delay_s = min(world.network.delay_s, DELAY_S_MAX)
     await asyncio.sleep(1)  # for the messages of the slower network
     # A late holder still has time for an election with a split vote, and for a request that stays unanswered.
@@ -110,7 +110,7 @@ async def check_holders(world: World) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StateMachine, "_apply_command", apply_slowly)
         tasks = [running().spawn(each) for each in (*work, delete())]
-        while len(world.nodes) >= 3 and scheduler.now < end:
+        while len(world.members) >= 3 and scheduler.now < end:
             await asyncio.sleep(draw.uniform(0.2, 0.4) * ttl_s)
             await world._inject(draw.choice(FAULTS))
         await asyncio.wait(tasks)
