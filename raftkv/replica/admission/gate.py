@@ -1,11 +1,6 @@
 """`Gate`: checks each peer before its terms, votes or entries count, and works out this node's own standing.
 
-A peer of another history is a *rival*. Its streams are refused. What follows for this node:
-
-    this node                the rival            this node
-    has not formed a cluster has data             forms none, and serves nothing
-    has no leader            has a leader         serves nothing, but goes on with the peers of its own history
-    was begun beside it      has a leader         is superseded: it stops for good, and so do the peers of its history
+A peer of another history is a *rival*. Its streams are refused. `STATES` says what follows for this node.
 
 Only an operator makes a node give up data that may hold acknowledged writes: by an invitation (`member replace`), or
 with --rejoin if the node's history is the later one. The data is preserved.
@@ -15,7 +10,8 @@ docs/operate/membership.md has the reasons. Times are in Raft's ticks.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import enum
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple, Protocol
 
@@ -43,6 +39,49 @@ REUNION_WAIT_TICKS = 1000
 
 _NO_GREETING = Greeting()
 _UPGRADE_ADVICE = "start the node with the same version as the other members"
+
+
+class Act(enum.Flag):
+    """What a state can forbid. Whether the node serves clients follows from its standing."""
+
+    NONE = 0
+    LEAD = enum.auto()
+    VOTE = enum.auto()
+    TALK = enum.auto()
+    """Admit any peer."""
+    ALL = LEAD | VOTE | TALK
+
+
+class State(NamedTuple):
+    """A row of `STATES`."""
+
+    name: str
+    forbids: Act
+    standing: Standing | None
+    holds: Callable[[Gate], object]
+
+
+# A node enters a state when its condition begins to hold, and leaves it when that ends. It can be in several. It then
+# does nothing that any of them forbids, and reports the first standing. In no state, it is in good standing.
+# fmt: off
+STATES: Final = (
+    # Final states. A node leaves them only by starting over without its data.
+    State("ahead",         Act.ALL,  standing.AHEAD_OF_CLUSTER,          lambda g: g._is_ahead()),
+    State("superseded",    Act.ALL,  standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_superseded()),
+    # The node serves nothing, but goes on with the peers of its own history, which may yet elect a leader.
+    State("beside leader", Act.NONE, standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_beside_leader()),
+    State("beside data",   Act.NONE, standing.BESIDE_OTHER_DATA,         lambda g: g._is_beside_data()),
+    # Raft itself discounts or withholds the node's vote. The gate only tells the operator.
+    State("removed",       Act.NONE, standing.REMOVED,                   lambda g: g._knows_of_removal()),
+    State("stranded",      Act.NONE, standing.UNRECORDED_WITHOUT_LEADER, lambda g: g._is_stranded()),
+    State("unrecorded",    Act.NONE, standing.UNRECORDED,                lambda g: g._is_off_record()),
+    State("behind",        Act.NONE, standing.WITHHOLDS_VOTE,            lambda g: g._is_behind()),
+    # The node has just started, or its cluster is not formed yet. Nothing is wrong.
+    State("barred",        Act.LEAD, None,                               lambda g: g._must_not_lead()),
+    State("abstaining",    Act.VOTE, None,                               lambda g: g._must_not_vote()),
+)
+# fmt: on
+_FORBIDDING: Final = {act: [state for state in STATES if act in state.forbids] for act in Act}
 
 
 @dataclass(slots=True, eq=False)
@@ -157,7 +196,7 @@ class Gate:
         self._is_latecomer = history.is_latecomer or bool(history.id and raft.store.origins and not self._has_data)
         self._is_unrecorded = False  # whether such a peer has another store on record for this node
         self._has_met_backup = False  # whether a peer is about to form the cluster from a backup
-        self._is_starting_over = False
+        self._start_over_cause: Standing | None = None
         self._leader_seen_at: int | None = None
         self._greeted_as_formed = self._is_formed
         self._trusted_id = -1  # messages from this history need no screening
@@ -177,12 +216,8 @@ class Gate:
         return self._is_formed or log.has_conf_change(log.first, log.last + 1)
 
     @property
-    def _is_stopped(self) -> bool:
-        return self.history.is_superseded or self._is_starting_over
-
-    @property
     def _has_leader(self) -> bool:
-        return bool(self._raft.leader) and self._is_formed and not self._is_stopped
+        return bool(self._raft.leader) and self._is_formed and self._may(Act.TALK)
 
     @property
     def _follows_formed_cluster(self) -> bool:
@@ -281,29 +316,20 @@ class Gate:
     def screen(self, caller: Caller, message: object) -> bool:
         """Return whether a message may be handled. The first message of a leader binds this node to its history."""
         raft, own, greeting = self._raft, self.history, caller.greeting
-        if self._is_stopped or caller not in self.callers or self._is_foreign(caller.node, greeting):
+        if not self._may(Act.TALK) or caller not in self.callers or self._is_foreign(caller.node, greeting):
             return False
         other = greeting.history
         if isinstance(message, (Append, Heartbeat)):
             if not own.id and message.term >= raft.term:
                 self._bind_to_leader(greeting)
         elif isinstance(message, (PreVote, Vote)):
-            if self._is_waiting_for_greetings():
+            if not self._may(Act.VOTE):
                 return False
             if other is not None and not other.id and (own.id or own.origin != other.origin == 0):
                 return False  # the sender cannot win, and each would take the other's term
-            if not own.id and (greeting.is_formed or self._must_not_form()):
-                return False  # this node's vote would not count, or would form a second cluster
+            if not own.id and greeting.is_formed:
+                return False  # this node's vote would not count
         return True
-
-    def _is_waiting_for_greetings(self) -> bool:
-        """Return whether a running voter may not have connected yet. It might know that this disk was rolled back."""
-        raft = self._raft
-        return (
-            raft.now < self._redial_ticks
-            and self._leader_seen_at is None
-            and any(voter != raft.node_id and voter not in self._greetings for voter in raft.conf.voters)
-        )
 
     def _set_commit_floor(self) -> None:
         marks = [caller.greeting.committed for caller in self.callers if caller.greeting.is_formed]
@@ -371,7 +397,7 @@ class Gate:
             return Refusal(f"{problem}: {_UPGRADE_ADVICE}")
         if self._is_foreign(sender, greeting):
             return Refusal("another history: the nodes' data stems from different bootstraps, restores or recoveries")
-        if self._is_stopped:
+        if not self._may(Act.TALK):
             return Refusal(f"this node is out of service: {self.standing.reason}")
         if greeting.store.id in self._forked_at:
             return Refusal("the nodes have committed different entries, after a disk was rolled back", Verdict.FORKED)
@@ -413,7 +439,7 @@ class Gate:
             if other.id == self.history.id:
                 self._save(replace(self.history, is_superseded=True))
             return
-        if not self._is_starting_over and greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
+        if not self._start_over_cause and greeting.yours.is_broken_by(raft.store, raft.term, raft.log.durable):
             raft.adopt_store(self._host.renew_store(sender))
             self._host.redial()
         if not raft.store_records and (greeting.is_formed or greeting.yours.store):
@@ -498,9 +524,8 @@ class Gate:
             self._host.save_history(history)
 
     def _start_over(self, cause: Standing, cluster: tuple[NodeId, Greeting] | None) -> None:
-        if not self._is_starting_over:
-            self._is_starting_over = True
-            self.standing = cause
+        if not self._start_over_cause:
+            self._start_over_cause = cause
             self.update()
             self._host.start_over(cause, has_data=self._has_data, cluster=cluster)
 
@@ -556,19 +581,15 @@ class Gate:
         if self._greeted_as_formed != self._is_formed:
             self._greeted_as_formed = self._is_formed
             self._host.greet_again()
-        is_unbound_beside_backup = self._has_met_backup and not (self.history.id or self.history.origin)
-        lacks_backup = raft.log.last < self.history.base  # it has heard from a restored leader, but has no snapshot yet
-        is_barred = self._is_stopped or self._must_not_form() or is_unbound_beside_backup or lacks_backup
-        raft.bar("its data must not be used to lead" if is_barred else "")
-        is_plain = self.history.id and not self._is_stopped and not self._is_waiting_for_greetings()
-        self._trusted_id = self.history.id if is_plain else -1
+        raft.bar("" if self._may(Act.LEAD) else "its data must not be used to lead")
+        self._trusted_id = self.history.id if self.history.id and self._may(Act.VOTE) else -1
         for caller in list(self.callers):
             greeting = caller.greeting
             is_refused = greeting.store.id in self._forked_at or self._is_foreign(caller.node, greeting)
-            if self._is_stopped or is_refused or self._is_long_removed(caller):
+            if not self._may(Act.TALK) or is_refused or self._is_long_removed(caller):
                 self._close(caller)
-        if not self._is_starting_over:
-            self.standing = self._standing()
+        standings = (state.standing for state in STATES if state.standing and state.holds(self))
+        self.standing = next(standings, standing.GOOD)
 
     @property
     def _silent_before(self) -> int:
@@ -587,6 +608,11 @@ class Gate:
         self.closed(caller)
         self._host.close(caller)
 
+    # The conditions of `STATES`.
+
+    def _may(self, act: Act) -> bool:
+        return not any(state.holds(self) for state in _FORBIDDING[act])
+
     def _rivals_with_data(self) -> list[Greeting]:
         """Return the greetings of the rivals that may have something which this node's history lacks."""
         return [
@@ -604,30 +630,60 @@ class Gate:
         is_beside_rival = bool(self._rivals_with_data()) and not self._has_data
         return self._is_latecomer or is_beside_rival
 
-    def _standing(self) -> Standing:
-        raft, rivals = self._raft, self._rivals_with_data()
-        leaderless_ticks = raft.now - (self._leader_seen_at or 0)
-        is_stuck = leaderless_ticks >= PATIENCE_ELECTIONS * raft.config.election_ticks
-        if self.history.is_superseded:
-            return standing.BESIDE_RUNNING_CLUSTER
-        if rivals and (self._leader_seen_at is None or is_stuck):
-            if any(rival.leader for rival in rivals):
-                return standing.BESIDE_RUNNING_CLUSTER
-            if is_stuck or not self._has_data:
-                return standing.BESIDE_OTHER_DATA
-        if is_stuck and any(heard_at > self._silent_before for heard_at in self._forked_at.values()):
-            return standing.FORKED
-        if not raft.may_be_member(raft.node_id) or (self._removed_by and not raft.leader):
-            return standing.REMOVED
+    def _must_not_lead(self) -> bool:
+        own = self.history
+        is_unbound_beside_backup = self._has_met_backup and not (own.id or own.origin)
+        lacks_backup = self._raft.log.last < own.base  # it has heard from a restored leader, but has no snapshot yet
+        return self._must_not_form() or is_unbound_beside_backup or lacks_backup
+
+    def _must_not_vote(self) -> bool:
+        return self._is_waiting_for_greetings() or (not self.history.id and self._must_not_form())
+
+    def _is_waiting_for_greetings(self) -> bool:
+        """Return whether a running voter may not have connected yet. It might know that this disk was rolled back."""
+        raft = self._raft
+        return (
+            raft.now < self._redial_ticks
+            and self._leader_seen_at is None
+            and any(voter != raft.node_id and voter not in self._greetings for voter in raft.conf.voters)
+        )
+
+    def _is_stuck(self) -> bool:
+        return self._raft.now - (self._leader_seen_at or 0) >= PATIENCE_ELECTIONS * self._raft.config.election_ticks
+
+    def _is_ahead(self) -> bool:
+        return self._start_over_cause == standing.AHEAD_OF_CLUSTER
+
+    def _is_superseded(self) -> bool:
+        """Return whether this node has given way to another history, with or without data."""
+        return self.history.is_superseded or self._start_over_cause == standing.BESIDE_RUNNING_CLUSTER
+
+    def _is_beside_leader(self) -> bool:
+        is_leaderless = self._leader_seen_at is None or self._is_stuck()
+        return is_leaderless and any(rival.leader for rival in self._rivals_with_data())
+
+    def _is_beside_data(self) -> bool:
+        """Return whether a peer has data of another history, or of the other side of a fork."""
+        if self._is_stuck():
+            return bool(self._rivals_with_data()) or any(at > self._silent_before for at in self._forked_at.values())
+        return self._leader_seen_at is None and bool(self._rivals_with_data()) and not self._has_data
+
+    def _knows_of_removal(self) -> bool:
+        raft = self._raft
+        return not raft.may_be_member(raft.node_id) or bool(self._removed_by and not raft.leader)
+
+    def _is_off_record(self) -> bool:
+        raft = self._raft
         if raft.store_records:
-            is_unrecorded = raft.conf.is_voter(raft.node_id) and not raft.on_record and not raft.reunion
-        else:
-            is_unrecorded = self._is_unrecorded or (self._is_latecomer and is_stuck and not self._is_formed)
-        if is_unrecorded:
-            return standing.UNRECORDED_WITHOUT_LEADER if is_stuck else standing.UNRECORDED
-        if is_stuck and (raft.log.last_term, raft.log.last) < raft.commit_floor:
-            return standing.WITHHOLDS_VOTE
-        return standing.GOOD
+            return not raft.on_record and raft.conf.is_voter(raft.node_id) and not raft.reunion
+        return self._is_unrecorded or (self._is_latecomer and self._is_stuck() and not self._is_formed)
+
+    def _is_stranded(self) -> bool:
+        return self._is_stuck() and self._is_off_record()
+
+    def _is_behind(self) -> bool:
+        log = self._raft.log
+        return self._is_stuck() and (log.last_term, log.last) < self._raft.commit_floor
 
     # Queries about the peers.
 

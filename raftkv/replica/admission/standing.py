@@ -86,15 +86,8 @@ BESIDE_RUNNING_CLUSTER = Standing(
 BESIDE_OTHER_DATA = Standing(
     OTHER_HISTORY,
     "other_history",
-    "another member has data of another bootstrap, restore or recovery, and neither side has a leader. This node "
-    "serves nothing, and keeps its data",
-    Remedy.CHOOSE,
-)
-FORKED = Standing(
-    OTHER_HISTORY,
-    "other_history",
-    "another member has committed other entries, because a disk was rolled back, and neither side has a leader. This "
-    "node serves nothing, and keeps its data",
+    "another member has data of another bootstrap, restore or recovery, or has committed other entries, because a disk "
+    "was rolled back, and neither side has a leader. This node serves nothing, and keeps its data",
     Remedy.CHOOSE,
 )
 AHEAD_OF_CLUSTER = Standing(

@@ -7,6 +7,7 @@ from itertools import permutations
 from random import Random
 
 from raftkv.raft.types import ConfChangeKind
+from raftkv.replica.admission.gate import STATES
 from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
 from raftkv.sim.cluster import SimConfig, describe_node
 from raftkv.sim.history import InvariantViolation, Outcome
@@ -57,9 +58,9 @@ def run_operator_seed(seed: int, *, ticks: float = 200, nodes: int = 0, trace: b
 
 
 def _describe(node: OperatedNode) -> str:
-    conf = node.raft.conf
+    conf, states = node.raft.conf, ", ".join(state.name for state in STATES if state.holds(node.gate))
     return (
-        f"node {node.id}: lineage {node.lineage} of cluster {node.cluster_id}, {node.gate.standing.reason or 'good'}, "
+        f"node {node.id}: lineage {node.lineage} of cluster {node.cluster_id}, {states or 'good'}, "
         f"{describe_node(node)} voters={conf.voters} learners={conf.learners} founders={conf.founders}"
     )
 

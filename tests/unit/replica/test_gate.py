@@ -302,7 +302,7 @@ def test_a_node_without_a_leader_minds_a_fork_as_long_as_the_peer_dials() -> Non
     raft.now = heard_at = PATIENCE_ELECTIONS * raft.config.election_ticks - 1
     gate.refused_by(2, Refusal("", Verdict.FORKED, hello()))
     assert gate.standing == standing.GOOD
-    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.FORKED
+    assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30 - 1) == standing.BESIDE_OTHER_DATA
     assert standing_at(gate, raft, heard_at + RIVAL_REDIALS * 30) == standing.GOOD
 
 
