@@ -110,6 +110,17 @@ class RaftConfig:
     """Reject a conf change if the currently responsive voters would not form a majority after the change. A new node
     that is not running yet counts as unresponsive. If adding it as a voter is rejected, add it as a learner first."""
 
+    @classmethod
+    def for_node(cls, heartbeat_ticks: int = heartbeat_ticks, election_ticks: int = election_ticks) -> RaftConfig:
+        """Return the settings of `raftkv node`, whose flags choose only these two. The simulator starts from them."""
+        return cls(
+            heartbeat_ticks=heartbeat_ticks,
+            quiet_heartbeats=True,
+            election_ticks=election_ticks,
+            disk_stall_ticks=election_ticks,
+            thrifty_bytes_max=4096,
+        )
+
     def __post_init__(self) -> None:
         for field in fields(self):
             value = getattr(self, field.name)

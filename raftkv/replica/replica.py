@@ -57,6 +57,9 @@ ENTRY_BYTES_MAX = 1 << 20
 """The maximum size of an entry or a forwarded message. Only a single oversized command may exceed it. Larger messages
 would delay heartbeats or be rejected by peers."""
 
+READ_RETRY_TICKS = 50
+"""The timeout after which a read index request is retried."""
+
 COMMAND_KIND_MAX = 255
 """The highest `CommandKind` value that the command encoding supports."""
 
@@ -72,7 +75,7 @@ class Replica:
         raft: Raft,
         incarnation: int,
         *,
-        read_retry_ticks: int = 50,
+        read_retry_ticks: int = READ_RETRY_TICKS,
         batch_commands_min: int = BATCH_COMMANDS_MIN,
         batch_hold_ticks: int = BATCH_HOLD_TICKS,
         entries_in_flight_max: int = ENTRIES_IN_FLIGHT_MAX,
@@ -82,8 +85,8 @@ class Replica:
         Args:
             raft: the Raft core, recovered from disk.
             incarnation: a number that no earlier process of this node has used; 64 random bits in production.
-            read_retry_ticks: the timeout after which a read index request is retried.
-            batch_commands_min, batch_hold_ticks, entries_in_flight_max, entry_bytes_max: see the module's constants.
+
+        The module's constants describe the other arguments.
         """
         self.raft = raft
         self.incarnation = incarnation

@@ -68,9 +68,6 @@ from raftkv.state.results import Refusal
 
 SHUTDOWN_GRACE_S = 5.0
 """The grace period for in-flight requests at shutdown."""
-THRIFTY_BYTES_MAX = 4096
-"""The largest entry for *thrifty* replication. If the leader has only one entry to replicate, and that entry is small,
-it saves work by first sending the entry to just enough followers for a majority."""
 SHUTDOWN_DELAY_S = 0.3
 """How long a stopping node keeps serving after it reports NOT_SERVING, so that clients can switch to another node."""
 OUTDATED = "the cluster no longer has this member id"
@@ -82,13 +79,9 @@ PUBLISH_RETRY_S = 1.0
 
 def raft_config(config: NodeConfig) -> RaftConfig:
     """Return Raft's settings on a node with these settings."""
-    return RaftConfig(
+    return RaftConfig.for_node(
         heartbeat_ticks=max(1, config.heartbeat_ms // config.tick_ms),
-        quiet_heartbeats=True,
         election_ticks=max(2, config.election_ms // config.tick_ms),
-        # A leader whose disk completes no write for this long transfers leadership.
-        disk_stall_ticks=max(2, config.election_ms // config.tick_ms),
-        thrifty_bytes_max=THRIFTY_BYTES_MAX,
     )
 
 

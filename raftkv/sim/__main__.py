@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from functools import partial
 
+from raftkv.sim.config import PRODUCTION, SMALL, SimConfig
 from raftkv.sim.operator.run import run_operator_seed
 from raftkv.sim.run import Report, SeedFailed, run_seed
 
@@ -23,6 +24,12 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=100, help="number of seeds (default 100)")
     parser.add_argument("--ticks", type=float, default=200, help="ticks of fault injection per run (default 200)")
     parser.add_argument("--nodes", type=int, default=0, help="number of voters (default: chosen by the seed)")
+    parser.add_argument(
+        "--settings",
+        default=PRODUCTION,
+        help=f"{PRODUCTION} (default), {SMALL} for short timeouts and tiny limits, or a file from --print-settings",
+    )
+    parser.add_argument("--print-settings", action="store_true", help="print each seed's settings, and run nothing")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--coordination", action="store_true", help="add clients with sessions, leases and locks")
     mode.add_argument("--operator", action="store_true", help="play restores, rollbacks and membership changes")
@@ -30,12 +37,20 @@ def main() -> int:
     parser.add_argument("--keep-going", action="store_true", help="continue after a seed that fails")
     args = parser.parse_args()
     seeds = [args.seed] if args.seed is not None else range(args.first, args.first + args.count)
+    try:
+        config_of = partial(SimConfig.of, settings=args.settings, nodes=args.nodes, coordination=args.coordination)
+        config_of(0)
+    except (OSError, ValueError, LookupError, TypeError) as error:
+        parser.error(f"--settings: {args.settings} is not {PRODUCTION}, {SMALL} or a file with settings: {error}")
+    if args.print_settings:
+        print(*[config_of(seed).to_json() for seed in seeds], sep="\n")
+        return 0
     failed_count = 0
     reports = []
     run = run_operator_seed if args.operator else partial(run_seed, coordination=args.coordination)
     for seed in seeds:
         try:
-            reports.append(run(seed, ticks=args.ticks, nodes=args.nodes, trace=args.trace))
+            reports.append(run(seed, ticks=args.ticks, nodes=args.nodes, settings=args.settings, trace=args.trace))
         except SeedFailed as error:
             failed_count += 1
             print(f"seed {seed} FAILED: {error}", file=sys.stderr)
@@ -53,6 +68,7 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
     for report in reports:
         fault_counts.update(report.faults)
         coordination_counts.update(report.coordination)
+    stopped_count = sum(report.lost_only_voter for report in reports)
     # `events` counts scheduler events, `entries` counts applied log entries, and `terms` is a run's highest Raft term.
     # Client operations are counted by outcome: `acknowledged`, `unknown` (perhaps applied) or `failed` (not applied).
     print(
@@ -60,6 +76,7 @@ def _print_summary(reports: list[Report], failed_count: int) -> None:
         f"{sum(r.entries for r in reports)} entries, {sum(r.acknowledged for r in reports)} acknowledged, "
         f"{sum(r.unknown for r in reports)} unknown, {sum(r.failed for r in reports)} failed, "
         f"{sum(r.terms for r in reports)} terms; faults: {dict(sorted(fault_counts.items()))}"
+        + (f"; {stopped_count} stopped for lack of their only voter" if stopped_count else "")
         + (f"; coordination: {dict(sorted(coordination_counts.items()))}" if coordination_counts else "")
     )
 

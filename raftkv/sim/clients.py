@@ -69,8 +69,6 @@ class CoordinationConfig:
     """Number of clients."""
     locks: int
     """Number of locks that they share."""
-    tick_s: float
-    """The simulated seconds per Raft tick."""
     ttls_ms: tuple[int, ...]
     """The TTLs that leases may have."""
     deadline_ticks: int
@@ -90,7 +88,6 @@ class CoordinationConfig:
         return cls(
             clients=random.choice((2, 3, 4)),
             locks=random.choice((1, 1, 2)),
-            tick_s=random.choice((0.05, 0.1, 0.2)),
             ttls_ms=random.choice(((2000,), (2000, 4000), (3000, 12_000), (12_000,))),
             deadline_ticks=random.choice((10, 30, 80)),
             lost_answer_chance=random.choice((0.0, 0.2)),
@@ -425,7 +422,7 @@ class _Client:
             if random.random() < shared.config.paused_write_chance:
                 pause_s = lease.ttl_ms / 1000 * random.uniform(0.3, 3)
                 lease.paused_until_s = shared.cluster.now_s + pause_s
-                yield pause_s / shared.config.tick_s
+                yield pause_s / shared.cluster.config.options.tick_s
             answer = yield SimPut(b"data/" + prefix, b"%d %d" % (token, number), guard=(key, token))
             if answer is None or answer.result is RefusalCode.GUARD_FAILED or not shared.active:
                 return
@@ -435,7 +432,7 @@ class _Client:
         """Renew a lease at intervals of a third of its TTL, except while its client is paused."""
         shared, cluster = self._shared, self._shared.cluster
         while True:
-            yield lease.ttl_ms / 1000 / 3 / shared.config.tick_s
+            yield lease.ttl_ms / 1000 / 3 / shared.cluster.config.options.tick_s
             if not (lease.keeps_alive and shared.active):
                 return
             if cluster.now_s < lease.paused_until_s:

@@ -1,6 +1,8 @@
 """Simulated time: one queue of events for the whole cluster, and a clock for each node.
 
-Time is a whole number of *units*. A node's clock ticks every `UNITS_PER_TICK` units, unless it runs fast or slow.
+Time is a whole number of *units*. Faults, clients and time limits use the simulator's *tick*, which is a tenth of the
+election timeout. A run of some length thus has as many elections with any settings.
+
 Events with the same time run in the order in which they were scheduled, so simulations are reproducible.
 """
 
@@ -10,7 +12,7 @@ import heapq
 from collections.abc import Callable
 
 UNITS_PER_TICK = 100
-"""Scheduler time units per tick. With 10 ms ticks, as on a real node, one unit is 0.1 ms."""
+"""Scheduler time units per tick. With a real node's default timeouts, a tick is 40 ms."""
 
 
 class Scheduler:
@@ -40,9 +42,12 @@ class Scheduler:
 
 
 class NodeClock:
-    """Calls `tick` once for each tick of a node. With a `rate` of 2.0, the clock runs twice as fast as true time."""
+    """Calls `tick` every `period` units. With a `rate` of 2.0, the clock runs twice as fast as true time."""
 
-    def __init__(self, scheduler: Scheduler, tick: Callable[[], None], rate: float) -> None:
+    def __init__(
+        self, scheduler: Scheduler, tick: Callable[[], None], rate: float, period: int = UNITS_PER_TICK
+    ) -> None:
+        self._period = period
         self._scheduler = scheduler
         self._tick = tick
         self._generation = 0  # `start` and `stop` increment this to invalidate scheduled ticks
@@ -58,7 +63,7 @@ class NodeClock:
         self._generation += 1
 
     def _schedule_tick(self, generation: int) -> None:
-        self._scheduler.after(max(1, int(UNITS_PER_TICK / self.rate)), lambda: self._on_tick(generation))
+        self._scheduler.after(max(1, int(self._period / self.rate)), lambda: self._on_tick(generation))
 
     def _on_tick(self, generation: int) -> None:
         if generation == self._generation:

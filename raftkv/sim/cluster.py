@@ -1,30 +1,18 @@
 """`SimCluster`, which connects the simulated nodes, network, clients, faults and invariant checks.
 
-`SimConfig.draw` derives a run's configuration from its seed. Each component has its own random generator. Adding a
-random choice to one component therefore does not change the random numbers of the others. In `Random(f"{seed}/...")`,
-the word after the slash serves only to make the generators differ.
+Each component has its own random generator. Adding a random choice to one component therefore does not change the
+random numbers of the others. In `Random(f"{seed}/...")`, the word after the slash serves only to make them differ.
 
-Terms used here:
-
-- The *model* is a minimal reference implementation of the state machine. Its answers count as correct.
-- A *store* is the identity of a node's disk. The conf state (the membership) records the id of each voter's store.
-- *Coordination* means sessions, leases and locks. A *session* lets the cluster deduplicate a client's retries.
-- A *turn* is one round of a node's I/O: it writes to disk, sends messages and applies entries.
-- `node.post_event(f)` calls `f` and then schedules a turn. A node that is down drops `f`, and a paused node queues it.
-- Violation ids such as K1 refer to docs/internals/invariants.md.
-
-The scheduler counts time in its own units, which are finer than Raft ticks.
+Violation ids such as K1 refer to docs/internals/invariants.md.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from random import Random
 from typing import NamedTuple
 
-from raftkv.raft.config import RaftConfig
 from raftkv.raft.describe import event as describe_event
 from raftkv.raft.describe import message as describe_message
 from raftkv.raft.quorum import quorum_size
@@ -32,17 +20,17 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, Index, NodeId, Role, SnapshotMeta, Store
 from raftkv.replica.effects import Apply, Forward, Persist
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
-from raftkv.replica.replica import BATCH_HOLD_TICKS
 from raftkv.sim import operations
 from raftkv.sim.checkers import Invariants
-from raftkv.sim.clients import CoordinatingClients, CoordinationConfig
+from raftkv.sim.clients import CoordinatingClients
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
+from raftkv.sim.config import SimConfig
 from raftkv.sim.coordination import CoordinationChecker, CoordinationModel
-from raftkv.sim.faults import FaultMix, Faults
+from raftkv.sim.faults import Faults
 from raftkv.sim.history import READ_KINDS, Answer, InvariantViolation, OperationKind, Outcome, SimHistory, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.network import SNAPSHOT_TICKS, Network
-from raftkv.sim.node import NodeOptions, SimNode
+from raftkv.sim.node import SimNode
 from raftkv.sim.requests import SessionCall
 from raftkv.sim.workload import Workload
 from raftkv.state.commands import CommandKind
@@ -50,104 +38,6 @@ from raftkv.state.store import MemoryStore
 
 TRACE_LINES_MAX = 4000
 """The trace keeps this many of its latest lines."""
-
-
-@dataclass(slots=True)
-class SimConfig:
-    """The configuration of a run."""
-
-    nodes: int
-    """Number of voters at the start."""
-    options: NodeOptions
-    spares: int
-    """Number of further nodes, which are not members until a membership change adds them."""
-    faults: FaultMix
-    call_interval_ticks: float
-    """Average time between two bursts of reads and writes."""
-    keys: int
-    """Number of keys that the reads and writes use."""
-    has_founders: bool
-    """Whether the cluster starts with *founders*, a fixed majority of its initial members. The founders bootstrap the
-    cluster by committing an entry that records each voter's disk. False simulates an older version of raftkv."""
-    coordination: CoordinationConfig | None = None
-    """Clients with sessions, leases and locks; None for a run without them."""
-
-    @classmethod
-    def draw(cls, seed: int, nodes: int = 0, *, coordination: bool = False) -> SimConfig:
-        """Return the random configuration for `seed`.
-
-        Args:
-            nodes: the number of voters, or 0 to let the seed decide.
-            coordination: include clients with sessions, leases and locks.
-        """
-        random = Random(f"{seed}/config")
-        raft = RaftConfig(
-            heartbeat_ticks=2,
-            quiet_heartbeats=seed % 4 == 1,  # these runs end with an idle phase
-            election_ticks=10,
-            disk_stall_ticks=10,  # a leader whose disk hangs for this long tries to transfer its leadership
-            pre_vote=random.random() < 0.9,
-            campaign_stagger_ticks=random.choice((0, 1)),  # delay between the voters' campaigns after a leader crash
-            append_bytes_max=random.choice((100, 1000, 1 << 20)),
-            inflight_appends_max=random.choice((1, 4, 256)),
-            inflight_bytes_max=random.choice((200, 1 << 20)),
-            uncommitted_bytes_max=random.choice((500, 1 << 20)),
-            committed_bytes_max=random.choice((1, 300, 1 << 20)),
-            cache_bytes_max=random.choice((0, 500, 1 << 20)),
-            read_rounds_max=random.choice((1, 4)),  # concurrent heartbeat rounds that confirm reads
-            # Entries up to this size go to a bare majority first. This setting has its own generator, because an
-            # extra draw from `random` would change all choices below.
-            thrifty_bytes_max=Random(f"{seed}/thrift").choice((0, 100, 4096)),
-            read_retry_ticks=5,
-            founding_ticks=30,  # how long the first leader waits for missing members
-            # Each time this many entries are committed, the leader records each voter's last index in the conf state.
-            store_record_interval_entries=Random(f"{seed}/record").choice((5, 50, 10_000)),
-        )
-        # A node may buffer `unapplied_bytes_max` of committed entries before it applies them. With the probability
-        # `shortcut_chance`, it writes to disk synchronously, or leaves the rest of a turn's work to the next turn.
-        # Half of the seeds choose (0, 0.0), which disables all of this.
-        driver_random = Random(f"{seed}/driver")
-        unapplied_bytes_max, shortcut_chance = driver_random.choice(
-            ((0, 0.0), (0, 0.0), (1 << 20, 0.2), (1 << 20, 0.9))
-        )
-        options = NodeOptions(
-            raft=raft,
-            compact_entries=random.choice((3, 10, 1000)),  # applied entries between two log compactions
-            keep_entries=random.choice((0, 2, 10)),  # applied entries that a compaction keeps
-            read_retry_ticks=20,
-            batch_commands_min=random.choice((1, 1, 5, 256)),
-            entry_bytes_max=random.choice((1, 200, 1 << 20)),
-            merges_turns=random.random() < 0.7,  # whether events in quick succession share a turn
-            unapplied_bytes_max=unapplied_bytes_max,
-            shortcut_chance=shortcut_chance,
-            pause_chance=Random(f"{seed}/steps").choice((0.0, 0.0, 0.0, 0.2)),
-            # How often a leader broadcasts its commit index without waiting for the next heartbeat.
-            commit_notice_chance=Random(f"{seed}/telling").choice((0.0, 0.5, 1.0)),
-        )
-        if raft.quiet_heartbeats:  # in other seeds, these would change the runs that regression tests replay
-            options.batch_hold_ticks, options.gathers_single_entries = BATCH_HOLD_TICKS, True
-        faults = FaultMix.draw(random)
-        faults.draw_newer_kinds(Random(f"{seed}/timing"))  # rates for the fault kinds that `FaultMix.draw` leaves out
-        faults.conditions.snapshot_ticks = Random(f"{seed}/snapshots").choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
-        config = cls(
-            nodes=nodes or random.choice((1, 2, 3, 3, 3, 4, 5, 5)),
-            options=options,
-            spares=random.choice((1, 2)) if faults.membership else 0,
-            faults=faults,
-            call_interval_ticks=random.choice((1.0, 3.0, 10.0)),
-            keys=random.choice((1, 3, 8)),
-            has_founders=random.random() < 0.8,
-        )
-        if coordination:
-            config.coordination = CoordinationConfig.draw(random)
-            config.options.tick_s = config.coordination.tick_s
-            if raft.pre_vote and random.random() < 0.5:
-                # Without check-quorum, a deposed leader is slower to step down. Leases must stay safe even then.
-                # These runs need pre-vote, because removed nodes would otherwise disrupt the cluster forever.
-                options.raft = replace(raft, check_quorum=False)
-            config.call_interval_ticks = 30.0  # plain reads and writes are less important in such a run
-            config.faults.interval_ticks *= 2  # leave enough time between faults to take a lock
-        return config
 
 
 class _ExpectedAnswer(NamedTuple):

@@ -3,18 +3,13 @@
 Each run enables a random subset of the fault kinds, at random rates (swarm testing). If all kinds happened in every
 run, the cluster would seldom get far enough for a rare fault to matter.
 
-A *store* is the identity of a disk. The conf state (the membership) lists the store of each voter, and a listed disk is
-*on record*. If a voter runs on any other disk, its votes and acknowledgements normally do not count, because that disk
-may lack earlier votes and entries. `raftkv.raft.stores` describes the exceptions.
-
-A new cluster is *formed* by its first conf change. Until then, every election and every commit needs all *founders*,
-a fixed majority of the initial members.
+`raftkv.raft.stores` explains stores and their records, and `raftkv.raft.automatic_changes` how a cluster is formed.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from random import Random
 from typing import TYPE_CHECKING
@@ -23,8 +18,8 @@ from raftkv.raft.conf_changes import history_from
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
-from raftkv.sim.clock import UNITS_PER_TICK  # the scheduler and the network count time in these units
-from raftkv.sim.network import Link, NetworkConditions  # a `Link` is a (sender, receiver) pair
+from raftkv.sim.clock import UNITS_PER_TICK
+from raftkv.sim.network import SNAPSHOT_TICKS, Link, NetworkConditions
 
 if TYPE_CHECKING:
     from raftkv.sim.cluster import SimCluster
@@ -84,9 +79,11 @@ class FaultMix:
 
     @classmethod
     def draw(cls, random: Random) -> FaultMix:
-        """Return a random mix. The kinds in `_NEWER_KINDS` stay disabled until `draw_newer_kinds` is called."""
+        """Return a random mix."""
         mix = cls()
-        mix._draw_kinds([item.name for item in fields(cls) if item.name not in {*_SETTINGS, *_NEWER_KINDS}], random)
+        for item in fields(cls):
+            if item.name not in _SETTINGS and random.random() < 0.45:
+                setattr(mix, item.name, random.choice((0.2, 1.0, 3.0)))
         mix.interval_ticks = random.choice((8.0, 20.0, 50.0))
         conditions = mix.conditions
         if random.random() < 0.5:
@@ -98,25 +95,13 @@ class FaultMix:
         conditions.delay = random.choice(
             (UNITS_PER_TICK // 20, UNITS_PER_TICK // 5, UNITS_PER_TICK, 2 * UNITS_PER_TICK)
         )
+        conditions.snapshot_ticks = random.choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
         mix.clock_spread = random.choice((0.0, 0.0, 0.2, 1.0))
         mix.crash_detection_chance = random.choice((0.0, 0.5, 1.0))
         return mix
 
-    def draw_newer_kinds(self, random: Random) -> None:
-        """Choose random rates for `_NEWER_KINDS`, the fault kinds that were added to the simulator later.
-
-        Do not pass the generator that `draw` uses. The extra draws would change the runs of all existing seeds.
-        """
-        self._draw_kinds(_NEWER_KINDS, random)
-
-    def _draw_kinds(self, kinds: Iterable[str], random: Random) -> None:
-        for kind in kinds:
-            if random.random() < 0.45:
-                setattr(self, kind, random.choice((0.2, 1.0, 3.0)))
-
 
 _SETTINGS = {"interval_ticks", "conditions", "clock_spread", "crash_detection_chance"}
-_NEWER_KINDS = ("slow_disks", "limited_link", "firewall")
 
 
 class Faults:
@@ -296,7 +281,7 @@ class Faults:
         self._after(self._random_duration_ticks(), heal)
 
     def _slow_disks(self) -> None:
-        delay_ticks = self._random.choice((1.0, 3.0)) * self._cluster.config.options.raft.election_ticks
+        delay_ticks = self._random.choice((1.0, 3.0)) * self._cluster.config.options.election_ticks
         self._trace(f"every disk takes {delay_ticks:g} ticks per write")
         disks = [node.disk for node in self._cluster.nodes.values()]
         for disk in disks:
@@ -461,6 +446,21 @@ class Faults:
             voter for voter in conf.voters if cluster.nodes[voter].store.id != recorded_stores[voter]
         }
         return len(voters_with_lost_disk | {node_id}) <= (len(conf.voters) - 1) // 2
+
+    def is_only_voter_lost(self) -> bool:
+        """Return whether the change that forms the cluster has made a lost disk its only voter.
+
+        Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot foresee
+        it, because the leader may propose that change just after the loss, from the founder's last reply.
+        """
+        nodes = self._cluster.nodes
+        for log in [node.disk.durable for node in nodes.values()]:
+            conf = history_from(log, log.snapshot().conf, log.last_index()).latest_conf
+            if conf.copies_needed:
+                (record,) = conf.stores
+                if record.store not in (nodes[record.node].store.id, *nodes[record.node].store.origins):
+                    return True
+        return False
 
     def _has_store_records(self, voter: NodeId) -> bool:
         """Return whether a voter's synced log has the entry that first recorded the voters' stores.

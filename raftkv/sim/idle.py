@@ -1,4 +1,4 @@
-"""The last phase of a run with quiet heartbeats: the cluster idles, its leader fails, and a client writes."""
+"""The last phase of a run: the cluster idles, its leader fails, and a client writes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ be four of them, and votes may split."""
 
 def check_idle_failover(cluster: SimCluster, random: Random) -> None:
     """Check that an idle cluster keeps its leader, and replaces it in time once it fails (V1)."""
-    config = cluster.config.options.raft
-    election_ticks = config.election_ticks
+    options = cluster.config.options
+    config, election_ticks = options.raft, options.election_ticks
     # A link between two followers may still be congested by the faulty phase, and would hold up their votes.
     cluster.run(cluster.network.backlog_ticks() + election_ticks)
     if not cluster.stable_members():
@@ -25,7 +25,7 @@ def check_idle_failover(cluster: SimCluster, random: Random) -> None:
 
     def has_lost_contact() -> bool:
         ticks = [progress.last_reply_tick for progress in leader.raft.progress.values()]
-        return leader.raft.now - min(ticks, default=leader.raft.now) >= election_ticks
+        return leader.raft.now - min(ticks, default=leader.raft.now) >= config.election_ticks
 
     if cluster.run_until(has_lost_contact, random.uniform(2, 3) * election_ticks):
         raise InvariantViolation("V1", f"the idle leader {leader.id} has not heard from a healthy follower")
@@ -46,7 +46,7 @@ def check_idle_failover(cluster: SimCluster, random: Random) -> None:
         FIRST_WRITE_TIMEOUTS * election_ticks,
     )
     cluster.workload.send_operation(random.choice(voters).id, write, deadline_ticks=10 * limit_ticks)
-    step_down_ticks = election_ticks + config.heartbeat_ticks + 1
+    step_down_ticks = election_ticks + (config.heartbeat_ticks + 1) / options.raft_ticks_per_tick
     cluster.run(step_down_ticks)
     if fault == "isolate" and config.check_quorum and leads(leader):
         raise InvariantViolation("V1", f"the idle leader {leader.id} still leads long after it was cut off")

@@ -7,15 +7,13 @@ A *turn* is one call of `Driver.run`, which executes the `Effects` of one or mor
 two I/O steps of a turn. A paused node queues its events in `_inbox`, but its disk continues to work.
 
 A `Persist` is one atomic write to the log. An `Apply` is one committed entry, whose commands are grouped by the node
-that they came from. A `Store` is the identity of a disk. Despite the similar name, `MemoryStore` holds a state
-machine's data, which this module calls the *state*. A *waiter* is the client operation or internal call that waits for
-a result.
+that they came from. The class `Store` is a disk ID.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from random import Random
 from typing import Protocol
 
@@ -24,13 +22,13 @@ from raftkv.raft.core import Raft
 from raftkv.raft.messages import InstallSnapshot
 from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import ConfState, EntryKind, Index, NodeId, Role, SnapshotMeta, Store, Term
-from raftkv.replica.driver import Applying, Driver
+from raftkv.replica.driver import UNAPPLIED_BYTES_MAX, Applying, Driver
 from raftkv.replica.effects import Answers, Apply, PeerMessage, Persist
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.proposals import PendingCommand
-from raftkv.replica.replica import Replica
+from raftkv.replica.replica import BATCH_COMMANDS_MIN, BATCH_HOLD_TICKS, ENTRY_BYTES_MAX, READ_RETRY_TICKS, Replica
 from raftkv.sim import operations
 from raftkv.sim.clock import UNITS_PER_TICK, NodeClock, Scheduler
 from raftkv.sim.disk import SimDisk, SimLog, SimState
@@ -52,32 +50,30 @@ class PowerCut(Exception):
     """Raised to simulate a power failure between two steps of a turn."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, kw_only=True)
 class NodeOptions:
-    """The configuration shared by all nodes of a run."""
+    """The configuration shared by all nodes of a run. The defaults are those of a real node."""
 
-    raft: RaftConfig
+    raft: RaftConfig = field(default_factory=RaftConfig.for_node)
+    read_retry_ticks: int = READ_RETRY_TICKS
+    batch_commands_min: int = BATCH_COMMANDS_MIN
+    batch_hold_ticks: int = BATCH_HOLD_TICKS
+    entry_bytes_max: int = ENTRY_BYTES_MAX
+    unapplied_bytes_max: int = UNAPPLIED_BYTES_MAX
+    gathers_single_entries: bool = True
     compact_entries: int
-    """The log is compacted once it holds `keep_entries + compact_entries` applied entries."""
+    """The log is compacted once it holds `keep_entries + compact_entries` applied entries (`--snapshot-entries`)."""
     keep_entries: int
-    """Number of applied entries that a compaction keeps, for followers that are slightly behind."""
-    read_retry_ticks: int
-    """The timeout after which a read index request is retried."""
-    batch_commands_min: int
-    """While an entry is uncommitted, new commands wait until this many have accumulated. With 1, they never wait."""
-    entry_bytes_max: int
-    """The maximum size of an entry that holds several commands."""
-    merges_turns: bool
-    """Whether events that arrive shortly after one another share a turn."""
-    batch_hold_ticks: int = 1 << 30
-    """How long fewer than `batch_commands_min` commands wait at most. By default, there is no limit."""
+    """Number of applied entries that a compaction keeps (`--snapshot-catchup-entries`)."""
+
+    # The remaining fields describe the machine that a node runs on.
+
+    raft_ticks_per_tick: int = 1
+    """How often Raft's clock ticks in one tick of the simulator. The settings above count Raft's ticks."""
     tick_s: float = 0.01
-    """Length of a tick, as seen by the timers of leases and client sessions. With longer ticks, a lease expires after
-    fewer ticks."""
-    unapplied_bytes_max: int = 0
-    """How many bytes of committed entries the driver may buffer before applying them. 0 disables buffering."""
-    gathers_single_entries: bool = False
-    """Whether a follower that may buffer entries applies a series of single writes only once per tick."""
+    """Length of the simulator's tick, as seen by the timers of leases and client sessions."""
+    merges_turns: bool = False
+    """Whether events that arrive shortly after one another share a turn."""
     shortcut_chance: float = 0.0
     """The probability of taking a *shortcut* when one is possible. One shortcut is to write synchronously to an idle
     disk. The other is to finish a turn early, and leave the remaining `Effects` to the next turn."""
@@ -88,6 +84,11 @@ class NodeOptions:
 
     A follower can also subscribe to commit notices. With probability `commit_notice_chance / 10` per tick, it flips a
     coin to decide whether it is subscribed."""
+
+    @property
+    def election_ticks(self) -> float:
+        """The election timeout in the simulator's ticks."""
+        return self.raft.election_ticks / self.raft_ticks_per_tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +162,7 @@ class SimNode:
         self._scheduler = scheduler
         self._random = random
         self._host = host
-        self.clock = NodeClock(scheduler, self._tick, clock_rate)
+        self.clock = NodeClock(scheduler, self._tick, clock_rate, UNITS_PER_TICK // options.raft_ticks_per_tick)
         self.initial_conf = conf
         """The membership that an empty disk starts with."""
         self.store = Store(random.getrandbits(63) | 1)  # `| 1` avoids the id 0, which means "unknown"
@@ -346,7 +347,8 @@ class SimNode:
         self._ticks += 1
         if self._commit_notice_random.random() < self.options.commit_notice_chance / 10:
             self.raft.set_wants_commit_notice(self._commit_notice_random.random() < 0.5)
-        if self._ticks % max(1, round(LEASE_CHECK_INTERVAL_S / self.options.tick_s)) == 0:
+        raft_tick_s = self.options.tick_s / self.options.raft_ticks_per_tick
+        if self._ticks % max(1, round(LEASE_CHECK_INTERVAL_S / raft_tick_s)) == 0:
             self.leases.propose_due_work()  # on the leader, proposes the expiries that are due
 
     def schedule_turn(self) -> None:

@@ -2,7 +2,7 @@
 
 The first phase injects faults and checks safety after each step. The second phase heals all faults and checks that the
 cluster makes progress. Finally, all nodes must have the same state. Violation ids such as V1 refer to
-docs/internals/invariants.md. Simulated time is measured in Raft ticks.
+docs/internals/invariants.md.
 
 *Coordination* means sessions, leases and locks. A *session* lets the cluster recognize a client's retries. A *session
 call* is a write in a session: the client retries it until it gets an answer, and the cluster executes it only once.
@@ -20,7 +20,8 @@ from random import Random
 from raftkv.raft.types import EntryKind
 from raftkv.sim.clients import RETRY_TICKS_MAX, CoordinatingClients
 from raftkv.sim.clock import UNITS_PER_TICK
-from raftkv.sim.cluster import SimCluster, SimConfig, describe_node
+from raftkv.sim.cluster import SimCluster, describe_node
+from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
 from raftkv.sim.idle import check_idle_failover
 from raftkv.sim.network import SNAPSHOT_TICKS
@@ -65,10 +66,18 @@ class Report:
     """How often each kind of fault happened."""
     coordination: dict[str, int] = field(default_factory=dict)
     """Counts of session, lease and lock events, by kind."""
+    lost_only_voter: bool = False
+    """Whether the cluster stopped for good at its documented limit: see `Faults.is_only_voter_lost`."""
 
 
 def run_seed(
-    seed: int, *, ticks: float = 200, nodes: int = 0, coordination: bool = False, trace: bool = False
+    seed: int,
+    *,
+    ticks: float = 200,
+    nodes: int = 0,
+    coordination: bool = False,
+    settings: str = PRODUCTION,
+    trace: bool = False,
 ) -> Report:
     """Run one seed.
 
@@ -77,25 +86,23 @@ def run_seed(
         ticks: how long to inject faults.
         nodes: the number of voters, or 0 to let the seed decide.
         coordination: include clients with sessions, leases and locks.
+        settings: see `SimConfig.of`.
         trace: include the last events in the text of `SeedFailed`.
     Raises:
         SeedFailed: an invariant or an assertion failed, or the cluster made no progress.
     """
-    cluster = SimCluster(seed, SimConfig.draw(seed, nodes, coordination=coordination), trace=trace)
+    cluster = SimCluster(seed, SimConfig.of(seed, settings, nodes, coordination=coordination), trace=trace)
     try:
-        run_phases(cluster, ticks)
-        if cluster.config.options.raft.quiet_heartbeats:
+        has_recovered = run_phases(cluster, ticks)
+        if has_recovered and cluster.config.options.raft.quiet_heartbeats:
             check_idle_failover(cluster, Random(f"{seed}/idle"))
     except Exception as error:
-        replay_command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g}" + (
-            f" --nodes {nodes}" if nodes else ""
-        )
-        replay_command += " --coordination" if coordination else ""
+        command = replay_command(seed, ticks, nodes, settings) + " --coordination" * coordination
         status = "\n".join(f"    node {node.id}: {describe_node(node)}" for node in cluster.nodes.values())
         events = "".join(f"\n{line}" for line in cluster.trace)
         raise SeedFailed(
             f"{type(error).__name__}: {error}\n  at tick {cluster.now_ticks:.2f} of seed {seed}; replay it with\n"
-            f"    {replay_command} --trace\n{status}{events}"
+            f"    {command} --trace\n{status}{events}"
         ) from error
     history = cluster.history
     return Report(
@@ -110,11 +117,21 @@ def run_seed(
         terms=max(node.raft.term for node in cluster.nodes.values()),
         faults=dict(cluster.faults.counts),
         coordination=dict(cluster.coordination_checker.counts),
+        lost_only_voter=not has_recovered,
     )
 
 
-def run_phases(cluster: SimCluster, ticks: float) -> None:
-    """Run the cluster with faults for this many ticks, then without faults until all checks are done."""
+def replay_command(seed: int, ticks: float, nodes: int, settings: str) -> str:
+    """Return the command that repeats a run."""
+    command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g} --settings {settings}"
+    return command + f" --nodes {nodes}" * bool(nodes)
+
+
+def run_phases(cluster: SimCluster, ticks: float) -> bool:
+    """Run the cluster with faults for this many ticks, then without faults until all checks are done.
+
+    Return False if it has stopped because it lost its only voter.
+    """
     clients = cluster.coordinating_clients
     cluster.start()
     cluster.workload.start()  # the clients that send plain reads and writes
@@ -127,14 +144,20 @@ def run_phases(cluster: SimCluster, ticks: float) -> None:
         clients.stop()
     cluster.faults.stop()
     cluster.add_to_trace("faults end")
-    if clients is not None:
-        check_coordination(cluster, clients)
-    check_progress(cluster)
+    try:
+        if clients is not None:
+            check_coordination(cluster, clients)
+        check_progress(cluster)
+    except InvariantViolation as violation:
+        if violation.rule == "V1" and cluster.faults.is_only_voter_lost():
+            return False
+        raise
     check_agreement(cluster)
     if clients is not None:
         # A *ledger* is a key that only one client writes. The key's version counts the executed writes, so it reveals
         # a write that was lost or executed twice.
         clients.check_ledgers(cluster.stable_members()[0].machine)
+    return True
 
 
 def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> None:
@@ -147,7 +170,7 @@ def check_coordination(cluster: SimCluster, clients: CoordinatingClients) -> Non
         )
     lease_timeout_s = LEASE_END_TTLS * max(clients.config.ttls_ms) / 1000
     if not cluster.run_until(
-        lambda: not cluster.model.leases, RECOVERY_TICKS + lease_timeout_s / clients.config.tick_s
+        lambda: not cluster.model.leases, RECOVERY_TICKS + lease_timeout_s / cluster.config.options.tick_s
     ):
         raise InvariantViolation(
             "L4", f"leases {sorted(cluster.model.leases)} still exist long after their last renewal"

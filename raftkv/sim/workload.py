@@ -77,7 +77,7 @@ class Workload:
             operation.expected_version = self._versions.get(key, 0)
         return operation
 
-    def send_operation(self, node_id: int, operation: SimOperation, deadline_ticks: int) -> bool:
+    def send_operation(self, node_id: int, operation: SimOperation, deadline_ticks: float) -> bool:
         """Send an operation to a node. Returns False, and sends nothing, if the node is down."""
         node = self._cluster.nodes[node_id]
         if not node.up:

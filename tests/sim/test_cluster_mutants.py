@@ -37,8 +37,8 @@ from raftkv.replica.replica import Replica
 from raftkv.sim.disk import SimLog, SimState
 from raftkv.sim.history import SimOperation
 from raftkv.sim.node import SimNode
-from raftkv.sim.run import run_seed
 from tests.support.mutants import Patch, find_by_seed, named
+from tests.support.seeds import play
 
 
 def own_write_counts_before_it_is_done(patch: pytest.MonkeyPatch) -> None:
@@ -297,7 +297,7 @@ RARE = {
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 @pytest.mark.full
 def test_some_seed_finds_it(mutant: Patch) -> None:
-    find_by_seed(mutant, partial(run_seed, ticks=150), MUTANTS[mutant], 150)
+    find_by_seed(mutant, partial(play, ticks=150), MUTANTS[mutant], 150)
 
 
 @pytest.mark.slow
@@ -305,4 +305,4 @@ def test_some_seed_finds_it(mutant: Patch) -> None:
 @pytest.mark.parametrize("mutant", RARE, ids=named)
 @pytest.mark.full
 def test_some_seed_finds_even_this(mutant: Patch) -> None:
-    find_by_seed(mutant, partial(run_seed, ticks=150), RARE[mutant], 1500)
+    find_by_seed(mutant, partial(play, ticks=150), RARE[mutant], 1500)

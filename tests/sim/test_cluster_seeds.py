@@ -1,19 +1,26 @@
 """Whole clusters under faults, one seed each.
 
 RAFTKV_SIM_SEEDS=N runs N short seeds instead of the usual few, and RAFTKV_SIM_FROM=M starts with seed M. A seed that
-fails prints how to replay it. What it has found gets a test of its own, because any change to the simulator turns a
-seed into another run.
+fails prints how to replay it. A seed that has found a bug gets a test of its own, and stores its settings in
+regressions/. A change to the simulator or to raftkv can still turn it into another run.
 """
 
 from __future__ import annotations
 
 import os
 from dataclasses import fields
+from pathlib import Path
 
 import pytest
 
+from raftkv.raft import automatic_changes
+from raftkv.server.assembly import raft_config
+from raftkv.server.settings.config import NodeConfig
+from raftkv.sim.__main__ import main
+from raftkv.sim.config import PRODUCTION, SMALL, SimConfig
 from raftkv.sim.faults import FaultMix
-from raftkv.sim.run import Report, run_seed
+from raftkv.sim.run import Report, SeedFailed, run_seed
+from tests.support.seeds import play, replay
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "240"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
@@ -53,12 +60,12 @@ def reports() -> list[Report]:
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_short_seeds(part: int, reports: list[Report]) -> None:
-    reports.extend(run_seed(seed, ticks=100) for seed in seeds_of(part))
+    reports.extend(play(seed, ticks=100) for seed in seeds_of(part))
 
 
 def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
     if len(reports) < 40:  # only a part of them ran here: run more, so that the counts mean something
-        reports.extend(run_seed(seed, ticks=100) for seed in range(FIRST, FIRST + 40))
+        reports.extend(play(seed, ticks=100) for seed in range(FIRST, FIRST + 40))
     check_that_something_happened(reports)
 
 
@@ -69,28 +76,67 @@ def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
 @pytest.mark.parametrize("nodes", [3, 5, 7])
 def test_long_seeds(nodes: int, part: int) -> None:
     for seed in range(FIRST + part, FIRST + LONG_SEEDS, LONG_PARTS):
-        run_seed(seed, ticks=1500, nodes=nodes)
+        play(seed, ticks=1500, nodes=nodes)
 
 
 def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None:
-    """Entries of a deposed leader arrive for 400 ticks after the last fault, so its followers elect no other."""
-    run_seed(9000063, ticks=200)
+    """Entries of a deposed leader arrive long after the last fault, so its followers elect no other."""
+    replay(9000063, ticks=200)
+
+
+def test_a_fresh_seed_has_the_settings_of_a_real_node() -> None:
+    real, options = NodeConfig(name="n1", data_dir=Path("n1")), SimConfig.of(seed=1).options
+    assert options.raft == raft_config(real)
+    assert options.tick_s / options.raft_ticks_per_tick == real.tick_ms / 1000
 
 
 def test_a_seed_decides_everything() -> None:
     for seed in (3, 4, 5):
-        assert run_seed(seed, ticks=60) == run_seed(seed, ticks=60)
+        assert play(seed, ticks=60) == play(seed, ticks=60)
 
 
 def test_a_wiped_node_is_not_heard_before_its_greeting() -> None:
     """The greeting tells the leader of a cluster without founders to send a snapshot, and not the log from index 1."""
-    run_seed(594215072, ticks=100, coordination=True)
+    replay(594215072, ticks=100)
 
 
 def test_a_wiped_node_hears_nobody_before_a_greeting() -> None:
     """Otherwise it gets an old Append of a dead leader, which no real stream could deliver."""
-    run_seed(532261606, ticks=100)
+    replay(532261606, ticks=100)
 
 
 def test_the_idle_failover_waits_for_a_congested_link_between_followers() -> None:
-    assert run_seed(183738749, ticks=100).faults["limited_link"]
+    assert replay(183738749, ticks=100).faults["limited_link"]
+
+
+def test_a_cluster_that_makes_a_lost_disk_its_only_voter_stops_before_any_write() -> None:
+    """Node 3 is down, and node 1 is wiped just before leader 2 proposes the change that forms the cluster."""
+    report = replay(532263113, ticks=100)
+    assert (report.lost_only_voter, report.entries) == (True, 1)  # only the empty entry of the first term
+
+
+def test_no_other_loss_of_a_disk_excuses_a_cluster_that_stops(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The same run, but the cluster is never formed."""
+    monkeypatch.setattr(automatic_changes, "_propose_founding", lambda raft: None)
+    with pytest.raises(SeedFailed, match="V1"):
+        replay(532263113, ticks=100)
+
+
+@pytest.mark.parametrize("settings", [PRODUCTION, SMALL])
+def test_printed_settings_repeat_the_run(settings: str, tmp_path, capsys, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.argv", ["", "--seed=4", "--coordination", f"--settings={settings}", "--print-settings"])
+    assert main() == 0
+    (stored := tmp_path / "4.json").write_text(capsys.readouterr().out)
+    assert run_seed(4, ticks=60, settings=str(stored)) == run_seed(4, ticks=60, coordination=True, settings=settings)
+
+
+@pytest.mark.parametrize(
+    "text", [None, "", "[]", "{}", '{"options": {"raft": {"x": 1}}, "faults": 0, "coordination": 0}']
+)
+def test_a_bad_file_of_settings_is_refused(text: str | None, tmp_path, capsys, monkeypatch: pytest.MonkeyPatch) -> None:
+    if text is not None:
+        (tmp_path / "bad").write_text(text)
+    monkeypatch.setattr("sys.argv", ["", f"--settings={tmp_path / 'bad'}"])
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    assert "bad is not production, small or a file with settings" in capsys.readouterr().err

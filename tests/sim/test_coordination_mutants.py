@@ -15,11 +15,11 @@ from raftkv.sim.clients import _Client
 from raftkv.sim.coordination import CoordinationModel
 from raftkv.sim.history import InvariantViolation
 from raftkv.sim.lease_host import SimLeaseHost
-from raftkv.sim.run import run_seed
 from raftkv.state import txn
 from raftkv.state.leases import Leases
 from raftkv.state.sessions import SessionAnswers, Sessions
 from tests.support.mutants import Patch, find_by_seed, named
+from tests.support.seeds import play
 
 
 def repeated_calls_are_done_again(patch: pytest.MonkeyPatch) -> None:
@@ -158,7 +158,7 @@ def test_some_seed_finds_even_this(mutant: Patch) -> None:
 
 
 def find(mutant: Patch, known: int, seeds_max: int, **run: int) -> None:
-    _, found = find_by_seed(mutant, partial(run_seed, coordination=True, **run), known, seeds_max)
+    _, found = find_by_seed(mutant, partial(play, coordination=True, **run), known, seeds_max)
     assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
     broken = found.__cause__
     assert isinstance(broken, InvariantViolation), found

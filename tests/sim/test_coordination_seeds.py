@@ -10,7 +10,8 @@ from collections import Counter
 
 import pytest
 
-from raftkv.sim.run import Report, run_seed
+from raftkv.sim.run import Report
+from tests.support.seeds import play
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_COORDINATION_SEEDS", "60"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
@@ -51,12 +52,12 @@ def reports() -> list[Report]:
 @pytest.mark.parametrize("part", range(PARTS))
 def test_short_seeds(part: int, reports: list[Report]) -> None:
     seeds = range(FIRST + part, FIRST + SEEDS, PARTS)
-    reports.extend(run_seed(seed, ticks=300, coordination=True) for seed in seeds)
+    reports.extend(play(seed, ticks=300, coordination=True) for seed in seeds)
 
 
 def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
     if len(reports) < 12:  # only a part of them ran here: run more, so that the counts mean something
-        reports.extend(run_seed(seed, ticks=300, coordination=True) for seed in range(FIRST, FIRST + 12))
+        reports.extend(play(seed, ticks=300, coordination=True) for seed in range(FIRST, FIRST + 12))
     check_that_something_happened(reports)
 
 
@@ -67,10 +68,10 @@ def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
 @pytest.mark.parametrize("nodes", [3, 5])
 def test_long_seeds(nodes: int, part: int) -> None:
     for seed in range(FIRST + part, FIRST + LONG_SEEDS, LONG_PARTS):
-        run_seed(seed, ticks=1500, nodes=nodes, coordination=True)
+        play(seed, ticks=1500, nodes=nodes, coordination=True)
 
 
 def test_a_seed_decides_everything() -> None:
     for seed in (1, 2):
-        first, second = (run_seed(seed, ticks=150, coordination=True) for _ in range(2))
+        first, second = (play(seed, ticks=150, coordination=True) for _ in range(2))
         assert first == second

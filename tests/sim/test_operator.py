@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -17,8 +18,8 @@ from raftkv.replica.admission import evidence, gate
 from raftkv.replica.admission.gate import Gate
 from raftkv.replica.admission.history import History
 from raftkv.sim.operator import node
-from raftkv.sim.operator.run import run_operator_seed
 from tests.support.mutants import find_by_seed, named
+from tests.support.seeds import play, replay
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "120"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
@@ -28,33 +29,33 @@ FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
 def test_operator_seeds(part: int) -> None:
     counts: Counter[str] = Counter()
     for seed in range(FIRST + part, FIRST + SEEDS, 2):
-        counts.update(run_operator_seed(seed).faults)
+        counts.update(play(seed, operator=True).faults)
     reached = ("restore_some", "reunion", "store lost", "other_history", "cluster_lacks_writes", "original survives")
     assert not [name for name in reached if not counts[name]]
 
 
 def test_a_joining_node_stays_with_the_cluster_that_it_follows() -> None:
-    assert run_operator_seed(7105320).faults["original survives"]
+    assert replay(7105320, operator=True).faults["original survives"]
 
 
 def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader() -> None:
-    run_operator_seed(7513771)
+    replay(7513771, operator=True)
 
 
 def test_a_joining_node_forgets_that_another_history_has_turned_it_away() -> None:
-    run_operator_seed(7511319)
+    replay(7511319, operator=True)
 
 
 def test_a_node_that_awaits_a_backups_state_does_not_lead_without_it() -> None:
-    run_operator_seed(8002504)
+    replay(8002504, operator=True)
 
 
 def test_a_node_that_is_starting_over_keeps_its_store_id() -> None:
-    run_operator_seed(8014214)
+    replay(8014214, operator=True)
 
 
 def test_a_seed_decides_everything() -> None:
-    assert run_operator_seed(3) == run_operator_seed(3)
+    assert play(3, operator=True) == play(3, operator=True)
 
 
 def histories_mix(patch: pytest.MonkeyPatch) -> None:
@@ -144,6 +145,6 @@ MUTANTS = {
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 @pytest.mark.full
 def test_a_seed_finds_the_mutant(mutant) -> None:
-    seed, failure = find_by_seed(mutant, run_operator_seed, MUTANTS[mutant], 3000)
+    seed, failure = find_by_seed(mutant, partial(play, operator=True), MUTANTS[mutant], 3000)
     assert str(failure).startswith(("InvariantViolation", "AssertionError")), failure
-    run_operator_seed(seed)  # the failure is the mutant's
+    play(seed, operator=True)  # the failure is the mutant's

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
+from raftkv.sim.config import SMALL
 from raftkv.sim.operator.run import run_operator_seed
 from raftkv.sim.run import Report, run_seed
 from tests.soak import fuzz, search
@@ -47,9 +48,12 @@ def _simulator(play: Callable[..., Report], ticks: int) -> Run:
 PARTS = {
     "cluster": Part(0, _package("cluster"), open_ended=True),
     "search": Part(1, search.run, cases=search.CASES),
-    "consensus": Part(12, _simulator(run_seed, ticks=100)),
-    "coordination": Part(12, _simulator(partial(run_seed, coordination=True), ticks=100)),
-    "operator": Part(12, _simulator(run_operator_seed, ticks=200)),
+    "consensus": Part(8, _simulator(run_seed, ticks=100)),
+    "coordination": Part(8, _simulator(partial(run_seed, coordination=True), ticks=100)),
+    "operator": Part(8, _simulator(run_operator_seed, ticks=200)),
+    "small-consensus": Part(4, _simulator(partial(run_seed, settings=SMALL), ticks=100)),
+    "small-coordination": Part(4, _simulator(partial(run_seed, coordination=True, settings=SMALL), ticks=100)),
+    "small-operator": Part(4, _simulator(partial(run_operator_seed, settings=SMALL), ticks=200)),
     "services": Part(10, _package("services")),
     "mutation": Part(7, _package("mutation")),
     "crashes": Part(7, _package("crashes")),

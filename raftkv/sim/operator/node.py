@@ -57,6 +57,7 @@ class OperatedNode(SimNode):
         self.rejoins = False  # --rejoin
         self.asks_readmission = False  # after it has preserved its data
         self.known_peers: tuple[NodeId, ...] = ()  # whom to dial while it knows no members
+        self._redial_ticks = REDIAL_TICKS * options.raft_ticks_per_tick  # in Raft's ticks
         self.gate: Gate
         self.comparison: CorruptionCheck
 
@@ -95,9 +96,9 @@ class OperatedNode(SimNode):
             cluster_id=self.cluster_id,
             incarnation=self.replica.incarnation,
             address=str(self.id),
-            redial_ticks=REDIAL_TICKS + 1,
+            redial_ticks=self._redial_ticks + self.options.raft_ticks_per_tick,
             rejoins=self.rejoins,
-            reunion_wait_ticks=4 * REDIAL_TICKS,
+            reunion_wait_ticks=4 * self._redial_ticks,
         )
         self.comparison = CorruptionCheck(
             _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)
@@ -110,7 +111,7 @@ class OperatedNode(SimNode):
 
     def _handle_tick(self) -> None:
         super()._handle_tick()
-        if self._ticks % REDIAL_TICKS:
+        if self._ticks % self._redial_ticks:
             return
         self.gate.update()
         self.comparison.work()

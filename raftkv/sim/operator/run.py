@@ -9,12 +9,13 @@ from random import Random
 from raftkv.raft.types import ConfChangeKind
 from raftkv.replica.admission.gate import STATES
 from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
-from raftkv.sim.cluster import SimConfig, describe_node
+from raftkv.sim.cluster import describe_node
+from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, Outcome
 from raftkv.sim.operator.actions import Operator, founding_conf
 from raftkv.sim.operator.node import OperatedNode
 from raftkv.sim.operator.world import World, keys_of
-from raftkv.sim.run import Report, SeedFailed
+from raftkv.sim.run import Report, SeedFailed, replay_command
 
 ROUND_TICKS = 30
 """How long the operator waits after each remedy."""
@@ -23,11 +24,13 @@ PATIENCE_ROUNDS = 5
 ROUNDS_MAX = 40
 
 
-def run_operator_seed(seed: int, *, ticks: float = 200, nodes: int = 0, trace: bool = False) -> Report:
+def run_operator_seed(
+    seed: int, *, ticks: float = 200, nodes: int = 0, settings: str = PRODUCTION, trace: bool = False
+) -> Report:
     """Run one seed. The arguments and the exception are those of `raftkv.sim.run.run_seed`."""
     random = Random(f"{seed}/operator")
     initial = range(1, (nodes or random.choice((1, 2, 3, 3, 3, 3, 5))) + 1)
-    options = SimConfig.draw(seed).options
+    options = SimConfig.of(seed, settings).options
     options.raft = replace(options.raft, pre_vote=True)  # as on every real node
     world = World(seed, founding_conf(initial), options, trace=trace)
     operator = Operator(world, random, initial)
@@ -35,7 +38,7 @@ def run_operator_seed(seed: int, *, ticks: float = 200, nodes: int = 0, trace: b
         _act_at_random(world, operator, random, ticks)
         _check_original(world, _follow_advice(world, operator))
     except Exception as error:
-        command = f"python -m raftkv.sim --operator --seed {seed} --ticks {ticks:g}" + f" --nodes {nodes}" * bool(nodes)
+        command = replay_command(seed, ticks, nodes, settings) + " --operator"
         status = "".join(f"\n    {_describe(node)}" for node in operator.machines if node.start_count)
         events = "".join(f"\n{line}" for line in world.trace)
         raise SeedFailed(

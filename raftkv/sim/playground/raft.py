@@ -19,7 +19,8 @@ from raftkv.raft.ready import RaftEvent
 from raftkv.raft.types import UNKNOWN_STORE, Entry, EntryKind, HardState, NodeId, Role
 from raftkv.replica.effects import Persist
 from raftkv.sim.clock import UNITS_PER_TICK
-from raftkv.sim.cluster import SimCluster, SimConfig
+from raftkv.sim.cluster import SimCluster
+from raftkv.sim.config import SimConfig
 from raftkv.sim.faults import FaultMix
 from raftkv.sim.history import OperationKind, Outcome, SimOperation
 from raftkv.sim.lease_host import NodeMessage
@@ -167,9 +168,8 @@ def _config(nodes: int, raft_config: RaftConfig) -> SimConfig:
         compact_entries=1 << 30,
         keep_entries=0,
         read_retry_ticks=20,
-        batch_commands_min=1,
-        entry_bytes_max=1 << 20,
-        merges_turns=False,  # do not wait for further events in order to batch their I/O
+        batch_commands_min=1,  # each write is an entry of its own,
+        unapplied_bytes_max=0,  # and is applied as soon as it is committed
     )
     return SimConfig(
         nodes,

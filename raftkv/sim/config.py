@@ -1,0 +1,138 @@
+"""`SimConfig`: the settings of the nodes in a run, and the machines, faults and clients that they meet."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from random import Random
+
+from raftkv.raft.config import RaftConfig
+from raftkv.sim.clients import CoordinationConfig
+from raftkv.sim.faults import FaultMix
+from raftkv.sim.network import NetworkConditions
+from raftkv.sim.node import NodeOptions
+from raftkv.state.leases import TTL_MS_MIN
+
+PRODUCTION = "production"
+"""A real node's default settings. Only its log is compacted sooner, or no run would have a snapshot."""
+SMALL = "small"
+"""Short timeouts and tiny limits, which a few small writes reach. Some runs lack pre-vote or check-quorum."""
+
+ELECTION_TICKS = 10
+"""The election timeout in the simulator's ticks."""
+RAFT_TICK_S = 0.01
+"""The default of `--tick-ms`."""
+
+
+@dataclass(slots=True)
+class SimConfig:
+    """The configuration of a run."""
+
+    nodes: int
+    """Number of voters at the start."""
+    options: NodeOptions
+    spares: int
+    """Number of further nodes, which are not members until a membership change adds them."""
+    faults: FaultMix
+    call_interval_ticks: float
+    """Average time between two bursts of reads and writes."""
+    keys: int
+    """Number of keys that the reads and writes use."""
+    has_founders: bool
+    """False simulates a cluster that an older version of raftkv has formed."""
+    coordination: CoordinationConfig | None = None
+    """Clients with sessions, leases and locks; None for a run without them."""
+
+    @classmethod
+    def of(cls, seed: int, settings: str = PRODUCTION, nodes: int = 0, *, coordination: bool = False) -> SimConfig:
+        """Return the configuration for `seed`.
+
+        Args:
+            settings: `PRODUCTION`, `SMALL`, or the path of a file from `to_json`, which overrides the other arguments.
+            nodes: the number of voters, or 0 to let the seed decide.
+            coordination: include clients with sessions, leases and locks.
+        """
+        if settings not in (PRODUCTION, SMALL):
+            return cls.from_json(Path(settings).read_text())
+        random = Random(f"{seed}/config")
+        faults = FaultMix.draw(random)
+        config = cls(
+            nodes=nodes or random.choice((1, 2, 3, 3, 3, 4, 5, 5)),
+            options=_draw_options(random),
+            spares=random.choice((1, 2)) if faults.membership else 0,
+            faults=faults,
+            call_interval_ticks=random.choice((1.0, 3.0, 10.0)),
+            keys=random.choice((1, 3, 8)),
+            has_founders=random.random() < 0.8,
+        )
+        if settings == SMALL:
+            config.options = _shrink(config.options, random, coordination=coordination)
+        config.options.raft_ticks_per_tick = config.options.raft.election_ticks // ELECTION_TICKS
+        if settings == PRODUCTION:
+            config.options.tick_s = RAFT_TICK_S * config.options.raft_ticks_per_tick
+        if coordination:
+            config.coordination = clients = CoordinationConfig.draw(random)
+            if settings == PRODUCTION:  # fewer seconds pass in such a run, but as many leases should expire
+                ttls_ms = tuple([max(TTL_MS_MIN, ttl_ms // 2) for ttl_ms in clients.ttls_ms])
+                config.coordination = replace(clients, ttls_ms=ttls_ms)
+            config.call_interval_ticks = 30.0  # plain reads and writes are less important in such a run
+            faults.interval_ticks *= 2  # leave enough time between faults to take a lock
+        return config
+
+    def to_json(self) -> str:
+        """Return every value. Stored with a seed, they keep its run the same when defaults or draws change."""
+        return json.dumps(asdict(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> SimConfig:
+        values = json.loads(text)
+        options, faults, clients = values["options"], values["faults"], values["coordination"]
+        values["options"] = NodeOptions(**options | {"raft": RaftConfig(**options["raft"])})
+        values["faults"] = FaultMix(**faults | {"conditions": NetworkConditions(**faults["conditions"])})
+        values["coordination"] = clients and CoordinationConfig(**clients | {"ttls_ms": tuple(clients["ttls_ms"])})
+        return cls(**values)
+
+
+def _draw_options(random: Random) -> NodeOptions:
+    return NodeOptions(
+        compact_entries=random.choice((3, 10, 1000)),
+        keep_entries=random.choice((0, 2, 10)),
+        merges_turns=random.random() < 0.7,
+        shortcut_chance=random.choice((0.0, 0.0, 0.2, 0.9)),
+        pause_chance=random.choice((0.0, 0.0, 0.0, 0.2)),
+        commit_notice_chance=random.choice((0.0, 0.5, 1.0)),
+    )
+
+
+def _shrink(options: NodeOptions, random: Random, *, coordination: bool) -> NodeOptions:
+    raft = RaftConfig.for_node(heartbeat_ticks=2, election_ticks=ELECTION_TICKS)
+    pre_vote = random.random() < 0.9
+    raft = replace(
+        raft,
+        pre_vote=pre_vote,
+        # Without check-quorum, a deposed leader is slower to step down. Leases must stay safe even then. These runs
+        # need pre-vote, because removed nodes would otherwise disrupt the cluster forever.
+        check_quorum=not (coordination and pre_vote and random.random() < 0.5),
+        campaign_stagger_ticks=random.choice((0, raft.campaign_stagger_ticks)),
+        append_bytes_max=random.choice((100, 1000, raft.append_bytes_max)),
+        inflight_appends_max=random.choice((1, 4, raft.inflight_appends_max)),
+        inflight_bytes_max=random.choice((200, raft.inflight_bytes_max)),
+        uncommitted_bytes_max=random.choice((500, raft.uncommitted_bytes_max)),
+        committed_bytes_max=random.choice((1, 300, raft.committed_bytes_max)),
+        cache_bytes_max=random.choice((0, 500, raft.cache_bytes_max)),
+        read_rounds_max=random.choice((1, raft.read_rounds_max)),
+        thrifty_bytes_max=random.choice((0, 100, raft.thrifty_bytes_max)),
+        read_retry_ticks=5,
+        founding_ticks=30,
+        store_record_interval_entries=random.choice((5, 50, raft.store_record_interval_entries)),
+    )
+    return replace(
+        options,
+        raft=raft,
+        read_retry_ticks=20,
+        batch_commands_min=random.choice((1, 1, 5, options.batch_commands_min)),
+        entry_bytes_max=random.choice((1, 200, options.entry_bytes_max)),
+        unapplied_bytes_max=random.choice((0, options.unapplied_bytes_max)),
+        tick_s=random.choice((0.05, 0.1, 0.2)),  # with longer ticks, more leases expire in a run
+    )
