@@ -34,9 +34,6 @@ from raftkv.replica.replica import Replica
 
 UNAPPLIED_BYTES_MAX = 256 << 10
 """Buffered committed entries are applied immediately once they reach this size."""
-APPLY_WAIT_TICKS = 2
-"""How long `Driver._should_defer_apply` may postpone applying committed entries while a disk write is in flight. The
-limit keeps a slow disk from delaying watchers."""
 
 
 Applying = Generator[None, None, Sequence[Sequence[Sequence[object]]]]
@@ -104,11 +101,6 @@ class DriverHost(Protocol):
         """
         ...
 
-    @property
-    def has_waiting_clients(self) -> bool:
-        """Whether a client of this node waits for entries to be applied, for example with a watch."""
-        ...
-
 
 class Driver:
     """Runs one replica and its leases on a host.
@@ -123,7 +115,6 @@ class Driver:
         host: DriverHost,
         *,
         unapplied_bytes_max: int = UNAPPLIED_BYTES_MAX,
-        gathers_single_entries: bool = True,
     ) -> None:
         """
         Args:
@@ -131,20 +122,13 @@ class Driver:
             leases: renews and expires leases and client sessions on the same node.
             host: the node: its disk, network, state machine and callers.
             unapplied_bytes_max: see `UNAPPLIED_BYTES_MAX`.
-            gathers_single_entries: whether a follower applies a series of single writes only once per tick.
         """
         self._replica = replica
         self._leases = leases
         self._host = host
         self._unapplied_bytes_max = unapplied_bytes_max
-        self._gathers_single_entries = gathers_single_entries
         self._unapplied: list[Apply] = []  # committed entries, in order
         self._unapplied_bytes = 0
-        self._unapplied_ticks = 0  # how long the oldest unapplied entry has waited
-        self.deferred_count = 0
-        """How many committed entries wait by choice, rather than because the node is behind."""
-        self._has_single_entries = False  # whether the latest write had exactly one entry
-        self._pending_write_number = 0  # `Persist.number` of the latest background write; 0 once it is durable
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
         self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
         self._wanted_snapshots: list[tuple[NodeId, int, int]] = []  # (peer, index, term), until `index` is applied
@@ -171,13 +155,9 @@ class Driver:
         """Advance the replica and the leases by one tick."""
         self._replica.tick()
         self._leases.tick()
-        if self._unapplied:
-            self._unapplied_ticks += 1
 
     def persisted(self, number: int) -> None:
         """Record that all writes with a `Persist.number` of at most `number` are durable."""
-        if number >= self._pending_write_number:
-            self._pending_write_number = 0
         for write_number in [write for write in self._installing if write <= number]:
             meta = self._installing.pop(write_number)
             self.abandon_apply()
@@ -206,8 +186,7 @@ class Driver:
             if self._applying is not None:
                 if not self._installing and self._applying is paused_batch:
                     self._continue_apply(*self._applying)
-            elif not self._unapplied or self._should_defer_apply():
-                self.deferred_count = len(self._unapplied)
+            elif not self._unapplied:
                 return
             else:
                 self._apply_buffered()
@@ -216,36 +195,15 @@ class Driver:
                 host.flush()
                 return
 
-    def _should_defer_apply(self) -> bool:
-        """Return whether to leave the committed entries for later, which is possible only if no client waits."""
-        if self._host.has_waiting_clients:
-            return False
-        if self._pending_write_number:
-            # Applying during the write would slow down the writing thread, because both need the GIL.
-            return self._unapplied_ticks < APPLY_WAIT_TICKS
-        # A follower that gets a series of writes one by one applies them together at its next tick. That saves a fifth
-        # of its work, and leaves it no further behind than the followers that thrifty replication skips.
-        raft = self._replica.raft
-        return (
-            self._has_single_entries
-            and self._gathers_single_entries
-            and not self._unapplied_ticks
-            and raft.log.commit < raft.log.last  # the series goes on
-            and raft.leader not in (0, raft.node_id)
-            and not self._replica.awaited_index  # the node's own reads, such as health checks, are not its clients'
-        )
-
     def _execute(self, effects: Effects) -> bool:
         """Execute `effects`. Return whether this changed the replica's state, which may produce more effects."""
         host, persist, replica_changed = self._host, effects.persist, False
         if persist is not None:
-            self._has_single_entries = len(persist.entries) == 1
             if persist.snapshot_to_install is not None:
                 self._apply_buffered()  # apply the buffered entries to the old state before the snapshot replaces it
                 replica_changed = True
                 self._installing[persist.number] = persist.snapshot_to_install
             if host.begin_write(persist):
-                self._pending_write_number = persist.number
                 persist = None
         host.send(effects.send)
         if persist is not None:
@@ -279,8 +237,7 @@ class Driver:
                 self._host.send_snapshot(peer, index)
 
     def _apply_buffered(self) -> None:
-        applies, self._unapplied, self._unapplied_bytes, self._unapplied_ticks = self._unapplied, [], 0, 0
-        self.deferred_count = 0
+        applies, self._unapplied, self._unapplied_bytes = self._unapplied, [], 0
         if applies:
             self._continue_apply(applies, self._host.apply(applies))
 

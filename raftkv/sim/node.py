@@ -7,7 +7,7 @@ A *turn* is one call of `Driver.run`, which executes the `Effects` of one or mor
 two I/O steps of a turn. A paused node queues its events in `_inbox`, but its disk continues to work.
 
 A `Persist` is one atomic write to the log. An `Apply` is one committed entry, whose commands are grouped by the node
-that they came from. The class `Store` is a disk ID.
+that they came from.
 """
 
 from __future__ import annotations
@@ -60,7 +60,6 @@ class NodeOptions:
     batch_hold_ticks: int = BATCH_HOLD_TICKS
     entry_bytes_max: int = ENTRY_BYTES_MAX
     unapplied_bytes_max: int = UNAPPLIED_BYTES_MAX
-    gathers_single_entries: bool = True
     compact_entries: int
     """The log is compacted once it holds `keep_entries + compact_entries` applied entries (`--snapshot-entries`)."""
     keep_entries: int
@@ -241,13 +240,7 @@ class SimNode:
             incarnation,
             is_abandoned=lambda waiter: waiter not in self.unanswered_operations,
         )
-        self.driver = Driver(
-            self.replica,
-            self.leases,
-            self,
-            unapplied_bytes_max=options.unapplied_bytes_max,
-            gathers_single_entries=options.gathers_single_entries,
-        )
+        self.driver = Driver(self.replica, self.leases, self, unapplied_bytes_max=options.unapplied_bytes_max)
         self._turn_scheduled = self._compacting = False
         self._received_names.clear()
         self._installing_names.clear()
@@ -502,11 +495,6 @@ class SimNode:
     def _should_take_shortcut(self) -> bool:
         """Return whether to take a shortcut this time: see `NodeOptions.shortcut_chance`."""
         return self.options.shortcut_chance > 0 and self._shortcut_random.random() < self.options.shortcut_chance
-
-    @property
-    def has_waiting_clients(self) -> bool:
-        """Whether a client waits for an answer from this node."""
-        return bool(self.unanswered_operations)
 
     def _switch_state(self, name: str) -> None:
         self._state_name = name

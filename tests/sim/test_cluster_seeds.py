@@ -81,7 +81,7 @@ def test_long_seeds(nodes: int, part: int) -> None:
 
 def test_the_backlog_of_a_limited_link_does_not_count_as_a_lost_leader() -> None:
     """Entries of a deposed leader arrive long after the last fault, so its followers elect no other."""
-    replay(9000063, ticks=200)
+    replay(9000064, ticks=200)
 
 
 def test_a_fresh_seed_has_the_settings_of_a_real_node() -> None:

@@ -38,10 +38,6 @@ def test_a_joining_node_stays_with_the_cluster_that_it_follows() -> None:
     assert replay(7105320, operator=True).faults["original survives"]
 
 
-def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader() -> None:
-    replay(7513771, operator=True)
-
-
 def test_a_joining_node_forgets_that_another_history_has_turned_it_away() -> None:
     replay(7511319, operator=True)
 

@@ -62,7 +62,7 @@ class NodeHealth:
     def update(self) -> None:
         """Work out whether the node serves, and tell those who need to know."""
         node, driver = self._node, self._driver()
-        lag = self._raft.commit - node.machine.applied_index - driver.deferred_count
+        lag = self._raft.commit - node.machine.applied_index
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = driver.is_installing or (lag > node.config.apply_lag_max and not self._read_probe.is_excused)
         standing = self._gate_host.update()

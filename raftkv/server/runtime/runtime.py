@@ -370,11 +370,6 @@ class Runtime:
         self._turns.schedule()
         return True
 
-    @property
-    def has_waiting_clients(self) -> bool:
-        """Whether applying entries is urgent, because requests are waiting or clients read or watch on this node."""
-        return not self._requests.idle or self._node.local_readers.is_active
-
     def _apply(self, applies: Sequence[Apply]) -> Generator[None, None, Results]:
         conf = None
         for apply in applies:

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from random import Random
 
 import pytest
 
+from raftkv.raft.core import Raft
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange, InvalidTransferee
 from raftkv.raft.messages import Append, PreVoteReply, VoteReply
-from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Role, Store
-from tests.unit.raft.harness import FAST, Cluster, Node, recorded
+from raftkv.raft.types import ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Role, Store
+from tests.unit.raft.harness import FAST, Cluster, FakeDisk, Node, recorded
 
 JOIN = ConfChangeKind.JOIN
 
@@ -525,6 +527,14 @@ def test_a_peer_needs_a_snapshot_only_if_it_lacks_the_first_conf_state(founding,
     raft.peer_connected(peer, Store(77), 0, 0, blank=True)
     raft.peer_connected(peer, Store(77), 0, last, blank=blank)
     assert (77 in raft.stores_needing_snapshot) == needs_snapshot
+
+
+@pytest.mark.parametrize(("voters", "last"), [((), 0), ((1, 2), 1)])
+def test_a_node_that_knows_no_members_does_not_replay_the_log_of_a_first_leader(voters, last) -> None:
+    """No entry holds the first membership, so such a node needs a snapshot."""
+    raft = Raft(2, FAST, FakeDisk(ConfState(voters)), 0, Random(0), Store(20))
+    raft.step(1, Append(1, 0, 0, (Entry(1, 1, EntryKind.NORMAL, b""),), commit=1), Store(10))
+    assert raft.log.last == last
 
 
 @pytest.mark.parametrize(("terms_ahead", "missing", "is_probed"), [(0, 0, False), (0, 1, True), (1, 1, False)])

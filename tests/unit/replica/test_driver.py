@@ -8,7 +8,6 @@ import pytest
 
 from raftkv.raft.messages import Heartbeat
 from raftkv.replica.driver import Driver
-from tests.unit.replica.follower import Follower
 from tests.unit.replica.nodes import Table
 
 
@@ -47,25 +46,3 @@ def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
     driver.abandon_apply()
     driver.run()
     assert (host.apply.call_count, host.applied.call_count) == (2, 0)
-
-
-@pytest.mark.parametrize(
-    "event",
-    [
-        lambda node: node.driver.tick(),
-        lambda node: setattr(node.host, "has_waiting_clients", True),
-        lambda node: node.confirm_read(),
-        lambda node: node.replica.peer_died(1),
-        lambda node: node.replica.receive(1, Heartbeat(node.raft.term, node.raft.log.last, token=0)),
-        lambda node: node.append(count=2),
-    ],
-    ids=["tick", "client", "own read", "no leader", "end of the series", "catching up"],
-)
-def test_a_follower_gathers_single_entries_until_they_are_needed(event) -> None:
-    node = Follower()
-    for _ in range(4):
-        node.append()
-    assert (node.batches, node.raft.log.stable) == ([], node.raft.log.last)
-    event(node)
-    node.driver.run()
-    assert (len(node.batches), node.raft.log.applied) == (1, node.raft.commit)
