@@ -149,6 +149,8 @@ A plain put with a long key or value may exceed the limit. `txn.apply_put` then 
 _SWAP_BYTES_MAX = 64 << 10
 """A larger command is not tried as a swap, because it would be parsed twice if it is none."""
 
+FILLED_BYTES_MAX = 64 << 10
+"""A result with more bytes of keys and values is an outline, so that its response can wait for a slow client."""
 RESULT_BYTES_MAX = 16 << 20
 """The results of one batch hold at most about this many bytes of keys and values. Further ones are outlines."""
 BOOKKEEPING_BYTES = 128
@@ -443,7 +445,7 @@ class StateMachine:
             return self._to_result(overlay, RefusalCode.INVALID_AUTH_TOKEN)
         if kind == _SESSION_CALL:
             return (yield from self._apply_session_call(overlay, payload, rights))
-        filler = Filler(ANSWERS_BYTES_MAX if self._has_room_for_result() else 0)
+        filler = Filler(FILLED_BYTES_MAX if self._has_room_for_result() else 0)
         result = yield from self._apply_command(overlay, kind, payload, rights, filler)
         self._result_bytes_left -= filler.output.bytes
         return result
@@ -579,7 +581,7 @@ class StateMachine:
             result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
         self._sessions.store_answer(overlay, session, seq, result, self.compact_revision)
         if filler.output.bytes > BYTES_PER_COST and filler.is_complete:
-            if not self._has_room_for_result():
+            if filler.output.bytes > FILLED_BYTES_MAX or not self._has_room_for_result():
                 return _outline(filler, result)
             self._result_bytes_left -= filler.output.bytes
         return result

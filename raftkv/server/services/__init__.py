@@ -48,7 +48,7 @@ class Services:
 
     def __init__(self, server: MethodServer, node: NodeApi, *service_factories: Callable[[Access], Service]) -> None:
         admission = Admission(node.config, node.environment)
-        self.inflight = admission.inflight
+        self.inflight, self.inflight_reads = admission.inflight, admission.inflight_reads
         """Counts in-flight requests, except administrative requests and calls that may wait indefinitely."""
         config = node.config
         self.buffers = server.buffers = Buffers(

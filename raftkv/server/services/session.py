@@ -15,7 +15,7 @@ from functools import cached_property, partial
 
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.kv_pb2 import TxnRequest
-from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest
+from raftkv._pb.lease_pb2 import LeaseKeepAliveRequest, LeaseTimeToLiveRequest
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, RequiredLogin, refusal_error
@@ -32,7 +32,7 @@ from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session_stream import RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
 from raftkv.state.results import Done, Outline, Refusal, RefusalCode, Refused, Result
-from raftkv.state.txn import is_read_only, needs_space
+from raftkv.state.txn import is_read_only, is_serializable, needs_space
 from raftkv.state.validate import check_session_call, check_session_open
 
 SESSIONS_MAX = 50_000
@@ -142,8 +142,12 @@ class SessionService:
         only_reads = not uses_space and is_read_only(txn)
         request.durations = self._node.measures.requests["ReadonlyTxn" if only_reads else "Txn"]
         if only_reads:
-            stream = request.stream
-            stream.respond_in_task(request, self._kv.read_txn(stream.caller, txn, request.deadline, stream.context))
+
+            async def read() -> Payload:
+                request.stream.caller.check_txn(txn)
+                return await self._reads.txn(txn, request.stream.context)
+
+            request.stream.respond_with_read(request, read, is_serializable=is_serializable(txn))
             return
         unchecked = txn if self._reads.may_be_too_much_work(txn) else None
         self._mutate(
@@ -170,7 +174,8 @@ class SessionService:
         request.stream.respond_in_task(request, compact())
 
     def _range(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        request.stream.respond_with_range(request, self._kv.parse_range(payload))
+        read = self._kv.parse_range(payload)
+        request.stream.respond_with_read(request, read, is_serializable=read.serializable)
 
     def _lease_grant(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         # If the request has no lease id, `build_grant_command` picks a random one. Should that id be in use already,
@@ -190,10 +195,12 @@ class SessionService:
         request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        request.stream.respond_in_task(
-            request,
-            self._lease.read_time_to_live(request.stream.caller, payload, request.deadline, request.stream.context),
-        )
+        stream = request.stream
+        read = partial(self._lease.read_time_to_live, stream.caller, payload, request.deadline, stream.context)
+        if LeaseTimeToLiveRequest.FromString(payload).keys:
+            stream.respond_with_read(request, read, is_serializable=True)  # `read` waits for the leader itself
+        else:
+            stream.respond_in_task(request, read())
 
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))
@@ -271,7 +278,7 @@ class SessionService:
             self._node.submit_with_waiter(request, kind, payload, request.deadline)
             return
 
-        async def wait_and_propose() -> Payload:
+        async def wait_and_propose() -> bytes | Outline:
             try:
                 if unchecked is not None:
                     await self._kv.check_work(request.stream.caller, unchecked, request.deadline)
@@ -281,9 +288,7 @@ class SessionService:
                 if not perhaps_done:
                     raise
             result = await self._node.propose(kind, payload, request.deadline)
-            if isinstance(result, Outline):
-                return await self._reads.finish_write(result, request.stream.context)
-            return encode_result(result)
+            return result if isinstance(result, Outline) else encode_result(result)
 
         request.stream.respond_in_task(request, wait_and_propose())
 

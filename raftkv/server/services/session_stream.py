@@ -13,7 +13,7 @@ Step 1 is charged to the *intake* budget, and step 2 to the read or write budget
 plus a fixed `MESSAGE_COST`.
 
 A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
-node stops reading that client's requests.
+node stops reading that client's requests. Long before that, it stops building responses that hold keys.
 
 An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
 must await several things in turn. For all other requests, the result is delivered by a callback.
@@ -25,7 +25,8 @@ import asyncio
 import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import grpc
@@ -71,7 +72,7 @@ READS_PER_MESSAGE = 50
 """When this many responses are queued, they are sent before further reads run. The client can then process them while
 the node serves the remaining reads."""
 RANGE_READS_MAX = 16
-"""The maximum number of concurrent multi-key reads per stream."""
+"""The maximum number of concurrent reads per stream, not counting those of a single key."""
 REQUESTS_PER_BUDGET_CHECK = 256
 """The maximum number of requests that are admitted or started without checking the budget again."""
 
@@ -90,6 +91,10 @@ MUTATIONS = frozenset(
 """The methods that may change replicated state. Their errors report whether the request was executed."""
 
 
+Read = RangeRequest | Callable[[], Coroutine[Any, Any, Payload]]
+"""Builds a response that may be large: a range, or a function that returns the response."""
+
+
 class StreamRequest:
     """An in-flight request. It has the methods of a future, so that the node can deliver a result to it directly."""
 
@@ -102,7 +107,7 @@ class StreamRequest:
         "id",
         "method",
         "on_not_executed",
-        "range_request",
+        "read",
         "route",
         "size",
         "stream",
@@ -122,7 +127,7 @@ class StreamRequest:
         self.encode_result: Callable[[Any], bytes] = bytes  # encodes the result as the response
         self.on_not_executed: Callable[[], None] | None = None  # called if the node gives up on the command in time
         self.future: asyncio.Future[Any] | None = None  # None if the node delivers the result directly
-        self.range_request: RangeRequest | None = None  # set for a linearizable read that waits without a future
+        self.read: Read | None = None  # set for a linearizable read that waits without a future
 
     def done(self) -> bool:
         """Return False. The node calls this only while the request is in flight: it forgets cancelled requests."""
@@ -130,10 +135,10 @@ class StreamRequest:
 
     def set_result(self, result: Result, /) -> None:
         """Complete the request. The node calls this when a write has been applied, or a linearizable read may run."""
-        if self.range_request is None:
+        if self.read is None:
             self.stream.finish(self, result)
         else:
-            self.stream.on_read_confirmed(self, self.range_request)
+            self.stream.on_read_confirmed(self, self.read)
 
     def set_exception(self, error: Exception, /) -> None:
         """Respond with an error."""
@@ -206,7 +211,8 @@ class SessionStreamHandler:
         self._deferred_task: asyncio.Task[None] | None = None  # runs `_start_deferred`
         self._capacity_freed = asyncio.Event()  # set when `_pending_count` or `_pending_bytes` decreases
         # Reads that can now be served from this node's state.
-        self._ready_reads: deque[tuple[StreamRequest, RangeRequest]] = deque()
+        self._ready_reads: deque[tuple[StreamRequest, Read]] = deque()
+        self._ready_mutations: dict[StreamRequest, None] = {}  # those of them that count against the limit on writes
         self._running_range_reads = 0  # the number of running multi-key reads
         self._responses: deque[tuple[int, Payload, pb.SessionError | None]] = deque()  # (request id, payload, error)
         self._responses_bytes = 0
@@ -383,6 +389,7 @@ class SessionStreamHandler:
             return
         self._remove(request)
         self._deferred.pop(request, None)
+        self._ready_mutations.pop(request, None)
         request.route.counts.failed[grpc.StatusCode.CANCELLED] += 1
         if request.trace is not None:
             request.trace.finish("CANCELLED")
@@ -415,7 +422,9 @@ class SessionStreamHandler:
 
         future.add_done_callback(on_done)
 
-    def respond_in_task(self, request: StreamRequest, call: Coroutine[Any, Any, Payload]) -> asyncio.Task[None]:
+    def respond_in_task(
+        self, request: StreamRequest, call: Coroutine[Any, Any, Payload | Outline]
+    ) -> asyncio.Task[None]:
         """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task."""
 
         async def await_and_respond() -> None:
@@ -424,28 +433,32 @@ class SessionStreamHandler:
             except Exception as error:  # noqa: BLE001 - as in `_start`
                 self.fail(request, error)
             else:
-                self._remove(request)
-                self._queue_response(request, payload, error=None)
+                if isinstance(payload, Outline):
+                    self.finish(request, payload)
+                else:
+                    self._remove(request)
+                    self._queue_response(request, payload, error=None)
 
         task = request.future = self._tasks.create_task(await_and_respond())
         task.add_done_callback(lambda _: call.close())  # a task that is cancelled at once never starts `call`
         return task
 
-    def respond_with_range(self, request: StreamRequest, range_request: RangeRequest) -> None:
-        """Respond with a range of keys. The read is linearizable unless `serializable` is set."""
-        if range_request.serializable:
+    def respond_with_read(self, request: StreamRequest, read: Read, *, is_serializable: bool) -> None:
+        """Respond with the result of `read`, once the client has taken enough of the earlier responses."""
+        if is_serializable:
             self._node.local_readers.on_read()  # asks the leader to announce each commit to this node at once
-            self._queue_read(request, range_request)
+            self._queue_read(request, read)
+            self._run_reads()
             return
         if request.trace is None:
-            request.range_request = range_request
+            request.read = read
             self._node.submit_read_with_waiter(request, request.deadline)  # the node will call `request.set_result`
             return
 
         # A traced read waits on a future instead, because only `submit_read` records the wait in the trace.
         def on_done(future: asyncio.Future[object]) -> None:
             if self._check_outcome(request, future):
-                self._queue_read(request, range_request)
+                self.on_read_confirmed(request, read)
 
         future = request.future = self._node.submit_read(request.deadline)
         future.add_done_callback(on_done)
@@ -453,8 +466,7 @@ class SessionStreamHandler:
     def finish(self, request: StreamRequest, result: Any) -> None:
         """Respond with `result`, encoded by `request.encode_result`."""
         if type(result) is Outline:
-            # Not at once, because the stream's task group may be shutting down, and the node's turn must not fail.
-            self._loop.call_soon(self._finish_in_task, request, result)
+            self.on_read_confirmed(request, partial(self._reads.finish_write, result, self.context))
             return
         self._remove(request)
         try:
@@ -463,11 +475,6 @@ class SessionStreamHandler:
             self._queue_error(request, error)
         else:
             self._queue_response(request, payload, error=None)
-
-    def _finish_in_task(self, request: StreamRequest, outline: Outline) -> None:
-        if self._in_flight.get(request.id) is request and not self._is_closed:
-            with contextlib.suppress(RuntimeError):  # the stream is ending, and will drop the request
-                self.respond_in_task(request, self._reads.finish_write(outline, self._stream.context))
 
     def fail(self, request: StreamRequest, error: Exception) -> None:
         """Respond with an error."""
@@ -487,18 +494,19 @@ class SessionStreamHandler:
 
     # Reads.
 
-    def on_read_confirmed(self, request: StreamRequest, range_request: RangeRequest) -> None:
-        """Queue a linearizable read that may now run. The next call of `_send` runs it.
+    def on_read_confirmed(self, request: StreamRequest, read: Read) -> None:
+        """Queue a read that may now run. The next call of `_send` runs it.
 
         The node calls this from its Raft processing, which would be delayed if the read ran here.
         """
-        self._ready_reads.append((request, range_request))
+        self._queue_read(request, read)
         if not self._is_send_scheduled:
             self._send_soon()
 
-    def _queue_read(self, request: StreamRequest, range_request: RangeRequest) -> None:
-        self._ready_reads.append((request, range_request))
-        self._run_reads()
+    def _queue_read(self, request: StreamRequest, read: Read) -> None:
+        self._ready_reads.append((request, read))
+        if request.method in MUTATIONS:
+            self._ready_mutations[request] = None
 
     def _run_reads(self) -> None:
         """Run the reads in `_ready_reads`, as far as the limits allow."""
@@ -511,21 +519,39 @@ class SessionStreamHandler:
         ):
             if len(self._responses) >= READS_PER_MESSAGE:
                 return  # this method is called again after the queued responses are sent
-            request, range_request = self._ready_reads.popleft()
+            request, read = self._ready_reads.popleft()
             if self._in_flight.get(request.id) is not request:
                 continue
-            if range_request.range_end:
-                self._running_range_reads += 1
-                self.respond_in_task(request, self._read_range(range_request)).add_done_callback(self._on_range_done)
+            if callable(read) or read.range_end:
+                self._ready_mutations.pop(request, None)
+                with contextlib.suppress(RuntimeError):  # the stream is ending, and will drop the request
+                    task = self.respond_in_task(request, read() if callable(read) else self._read_range(read))
+                    task.add_done_callback(self._on_range_done)
+                    self._running_range_reads += 1
                 continue
             try:
-                self.caller.check_read(range_request.key, range_end=b"")
-                payload = self._reads.single_key(range_request)
+                self.caller.check_read(read.key, range_end=b"")
+                payload = self._reads.single_key(read)
             except Exception as error:  # noqa: BLE001 - as in `_start`
                 self.fail(request, error)
             else:
                 self._remove(request)
                 self._queue_response(request, payload, error=None)
+        while self._ready_mutations and self._responses_bytes >= UNSENT_BYTES_MAX:
+            self._count_as_read(self._ready_mutations.popitem()[0])
+
+    def _count_as_read(self, request: StreamRequest) -> None:
+        """Move a paused request to the limit on reads. Otherwise a client that does not read could block all writes."""
+        writes, reads = request.route.inflight, self._admission.inflight_reads
+        writes.leave(request.size)
+        try:
+            reads.enter(request.size)
+        except TooManyRequests as error:
+            writes.enter(request.size)
+            error.executed = "unknown"
+            self.fail(request, error)
+        else:
+            request.route = replace(request.route, inflight=reads)
 
     async def _read_range(self, range_request: RangeRequest) -> Payload:
         self.caller.check_read(range_request.key, range_request.range_end)

@@ -192,8 +192,18 @@ def test_only_the_node_that_answers_reads_for_a_response() -> None:
         finish(Encoder(64 << 20, 1 << 20).encode(outline.reader, outline))
 
 
-def test_many_large_results_of_one_entry_do_not_stay_in_memory() -> None:
-    kv = filled(1, bytes(900_000))
+@pytest.mark.parametrize(("size", "is_outline"), [(60_000, False), (70_000, True)])
+def test_a_result_that_may_have_to_wait_for_its_client_is_an_outline(size: int, is_outline: bool) -> None:
+    kv = filled(1, bytes(size))
+    request = TxnRequest(success=[op(RangeRequest(**K))])
+    [results] = kv.machine.apply(1000, 1, [group(request, in_session(kv.call(SessionOpen()).session, 1, request))])
+    assert [isinstance(result, Outline) for result in results] == [is_outline] * 2
+    assert [len(answer(result).responses[0].response_range.kvs[0].value) for result in results] == [size] * 2
+
+
+def test_many_large_results_of_one_entry_do_not_stay_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machines, "RESULT_BYTES_MAX", 930_000)
+    kv = filled(1, bytes(50_000))
     sessions = [kv.call(SessionOpen()).session for _ in range(40)]
     calls = [in_session(each, 1, TxnRequest(success=[op(RangeRequest(**K))])) for each in sessions]
     [first] = kv.machine.apply(1000, 1, [group(*calls)])
@@ -202,7 +212,7 @@ def test_many_large_results_of_one_entry_do_not_stay_in_memory() -> None:
     assert [isinstance(result, Withheld) for result in again] == [False] * 19 + [True] * 21
     assert answer(first[-1]) == first[0]
     assert kv.store.largest_write < 100
-    assert kv.machine.stored_result_bytes == StateMachine(kv.store).stored_result_bytes > 40 * 900_000
+    assert kv.machine.stored_result_bytes == StateMachine(kv.store).stored_result_bytes > 40 * 50_000
 
 
 def test_a_user_who_takes_over_a_session_does_not_get_its_keys() -> None:

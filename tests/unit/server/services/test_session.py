@@ -423,6 +423,58 @@ async def test_answers_that_are_not_read_hold_up_reads(
     assert all(len(answer.payload) > 500_000 for answer in answers.values())
 
 
+GET_BIG = {"request_range": {"key": b"big"}}
+BIG_ANSWERS = {
+    "read-only transaction": (pb.SESSION_METHOD_TXN, kv_pb2.TxnRequest(success=[GET_BIG])),
+    "transaction": (pb.SESSION_METHOD_TXN, kv_pb2.TxnRequest(success=[GET_BIG, {"request_put": {"key": b"k"}}])),
+    "put": (PUT, kv_pb2.PutRequest(key=b"big", ignore_value=True, prev_kv=True)),
+    "keys of a lease": (pb.SESSION_METHOD_LEASE_TIME_TO_LIVE, lease_pb2.LeaseTimeToLiveRequest(ID=7, keys=True)),
+}
+
+
+async def leave_unread(served: Served, talk: Talk, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ask for 100 answers of 500 kB, and wait until the node has built those that it builds for now."""
+    monkeypatch.setattr(session_stream, "UNSENT_BYTES_MAX", 2 << 20)
+    puts = [kv_pb2.PutRequest(key=b"big", value=b"x" * 500_000)]
+    puts += [kv_pb2.PutRequest(key=b"%04000d" % each, lease=7) for each in range(125)]
+    await served.node.propose(
+        CommandKind.LEASE_GRANT, lease_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString(), None
+    )
+    for each in puts:
+        await served.node.propose(CommandKind.PUT, each.SerializeToString(), None)
+    method, message = BIG_ANSWERS[kind]
+    payload = message.SerializeToString()
+    await talk.send(*(pb.SessionRequest(id=each, method=method, payload=payload) for each in range(1, 101)))
+    await eventually(lambda: served.services.buffers.outgoing.bytes > 2 << 20)
+    unanswered = None
+    while unanswered != (unanswered := served.services.inflight.requests):  # noqa: ASYNC110 - until nothing moves
+        await asyncio.sleep(0.5)
+
+
+@pytest.mark.parametrize("kind", BIG_ANSWERS)
+async def test_answers_that_are_not_read_hold_up_all_that_hold_keys(
+    served: Served, talk: Talk, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await leave_unread(served, talk, kind, monkeypatch)
+    inflight, reads = served.services.inflight, served.services.inflight_reads
+    await eventually(lambda: inflight.requests == reads.requests)  # they leave the share of writes free
+    assert inflight.requests > 40, "most wait until the client reads"
+    answers = await talk.receive(100)
+    assert all(len(answer.payload) > 500_000 for answer in answers.values())
+    assert (inflight.requests, reads.requests) == (0, 0)
+
+
+async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on_reads(
+    served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    served.services.inflight_reads.requests_max = 10
+    await leave_unread(served, talk, "put", monkeypatch)
+    await eventually(lambda: served.services.inflight.requests <= 10)
+    errors = [answer.error for answer in (await talk.receive(100)).values() if not answer.payload]
+    assert {(error.reason, error.executed) for error in errors} == {("TOO_MANY_REQUESTS", "unknown")}
+    assert served.services.inflight.requests == 0
+
+
 async def test_a_node_at_its_limit_refuses(tmp_path: Path) -> None:
     async with serve(FakeNode(tmp_path, inflight_requests_max=5)) as served:
         with contextlib.closing(_Closing(Talk(served))) as closing:
