@@ -4,8 +4,8 @@ Such a command *spills* its changes of keys into the store piece by piece, while
 first piece. The applied index and everything else are written last, together. Until then the state's header has the
 flag `UNFINISHED`, which also keeps older versions from opening it.
 
-After a crash, `undo` takes the pieces back, and the node applies the entries again. It needs no log of its own, because
-each change has a record with its key and a history entry with the key's previous metadata.
+At a clean stop or after a crash, `undo` takes the pieces back, and the node applies the entries again. It needs no log
+of its own, because each change has a record with its key and a history entry with the key's previous metadata.
 """
 
 from __future__ import annotations

@@ -29,6 +29,7 @@ from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
+from raftkv.state import unfinished
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
 from raftkv.storage import set_aside, store_identity
@@ -341,6 +342,7 @@ class NodeStorage:
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""
+        unfinished.undo(self.state)  # the next process may be of a version that cannot
         for state in (*self._replaced_states, self.state):
             state.close()
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv.raft.types import ConfState
 from raftkv.replica.effects import Apply
 from raftkv.server.disk.node_storage import JoinInfo
+from raftkv.state.keys import STATE_KEY, UNFINISHED
 from raftkv.state.machine import Results, StateMachine
 from tests.support.virtual.cluster import Member
 from tests.support.virtual.disk import Storage
@@ -41,6 +42,11 @@ class CheckedStorage(Storage):
         world.ledger.check_state(self.machine)
         world.counts["batches written in parts"] += self.machine.spilled_batches - spilled
         return results
+
+    def close(self) -> None:
+        super().close()
+        header = self.state.get(STATE_KEY) or b"\0"
+        assert not header[0] & UNFINISHED, "D5: a clean stop leaves a state that older versions cannot open"
 
 
 class CheckedMember(Member):

@@ -18,6 +18,7 @@ from raftkv.replica.leases.lookahead import Lookahead
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.consensus import Consensus
+from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.freshness import Freshness
 from raftkv.server.runtime.ticker import Ticker
 from raftkv.server.services import lock_queue
@@ -182,7 +183,12 @@ def a_lease_is_renewed_although_it_ends_behind_a_large_command(patch: pytest.Mon
     patch.setattr(Lookahead, "is_undecided", lambda self, lease: False)
 
 
+def a_clean_stop_leaves_half_a_batch(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(NodeStorage, "close", lambda self: None)
+
+
 MUTANTS = (
+    (a_clean_stop_leaves_half_a_batch, 94),
     (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 8),
     (a_lease_with_a_checkpoint_waits_for_a_large_command, 46),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 0),

@@ -11,9 +11,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest
 from raftkv.server.disk.node_storage import NodeStorage, interrupted_join
 from raftkv.server.process import open_files
 from raftkv.server.settings.config import NodeConfig
+from raftkv.state import unfinished
+from raftkv.state.commands import CommandKind, Group
+from raftkv.state.overlay import SPILL_CHANGES
 from raftkv.storage import log_marker
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.log_marker import marked_batches
@@ -109,3 +113,19 @@ def test_the_tables_of_a_large_state_stay_open_if_descriptors_abound(
         held = {each.path for each in (*process.open_files(), *process.memory_maps())}
         assert len(tables) >= len(keys)
         assert (tables <= held) == all_stay_open
+
+
+def test_a_clean_stop_undoes_a_large_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    puts = [(n, CommandKind.PUT, PutRequest(key=b"k%d" % n).SerializeToString()) for n in range(3 * SPILL_CHANGES)]
+    delete = (0, CommandKind.DELETE_RANGE, DeleteRangeRequest(key=b"k", range_end=b"l").SerializeToString())
+    with opened(tmp_path) as storage:
+        storage.machine.apply(1, 1, [Group(1, 1, tuple(puts))])
+        before = list(storage.state.iterate(b"", None))
+        steps = storage.machine.apply_steps([(2, 1, [Group(1, 1, (delete,))])], None, lambda: True)
+        while storage.machine.visible is storage.state:
+            next(steps)
+        steps.close()
+    monkeypatch.setattr(unfinished, "undo", lambda store: None)  # like a version that cannot
+    monkeypatch.setattr(NodeStorage, "_check_state", lambda self: None)  # the entries are not in the log
+    with opened(tmp_path) as storage:
+        assert list(storage.state.iterate(b"", None)) == before
