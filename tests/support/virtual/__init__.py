@@ -6,7 +6,7 @@ async def test_something(virtual: Cluster) -> None:  # with this fixture, the te
         await client.put("k", "v")
 
 cluster   the nodes, their `Environment`, their crashes and restarts
-disk      the storage in memory, which also works on an ordinary event loop
+disk      the storage in memory
 network   connections: bytes for the SDK, and whole messages between nodes
 loop      the time, and an event loop for each process
 """

@@ -132,7 +132,7 @@ class Member:
     def _open(self, join_info: JoinInfo | None) -> None:
         config, loop, network = self.config, self.loop, self.cluster.network
         storage = self._storage = self.open_storage(join_info)
-        storage.exit_fatal = loop.fail
+        storage.exit_fatal = loop.fail  # instead of ending the test's own process
         rejoins = join_info is not None and join_info.was_preserved
         node = self.node = Node(config, self.environment(), storage, NodeTls(config), rejoins=rejoins)
         node.on_must_restart = self._request_stop
@@ -159,6 +159,13 @@ class Member:
             if reason == OUTDATED and self.node.raft.log.last == 0:
                 self.disk, self.config = self.new_disk(), replace(self.config, initial_cluster_state="existing")
             self.start()
+
+    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine inside the process, and return its result."""
+        task, done = self.loop.create_task(coroutine), asyncio.Event()
+        task.add_done_callback(lambda _: done.set())
+        await done.wait()
+        return task.result()
 
     async def stop(self) -> None:
         """Stop the process as SIGTERM does, and wait until it has ended."""
@@ -265,9 +272,14 @@ class Cluster:
         stack.callback(structlog.configure, **structlog.get_config())
         structlog.configure(processors=[self._log], wrapper_class=structlog.make_filtering_bound_logger(0))
         handler = logging.Handler(logging.ERROR)
-        handler.emit = lambda record: record.exc_info and running().fail(record.exc_info[1])
+        handler.emit = self._log_of_rpc
         patch.setattr(LOG, "handlers", [*LOG.handlers, handler])
         return self
+
+    def _log_of_rpc(self, record: logging.LogRecord) -> None:
+        loop = asyncio._get_running_loop()
+        if record.exc_info and any(loop is getattr(member, "loop", self) for member in self.members):
+            loop.fail(record.exc_info[1])
 
     def _log(self, logger: object, level: str, fields: Any) -> Any:
         if isinstance(loop := asyncio._get_running_loop(), Loop):

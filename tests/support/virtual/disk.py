@@ -103,7 +103,6 @@ class Storage(NodeStorage):
         self.state, self._replaced_states = disk.state, []
         self.machine = StateMachine(self.state)
         self._check_state()
-        self.fatal_errors: list[BaseException] = []
 
     def left_behind(self, *, keeps_state: bool) -> Disk:
         """Return the disk after the end of the process. Unless `keeps_state`, the state's unsynced writes are lost."""
@@ -135,9 +134,6 @@ class Storage(NodeStorage):
 
     def disk_space(self) -> tuple[int, int]:
         return 1 << 40, 1 << 40
-
-    def exit_fatal(self, error: BaseException) -> None:
-        self.fatal_errors.append(error)
 
 
 class Sender(SnapshotSender):

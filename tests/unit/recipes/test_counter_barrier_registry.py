@@ -24,9 +24,9 @@ from raftkv.client import (
 from raftkv.client.txn import Branches
 from raftkv.recipes import Barrier, Counter, Instance, LeaderTask, PriorityQueue, Queue, Registry, Semaphore, blocking
 from tests.support.waiting import eventually
-from tests.unit.recipes.store import FakeClient, Store, quiet
+from tests.unit.recipes.store import CountingClient, Store, quiet
 
-Make = Callable[[], FakeClient]
+Make = Callable[[], CountingClient]
 KEY = b"services/.registry/billing/1"
 
 
@@ -79,7 +79,7 @@ async def test_a_value_that_is_no_number_is_not_overwritten(make: Make, store: S
 
 
 async def test_a_change_that_always_loses_the_race_raises_at_its_deadline(make: Make, store: Store) -> None:
-    class Overtaken(FakeClient):
+    class Overtaken(CountingClient):
         async def commit(self, *arguments: object, **more: object) -> object:  # type: ignore[override]
             await make().put("c/.counter/value", "1")
             return await super().commit(*arguments, **more)  # type: ignore[arg-type]
@@ -89,7 +89,7 @@ async def test_a_change_that_always_loses_the_race_raises_at_its_deadline(make: 
 
 
 async def test_the_timeout_includes_the_wait_for_other_changes_through_the_same_object(store: Store) -> None:
-    class Silent(FakeClient):
+    class Silent(CountingClient):
         async def commit(self, *arguments: object, **more: object) -> object:  # type: ignore[override]
             return await asyncio.Event().wait()
 
@@ -126,7 +126,7 @@ async def test_a_barrier_opens_when_its_lease_ends(make: Make, store: Store) -> 
     await Barrier(make(), "b").close(lease=lease.id)
     waiter = asyncio.create_task(Barrier(make(), "b").wait())
     await quiet()
-    await lease.expire()
+    await store.expire(lease)
     async with asyncio.timeout(10):
         await waiter
 
@@ -152,7 +152,7 @@ async def test_any_number_of_claimed_items_is_skipped(make: Make) -> None:
 
 
 async def test_an_item_claimed_between_read_and_removal_is_not_removed(make: Make, store: Store) -> None:
-    class Overtaken(FakeClient):
+    class Overtaken(CountingClient):
         jobs: list[object] = []  # noqa: RUF012
 
         async def commit(self, branches: Branches, **more: object) -> TxnResult:  # type: ignore[override]
@@ -176,7 +176,7 @@ async def test_a_removal_whose_answer_is_lost_has_an_unknown_outcome(make: Make,
 async def test_the_end_of_a_claim_by_its_own_holder_is_no_loss(store: Store, make: Make) -> None:
     """The watch on the claim's key may hear of the deletion before the answer to it arrives."""
 
-    class SlowAnswers(FakeClient):
+    class SlowAnswers(CountingClient):
         async def commit(self, branches: Branches, **more: object) -> TxnResult:  # type: ignore[override]
             result = await super().commit(branches, **more)  # type: ignore[arg-type]
             await quiet()
@@ -201,12 +201,9 @@ async def test_a_lost_instance_registers_again(how: str, make: Make, store: Stor
     async with registry.register("billing", "here", id="1", ttl=0.3) as registration:
         assert registration.registered.is_set()
         if how == "expiry":
-            await store.leases[store.items[KEY].lease].expire()
+            await store.expire(store.leases[store.items[KEY].lease])
         else:
-            for lease in store.leases.values():
-                lease.ttl_s = 0.03  # when it begins to watch its key
             await make().delete(KEY)
-            registration._acquisition.mark_lost("told")  # type: ignore[union-attr]
         async with asyncio.timeout(10):
             await registration.lost.wait()
             await registration.registered.wait()
@@ -236,22 +233,22 @@ async def test_an_instance_replaces_the_key_of_its_own_lost_lease_but_no_other(m
         assert caught.value.code == "INSTANCE_TAKEN"
 
 
-class Refusing(FakeClient):
+class Refusing(CountingClient):
     """Refuses writes with a final error, while `failure` is set."""
 
     refusing = False
 
-    async def commit(self, branches: Branches, **more: Any) -> TxnResult:
-        if self.refusing and branches.writes():
+    async def request(self, send: Any, *, writes: bool) -> Any:
+        if self.refusing and writes:
             raise InvalidRequest("permission denied", code="PERMISSION_DENIED")
-        return await super().commit(branches, **more)
+        return await super().request(send, writes=writes)
 
 
 async def test_a_refused_registration_is_reported_and_retried(store: Store, caplog: pytest.LogCaptureFixture) -> None:
     client = Refusing(store)
     async with Registry(client).register("billing", "here", id="1") as registration:
         client.refusing = True
-        await store.leases[store.items[KEY].lease].expire()
+        await store.expire(store.leases[store.items[KEY].lease])
         async with asyncio.timeout(10):
             await eventually(lambda: registration.failure is not None)
             before = client.reads
@@ -282,7 +279,7 @@ async def test_an_update_that_cannot_be_stored_changes_nothing(make: Make, store
         with pytest.raises(TypeError):
             await registration.update(metadata={"zone": object()})  # type: ignore[dict-item]
         assert registration.instance.metadata == {}
-        await store.leases[store.items[KEY].lease].expire()
+        await store.expire(store.leases[store.items[KEY].lease])
         async with asyncio.timeout(10):
             await registration.lost.wait()
             await registration.registered.wait()
@@ -318,7 +315,7 @@ async def test_invalid_service_names_are_refused(bad: str, make: Make) -> None:
 class FakeElection:
     """The holder of the only permit leads."""
 
-    def __init__(self, client: FakeClient) -> None:
+    def __init__(self, client: CountingClient) -> None:
         self.client = client
         self.refusals = 0
 
@@ -329,7 +326,7 @@ class FakeElection:
         return Semaphore(self.client, "boss", 1).permit()
 
 
-def task_of(client: FakeClient, work: Callable[..., object]) -> tuple[LeaderTask[object], FakeElection]:
+def task_of(client: CountingClient, work: Callable[..., object]) -> tuple[LeaderTask[object], FakeElection]:
     election = FakeElection(client)
     client.election = lambda name, ttl: election  # type: ignore[assignment, method-assign, misc]
     return LeaderTask(client, "boss", work), election  # type: ignore[arg-type]
@@ -341,7 +338,7 @@ async def test_work_starts_again_after_leadership_was_lost(make: Make, store: St
     async def work(leadership: object) -> str:
         fences.append(leadership.fence)  # type: ignore[attr-defined]
         if len(fences) == 1:
-            await store.leases[store.items[leadership.key].lease].expire()  # type: ignore[attr-defined]
+            await store.expire(store.leases[store.items[leadership.key].lease])  # type: ignore[attr-defined]
             await asyncio.sleep(60)
         if len(fences) == 2:
             raise LockLost("a guarded write was refused")

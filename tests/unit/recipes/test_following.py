@@ -13,9 +13,10 @@ from raftkv.client import Closed, Delete, Put, RangeResult, Unavailable
 from raftkv.client.txn import Branches
 from raftkv.recipes import FollowedKeys, follow
 from raftkv.recipes.coordination import following
-from tests.unit.recipes.store import FakeClient, Store
+from tests.support.waiting import eventually
+from tests.unit.recipes.store import CountingClient, Store
 
-Make = Callable[[], FakeClient]
+Make = Callable[[], CountingClient]
 
 
 def values(state: FollowedKeys) -> dict[str, str]:
@@ -69,10 +70,7 @@ async def test_the_state_after_a_compaction_tells_what_changed_meanwhile(make: M
         await client.put(f"c/{key}", "1")
     async with aclosing(follow(client, "c/")) as states:
         await next_of(states)
-        for key in ("changed", "new"):
-            await client.put(f"c/{key}", "2")
-        await client.delete("c/gone")
-        store.compacted = store.revision
+        await store.change_and_compact_unseen(("c/changed", "2"), ("c/new", "2"), ("c/gone", None))
         state = await next_of(states)
         assert values(state) == {"c/changed": "2", "c/new": "2", "c/same": "1"}
         assert [item.key for item in state.changed] == [b"c/changed", b"c/new"]
@@ -85,17 +83,14 @@ async def test_a_compaction_without_changes_gives_no_state(make: Make, store: St
     client = make()
     async with aclosing(follow(client, "c/")) as states:
         await next_of(states)
-        await client.put("other", "1")
-        await client.put("other", "2")
-        store.compacted = store.revision
+        await store.change_and_compact_unseen(("other", "1"), ("other", "2"), ("other", "3"))
         waiting = asyncio.ensure_future(next_of(states))
-        while client.reads < 4:  # noqa: ASYNC110 - there is no event for it
-            await asyncio.sleep(0)
+        await eventually(lambda: client.reads == 2)
         await client.put("c/a", "1")
         assert values(await waiting) == {"c/a": "1"}
 
 
-class Failing(FakeClient):
+class Failing(CountingClient):
     """Its next reads fail with `failures`."""
 
     def __init__(self, store: Store, *failures: Exception) -> None:
@@ -116,13 +111,9 @@ async def test_only_the_first_read_may_fail(store: Store, make: Make, monkeypatc
     async with aclosing(follow(client, "c/")) as states:
         await next_of(states)
         client.failures = [Unavailable("x"), Unavailable("y")]
-        await make().put("c/a", "1")
-        await make().put("c/a", "2")
-        store.compacted = store.revision
+        await store.change_and_compact_unseen(("c/a", "1"), ("c/a", "2"))
         assert values(await next_of(states)) == {"c/a": "2"}
         client.failures = [Closed("closed between the watch and the read")]
-        await make().put("c/a", "3")
-        await make().put("c/a", "4")
-        store.compacted = store.revision
+        await store.change_and_compact_unseen(("c/a", "3"), ("c/a", "4"))
         with pytest.raises(StopAsyncIteration):
             await next_of(states)

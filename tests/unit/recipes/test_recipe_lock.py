@@ -16,6 +16,7 @@ from raftkv.client import (
     ConfigError,
     DeadlineExceeded,
     InvalidRequest,
+    Lease,
     LockLost,
     LockState,
     LockTimeout,
@@ -27,9 +28,9 @@ from raftkv.client import (
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Semaphore
 from raftkv.recipes.coordination.recipe_lock import RecipeLock
 from tests.support.waiting import eventually
-from tests.unit.recipes.store import FakeClient, FakeLease, Store, quiet
+from tests.unit.recipes.store import CountingClient, Store, quiet
 
-Make = Callable[[], FakeClient]
+Make = Callable[[], CountingClient]
 KINDS: dict[str, Callable[[AsyncClient], RecipeLock]] = {
     "permit": lambda client: Semaphore(client, "x", 1).permit(),
     "read": lambda client: ReadWriteLock(client, "x").read(),
@@ -39,12 +40,12 @@ KINDS: dict[str, Callable[[AsyncClient], RecipeLock]] = {
 EXCLUSIVE = [name for name in KINDS if name != "read"]
 
 
-async def prepare(client: FakeClient, kind: str) -> None:
+async def prepare(client: CountingClient, kind: str) -> None:
     if kind == "claim":
         await Queue(client, "x").put("job")
 
 
-def lease_of(lock: RecipeLock, store: Store) -> FakeLease:
+def lease_of(lock: RecipeLock, store: Store) -> Lease:
     return store.leases[store.items[lock.key].lease]
 
 
@@ -160,9 +161,11 @@ async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
     kind: str, contended: bool, make: Make, store: Store
 ) -> None:
     await prepare(make(), kind)
+    first, second = await connected(make()), await connected(make())
+    outcomes = set()
     for moment in range(60):
-        holder = await KINDS["write" if kind == "read" else kind](make()).acquire() if contended else None
-        task = asyncio.create_task(KINDS[kind](make()).acquire())
+        holder = await KINDS["write" if kind == "read" else kind](first).acquire() if contended else None
+        task = asyncio.create_task(KINDS[kind](second).acquire())
         await quiet_exactly(moment)
         if holder is not None:
             await holder.release()
@@ -171,14 +174,21 @@ async def test_a_cancellation_at_any_moment_leaves_nothing_behind(
         try:
             held = await task
         except asyncio.CancelledError:
-            pass
+            outcomes.add("cancelled")
         else:
+            outcomes.add("held")
             await held.release()
         await quiet()
         assert leftovers(store) == []
         assert store.leases == {}
+    assert outcomes == {"cancelled", "held"}, "the moments do not span the whole acquisition"
     async with KINDS[kind](make()) as held:
         held.check()
+
+
+async def connected(client: CountingClient) -> CountingClient:
+    await client.delete("none")
+    return client
 
 
 async def quiet_exactly(turns: int) -> None:
@@ -258,7 +268,7 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
     async def hold() -> None:
         async with held:
             guards.append(held.guard())
-            await lease_of(held, store).expire()
+            lease_of(held, store).let_run_out()
             reached.append("lost")
             assert held.state is LockState.LOST
             assert held.remaining() == 0
@@ -272,6 +282,7 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
     task = asyncio.current_task()
     assert task is not None
     assert task.cancelling() == 0
+    await eventually(lambda: not leftovers(store))
     with pytest.raises(LockLost):
         await make().put("data", "1", guards=guards)
     assert held.state is LockState.LOST  # until it is acquired again
@@ -284,7 +295,7 @@ async def test_a_loss_cancels_the_body_and_is_raised(kind: str, make: Make, stor
 
 async def test_a_loss_that_release_has_raised_is_not_raised_again(make: Make, store: Store) -> None:
     async with Semaphore(make(), "x", 1).permit() as held:
-        lease_of(held, store).why_lost = "its deadline has passed, which nobody noticed yet"
+        lease_of(held, store).confirmed -= 3600  # its deadline has passed, which nobody has noticed yet
         with pytest.raises(LockLost):
             await held.release()
     assert held.state is LockState.LOST
@@ -307,7 +318,7 @@ async def test_a_body_that_notices_the_loss_itself_is_not_cancelled_too(make: Ma
     assert task.cancelling() == 0
 
 
-class Blind(FakeClient):
+class Blind(CountingClient):
     """Can neither read nor watch while `failure` is set."""
 
     failure: RaftkvError | None = None
@@ -349,7 +360,7 @@ async def test_callbacks_are_called_after_a_loss_but_not_after_a_release(make: M
     await held.acquire()
     for number in (1, 2):
         held.when_lost(lambda number=number: told.append(number))  # type: ignore[misc]
-    await lease_of(held, store).expire()
+    await store.expire(lease_of(held, store))
     assert told == [1, 2]
 
 
@@ -362,7 +373,7 @@ async def test_a_cancellation_takes_precedence_over_a_loss_not_noticed_yet(make:
 
     task = asyncio.create_task(hold())
     await quiet()
-    lease_of(held, store).why_lost = "its deadline has passed, which nobody noticed yet"
+    lease_of(held, store).confirmed -= 3600  # its deadline has passed, which nobody has noticed yet
     task.cancel()
     with pytest.raises(asyncio.CancelledError):
         await task
@@ -371,8 +382,9 @@ async def test_a_cancellation_takes_precedence_over_a_loss_not_noticed_yet(make:
 @pytest.mark.parametrize("kind", KINDS)
 async def test_a_release_that_is_cancelled_is_completed_in_the_background(kind: str, make: Make, store: Store) -> None:
     await prepare(make(), kind)
-    for moment in range(6):
-        held = await KINDS[kind](make()).acquire()
+    client = make()
+    for moment in range(12):
+        held = await KINDS[kind](client).acquire()
         task = asyncio.create_task(held.release())
         await quiet_exactly(moment + 1)
         task.cancel()
@@ -391,7 +403,7 @@ async def test_a_cancellation_takes_precedence_over_a_loss_at_the_same_time(make
     task = asyncio.create_task(hold())
     await quiet()
     task.cancel()
-    await lease_of(held, store).expire()
+    await store.expire(lease_of(held, store))
     with pytest.raises(asyncio.CancelledError):
         await task
     await quiet()
@@ -406,7 +418,7 @@ async def test_a_waiter_whose_lease_ends_raises_and_the_queue_moves_on(kind: str
     waiter = asyncio.create_task(KINDS[kind](make()).acquire())
     await quiet()
     for id in sorted(set(store.leases) - before):
-        await store.leases[id].expire()
+        await store.expire(store.leases[id])
     with pytest.raises(LockLost):
         async with asyncio.timeout(10):
             await waiter
@@ -419,17 +431,19 @@ async def test_a_waiter_whose_lease_ends_raises_and_the_queue_moves_on(kind: str
 
 async def test_a_lease_that_ends_while_entering_gives_no_permit(make: Make, store: Store) -> None:
     """Either entering raises LockLost, or the permit is lost already."""
-    for moment in range(30):
-        held = Semaphore(make(), "x", 1).permit()
+    client = await connected(make())
+    for moment in range(40):
+        held = Semaphore(client, "x", 1).permit()
         task = asyncio.create_task(held.acquire())
         await quiet_exactly(moment)
-        for lease in list(store.leases.values()):
-            await lease.expire()
+        leases = list(store.leases.values())
+        for lease in leases:
+            await store.expire(lease)
         try:
             await task
         except LockLost:
             continue
-        assert moment < 2 or held.state is LockState.LOST  # before the grant there was no lease
+        assert not leases or held.state is LockState.LOST  # before the grant there was no lease
         if held.state is LockState.HELD:
             await held.release()
 
@@ -465,13 +479,8 @@ async def test_a_waiter_that_times_out_leaves_the_queue(kind: str, make: Make, s
         assert leftovers(store) == [held.key]
 
 
-async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(
-    make: Make, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def never(lease: FakeLease) -> None:
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr(FakeLease, "grant", never)
+async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(make: Make, store: Store) -> None:
+    store.member.loop.stall(60)
     with pytest.raises(DeadlineExceeded, match="the cluster did not answer") as caught:
         await Semaphore(make(), "x", 1).permit(timeout=0.05).acquire()
     assert not isinstance(caught.value, LockTimeout)
@@ -528,7 +537,7 @@ async def test_parties_come_and_go_together_with_few_reads(make: Make) -> None:
     clients = [make() for _ in range(parties)]
     inside = 0
 
-    async def take_part(client: FakeClient) -> None:
+    async def take_part(client: CountingClient) -> None:
         nonlocal inside
         async with DoubleBarrier(client, "x", parties):
             inside += 1
@@ -548,7 +557,7 @@ async def test_a_party_too_many_is_refused_and_a_dead_one_can_be_replaced(make: 
         await DoubleBarrier(make(), "x", 2).acquire()
     assert caught.value.code == "BARRIER_FULL"
     await quiet()
-    await lease_of(both[0], store).expire()
+    await store.expire(lease_of(both[0], store))
     third = await DoubleBarrier(make(), "x", 2).acquire(timeout=20)
     async with asyncio.timeout(10):
         await asyncio.gather(third.leave(), both[1].leave())
@@ -560,7 +569,7 @@ async def test_a_party_whose_lease_ends_while_it_leaves_is_lost(make: Make, stor
     lease = lease_of(oldest, store)
     leaving = asyncio.create_task(oldest.leave())
     await quiet()
-    await lease.expire()
+    await store.expire(lease)
     with pytest.raises(LockLost):
         await leaving
     assert oldest.state is LockState.LOST
@@ -573,7 +582,7 @@ async def test_a_party_that_dies_inside_does_not_hold_up_the_others(make: Make, 
             others = [asyncio.create_task(party.leave()) for party in parties if party is not dying]
             await quiet()
             assert not any(task.done() for task in others)
-            await lease_of(dying, store).expire()
+            await store.expire(lease_of(dying, store))
             async with asyncio.timeout(10):
                 await asyncio.gather(*others)
             break
@@ -599,7 +608,7 @@ async def test_leaving_one_by_one_wakes_each_party_once(make: Make) -> None:
 
 
 async def test_a_party_that_leaves_slowly_does_not_wait_for_the_next_round(make: Make, store: Store) -> None:
-    class Slow(FakeClient):
+    class Slow(CountingClient):
         gate = asyncio.Event()
 
         async def range(self, *arguments: Any, **more: Any) -> RangeResult:

@@ -16,9 +16,9 @@ from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
 from raftkv.recipes.coordination import scheduled_task
 from raftkv.recipes.coordination.timetables import timetable
 from tests.support.waiting import eventually
-from tests.unit.recipes.store import FakeClient, Store, quiet
+from tests.unit.recipes.store import CountingClient, Store, quiet
 
-Make = Callable[[], FakeClient]
+Make = Callable[[], CountingClient]
 Work = Callable[[ScheduledRun], Coroutine[Any, Any, object]]
 KEY = b"job/.schedule/done"
 MIDNIGHT = datetime(2026, 1, 1, tzinfo=UTC)
@@ -47,7 +47,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 class Election:
     """The holder of the only permit leads."""
 
-    def __init__(self, client: FakeClient) -> None:
+    def __init__(self, client: CountingClient) -> None:
         self.client = client
 
     def campaign(self, value: object) -> object:
@@ -55,7 +55,7 @@ class Election:
 
 
 @asynccontextmanager
-async def running(client: FakeClient, work: Work, **settings: Any) -> AsyncIterator[asyncio.Task[None]]:
+async def running(client: CountingClient, work: Work, **settings: Any) -> AsyncIterator[asyncio.Task[None]]:
     client.election = lambda name, ttl: Election(client)  # type: ignore[assignment, method-assign, misc, return-value]
     task = asyncio.create_task(ScheduledTask(client, "job", work, every=60, **settings).run())
     await quiet()
