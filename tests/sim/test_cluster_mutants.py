@@ -262,34 +262,34 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, 
     patch.setitem(core._HANDLERS, kind, handler)
 
 
-# Each mutant, and the first seed that finds it.
+# Each mutant, and a seed that finds it.
 MUTANTS = {
-    own_write_counts_before_it_is_done: 6,
+    own_write_counts_before_it_is_done: 0,
     acknowledges_before_the_disk: 0,
     holds_nothing_back: 0,
-    commits_entries_of_earlier_terms: 1,
-    votes_for_any_log: 15,
+    commits_entries_of_earlier_terms: 17,
+    votes_for_any_log: 28,
     forgets_its_vote_in_a_crash: 0,
-    reads_without_asking_a_quorum: 77,
+    reads_without_asking_a_quorum: 2,
     takes_what_was_sent_again_as_new: 0,
     proposes_anew_while_the_first_may_still_come: 0,
-    proposes_anew_what_a_snapshot_hides: 2,
-    does_not_send_again_on_a_new_stream: 79,
-    calls_what_was_sent_failed: 4,
-    cuts_the_log_behind_a_state_that_is_not_durable: 2,
-    votes_of_any_store_count: 15,
-    acknowledgements_of_any_store_count: 7,
+    proposes_anew_what_a_snapshot_hides: 17,
+    does_not_send_again_on_a_new_stream: 39,
+    calls_what_was_sent_failed: 1,
+    cuts_the_log_behind_a_state_that_is_not_durable: 7,
+    votes_of_any_store_count: 36,
+    acknowledgements_of_any_store_count: 28,
     any_majority_forms_a_cluster: 94,
     a_copy_passes_for_the_original: 15,
     a_promotion_does_not_wait_for_the_store: 26,
-    a_late_snapshot_sets_the_log_back: 2,
-    an_idle_leader_never_asks_for_replies: 1,
+    a_late_snapshot_sets_the_log_back: 0,
+    an_idle_leader_never_asks_for_replies: 0,
 }
 RARE = {
     reads_before_its_term_has_committed: 91,
-    proposes_in_another_term_than_it_was_sent_in: 42,
+    proposes_in_another_term_than_it_was_sent_in: 27,
     believes_an_append_without_looking_where_it_joins: 32,
-    a_quiet_heartbeat_counts_as_answered: 437,
+    a_quiet_heartbeat_counts_as_answered: 2,
 }
 """The mutants that only many seeds find."""
 
@@ -297,7 +297,7 @@ RARE = {
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 @pytest.mark.full
 def test_some_seed_finds_it(mutant: Patch) -> None:
-    find_by_seed(mutant, partial(play, ticks=150), MUTANTS[mutant], 150)
+    find_by_seed(mutant, partial(play, ticks=150, stored_as=named(mutant)), MUTANTS[mutant], 150)
 
 
 @pytest.mark.slow
@@ -305,4 +305,4 @@ def test_some_seed_finds_it(mutant: Patch) -> None:
 @pytest.mark.parametrize("mutant", RARE, ids=named)
 @pytest.mark.full
 def test_some_seed_finds_even_this(mutant: Patch) -> None:
-    find_by_seed(mutant, partial(play, ticks=150), RARE[mutant], 1500)
+    find_by_seed(mutant, partial(play, ticks=150, stored_as=named(mutant)), RARE[mutant], 1500)

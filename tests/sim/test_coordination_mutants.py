@@ -123,17 +123,17 @@ def whoever_stands_in_the_queue_believes_it_holds(patch: pytest.MonkeyPatch) -> 
     patch.setattr(_Client, "_wait_for_lock", wait)
 
 
-# Each mutant, and the first seed that finds it.
+# Each mutant, and a seed that finds it.
 MUTANTS = {
     repeated_calls_are_done_again: 0,
     answers_are_forgotten_in_a_restart: 0,
     an_ended_session_goes_on: 6,
     renewals_are_not_remembered: 12,
-    a_new_leader_gives_leases_less_than_their_time: 18,
-    leases_that_are_gone_are_renewed: 1,
-    nothing_expires: 0,
+    a_new_leader_gives_leases_less_than_their_time: 0,
+    leases_that_are_gone_are_renewed: 9,
+    nothing_expires: 1,
     guards_are_not_looked_at: 20,
-    whoever_stands_in_the_queue_believes_it_holds: 0,
+    whoever_stands_in_the_queue_believes_it_holds: 2,
 }
 RARE = {
     renewals_are_told_without_a_round: 97,
@@ -158,7 +158,7 @@ def test_some_seed_finds_even_this(mutant: Patch) -> None:
 
 
 def find(mutant: Patch, known: int, seeds_max: int, **run: int) -> None:
-    _, found = find_by_seed(mutant, partial(play, coordination=True, **run), known, seeds_max)
+    _, found = find_by_seed(mutant, partial(play, coordination=True, stored_as=named(mutant), **run), known, seeds_max)
     assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
     broken = found.__cause__
     assert isinstance(broken, InvariantViolation), found

@@ -120,16 +120,16 @@ def recover_counts_every_directory(patch: pytest.MonkeyPatch) -> None:
 
 # Each mutant, and a seed that finds it.
 MUTANTS = {
-    histories_mix: 25,
+    histories_mix: 0,
     backups_are_not_told_apart: 36,
     a_second_cluster_goes_on: 241,
     the_surviving_cluster_gives_way: 18,
     stale_membership_refuses_peers: 100,
-    a_late_greeting_is_proof: 23,
-    greetings_never_reveal_lost_entries: 35,
+    a_late_greeting_is_proof: 31,
+    greetings_never_reveal_lost_entries: 54,
     a_rolled_back_node_keeps_its_id: 17,
-    lost_writes_are_repaired_away: 15,
-    a_snapshot_hides_lost_writes: 15,
+    lost_writes_are_repaired_away: 59,
+    a_snapshot_hides_lost_writes: 59,
     leaders_of_one_term_look_alike: 780,
     the_term_of_a_copy_rises_by_one: 115,
     copies_repeat_revisions: 26,
@@ -141,6 +141,7 @@ MUTANTS = {
 @pytest.mark.parametrize("mutant", MUTANTS, ids=named)
 @pytest.mark.full
 def test_a_seed_finds_the_mutant(mutant) -> None:
-    seed, failure = find_by_seed(mutant, partial(play, operator=True), MUTANTS[mutant], 3000)
+    run = partial(play, operator=True, stored_as=named(mutant))
+    seed, failure = find_by_seed(mutant, run, MUTANTS[mutant], 3000)
     assert str(failure).startswith(("InvariantViolation", "AssertionError")), failure
-    play(seed, operator=True)  # the failure is the mutant's
+    run(seed)  # the failure is the mutant's

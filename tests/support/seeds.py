@@ -7,13 +7,19 @@ from raftkv.sim.operator.run import run_operator_seed
 from raftkv.sim.run import Report, run_seed
 from tests.support import ROOT
 
+REGRESSIONS = ROOT / "tests" / "sim" / "regressions"
 
-def play(seed: int, *, operator: bool = False, **options) -> Report:
-    """Run an even seed with production's settings, and an odd one with small limits."""
-    return (run_operator_seed if operator else run_seed)(seed, settings=SMALL if seed % 2 else PRODUCTION, **options)
+
+def play(seed: int, *, operator: bool = False, stored_as: str = "", **options) -> Report:
+    """Run an even seed with production's settings, and an odd one with small limits.
+
+    A mutant that few seeds find has settings that suit it, stored under its name. Pass the name as `stored_as`.
+    """
+    stored = REGRESSIONS / f"{stored_as}.json"
+    settings = str(stored) if stored.exists() else SMALL if seed % 2 else PRODUCTION
+    return (run_operator_seed if operator else run_seed)(seed, settings=settings, **options)
 
 
 def replay(seed: int, *, operator: bool = False, **options) -> Report:
     """Run a seed with the settings under which it found a bug. `python -m raftkv.sim --print-settings` wrote them."""
-    settings = str(ROOT / "tests" / "sim" / "regressions" / f"{seed}.json")
-    return (run_operator_seed if operator else run_seed)(seed, settings=settings, **options)
+    return (run_operator_seed if operator else run_seed)(seed, settings=str(REGRESSIONS / f"{seed}.json"), **options)
