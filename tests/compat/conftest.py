@@ -28,10 +28,14 @@ def mortal(cluster: Cluster) -> Iterator[Cluster]:
     cluster.heal()
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def etcdctl(cluster: Cluster) -> Etcdctl:
     """etcdctl, given every endpoint."""
-    return Etcdctl(cluster.endpoints)
+    etcdctl = Etcdctl(cluster.endpoints)
+    # A lease that another file's test has left behind would raise the revision whenever it expires.
+    for lease in etcdctl("lease", "list").splitlines()[1:]:
+        etcdctl.run("lease", "revoke", lease)
+    return etcdctl
 
 
 @pytest.fixture
