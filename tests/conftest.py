@@ -22,7 +22,7 @@ hypothesis.settings.load_profile("ci")
 GATE_PROGRAMS = ("etcd", "etcdctl", "systemd-analyze", "unshare", "nsenter", "ip", "gcc", "curl", "openssl")
 LEVELS = {
     "gate": "of .ci/run",
-    "full": "of .ci/run --full (other servers and clients, browsers, benchmarks, mutants, long searches, examples)",
+    "full": "of .ci/run --full (other servers and clients, browsers, benchmarks, mutants, long runs, examples)",
 }
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
 

@@ -18,7 +18,7 @@ from tests.support.commands import Terminal, ask_raftkv
 from tests.support.pseudo_terminal import run_on_terminal
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
 
 
 def rows(shown: str) -> dict[str, dict[str, str]]:

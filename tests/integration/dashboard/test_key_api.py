@@ -19,7 +19,7 @@ from tests.support.commands import Terminal
 from tests.support.kinds import KINDS
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 def entries(*pages: dict[str, Any]) -> list[tuple[bytes, bool]]:

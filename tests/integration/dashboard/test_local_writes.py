@@ -13,7 +13,7 @@ from tests.browser.browsers import serving
 from tests.integration.dashboard.api import Api
 from tests.support.commands import Terminal
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ import pytest
 from raftkv import TLS, Client, RaftkvError
 from tests.support.commands import Terminal
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 def test_a_cluster_with_mutual_tls(tmp_path: Path) -> None:

@@ -34,6 +34,7 @@ def fill(client: raftkv.Client) -> None:
         client.put("busy", b"x" * 100_000)
 
 
+@pytest.mark.full
 def test_one_busy_key_never_fills_the_quota(raftkv_cluster_factory: Clusters) -> None:
     """Old history goes before a write is refused; the latest revisions stay as long as there is room for them."""
     cluster = raftkv_cluster_factory(nodes=3, arguments=("--quota-backend-bytes", str(4 * MIB)))
@@ -50,6 +51,7 @@ def test_one_busy_key_never_fills_the_quota(raftkv_cluster_factory: Clusters) ->
         until(lambda: all(each.db_size_in_use < 4 * MIB for each in statuses(client)), "every node has room")
 
 
+@pytest.mark.full
 def test_the_disk_gets_back_what_history_took(raftkv_cluster_factory: Clusters) -> None:
     """Nobody asks for a defragmentation."""
     cluster = raftkv_cluster_factory(nodes=1, arguments=("--quota-backend-bytes", str(4 * MIB)))

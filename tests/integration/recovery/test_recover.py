@@ -22,7 +22,7 @@ from tests.support.nodes import OFTEN, PATIENT, Nodes, http
 from tests.support.sessions import Talk, revision_of
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow]
 
 
 class Old:

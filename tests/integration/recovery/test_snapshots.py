@@ -83,6 +83,7 @@ def writing(client: raftkv.Client, value_bytes: int) -> Iterator[None]:
         writer.join()
 
 
+@pytest.mark.full
 def test_a_state_reaches_a_new_node_at_the_first_try_beside_writes(
     raftkv_cluster_factory: Callable[..., LocalCluster], tmp_path: Path
 ) -> None:

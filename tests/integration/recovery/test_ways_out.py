@@ -15,7 +15,7 @@ from tests.support.commands import RAFTKV
 from tests.support.operated import Site, forget_key, lose_a_write
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(240)]
 
 
 def test_a_directory_moves_to_another_disk(site: Site) -> None:

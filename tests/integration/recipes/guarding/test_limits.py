@@ -124,6 +124,7 @@ async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
 
 @only_raftkv
 @pytest.mark.slow
+@pytest.mark.full
 async def test_the_rate_holds_while_workers_and_nodes_are_killed(
     raftkv_cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ from raftkv.recipes import EventLog, LogEvent, Saga
 from tests.integration.recipes.faults import running
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClient) -> None:

@@ -325,6 +325,7 @@ def test_nothing_expires_before_keepalives_that_found_no_leader_are_heard(bench:
     assert bench.pass_time(5).expired_leases == []
 
 
+@pytest.mark.full
 def test_a_hundred_thousand_leases_that_are_kept_alive_cost_no_checkpoints(bench: Bench) -> None:
     """But for those of a time in which leaders follow one another fast; and these end with it."""
     count = 100_000
@@ -431,6 +432,7 @@ def calls_of(function: Callable[[], object]) -> int:
     return count
 
 
+@pytest.mark.full
 def test_a_hundred_thousand_leases_cost_little(bench: Bench) -> None:
     for lease in range(1, 100_001):
         bench.leases[lease] = LeaseRecord(60_000, 0)
