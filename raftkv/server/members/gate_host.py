@@ -19,7 +19,7 @@ from raftkv.server.disk.log_compaction import WriteLog
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.environment import Environment
 from raftkv.server.peers.incoming import IncomingStreams
-from raftkv.server.peers.links import RECONNECT_MAX_S, Peers
+from raftkv.server.peers.links import RECONNECT_BACKOFF, Peers
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.machine import StateMachine
 from raftkv.storage import set_aside
@@ -65,7 +65,7 @@ class NodeGateHost:
             cluster_id=storage.identity.cluster_id,
             incarnation=incarnation,
             address=config.peer_address,
-            redial_ticks=int(RECONNECT_MAX_S * 1000) // config.tick_ms + 5,
+            redial_ticks=int(RECONNECT_BACKOFF.max_s * 1000) // config.tick_ms + 5,
             rejoins=config.rejoin,
         )
 

@@ -19,6 +19,7 @@ from typing import Final, Protocol
 import grpc
 
 from raftkv._pb.raft_pb2 import PeerBatch
+from raftkv.backoff import Backoff
 from raftkv.raft.types import NodeId
 from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.rpc.call import Call, CallStatus
@@ -41,7 +42,7 @@ OUTBOX_BYTES_MAX = 64 << 20
 """The stream is reset if the outbox exceeds this size while the socket's send buffer is full."""
 DIAL_TIMEOUT_S = 1.0
 """The timeout for one connection attempt."""
-RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 0.3
+RECONNECT_BACKOFF = Backoff(0.05, 0.3)
 """The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
 CLOSE_AFTER_REMOVAL_S = 1.0
 """How long the stream to a removed member stays open, so that the member can learn that its removal is committed."""
@@ -163,23 +164,23 @@ class Link:
 
     async def run(self) -> None:
         """Open the stream, and open it again whenever it ends, until cancelled."""
-        delay_s = RECONNECT_MIN_S
+        failures = 0
         while True:
             address = self.address
             try:
                 status = await self._run_stream(address)
             except OSError as error:  # includes TimeoutError
                 self._log.unreachable(address, error)
-                delay_s = min(2 * delay_s, RECONNECT_MAX_S)
+                failures += 1
                 self._deprioritize(address)
             else:
                 if status.code in CONNECTION_LOST_CODES:
-                    delay_s = RECONNECT_MIN_S
+                    failures = 0
                 else:
-                    delay_s = min(2 * delay_s, RECONNECT_MAX_S)
+                    failures += 1
                     self._log.refused(address, status)
                     self._handler.on_refused(self.peer, from_status(status))
-            await asyncio.sleep(delay_s)
+            await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
 
     def _deprioritize(self, address: str) -> None:
         """Move an address that has failed to the end of the list."""

@@ -21,6 +21,7 @@ from typing import Final, TypeAlias
 from raftkv.backoff import Backoff
 from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
 from raftkv.client.deadline_scope import no_deadline
+from raftkv.client.options import check_seconds
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
@@ -101,7 +102,8 @@ class Execution:
             new_state = saga_state.move_to_step(state, state.position - 1)
         else:
             if state.failures:  # the number of failed attempts at this step
-                backoff = Backoff(step.pause, max(step.pause, PAUSE_MAX_S), jitter=0.5)
+                first_s = check_seconds("pause", step.pause)
+                backoff = Backoff(first_s, max(first_s, PAUSE_MAX_S), jitter=0.5)
                 await self._sleep(backoff.pause_s(state.failures - 1))
             outcome = await self._attempt(state, function)
             if isinstance(outcome, SagaState):
