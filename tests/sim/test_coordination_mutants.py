@@ -136,7 +136,7 @@ MUTANTS = {
     whoever_stands_in_the_queue_believes_it_holds: 2,
 }
 RARE = {
-    renewals_are_told_without_a_round: 97,
+    renewals_are_told_without_a_round: 26,
     a_checkpoint_outlives_a_renewal: 2,
     expiry_counts_in_any_term: 3,
 }

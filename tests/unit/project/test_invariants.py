@@ -48,7 +48,7 @@ def test_every_named_test_is_there_and_mutants_are_where_it_says_so() -> None:
 
 def test_every_number_is_one_rule_or_is_listed_as_unused() -> None:
     unused = RULE.findall(PAGE.split("These IDs are not in use:")[1].split(".")[0])
-    highest = {"R": 16, "C": 4, "V": 3, "D": 8, "Z": 7, "H": 7, "S": 6, "A": 4, "K": 3, "X": 4, "W": 8, "L": 9}
+    highest = {"R": 16, "C": 4, "V": 3, "D": 8, "Z": 7, "H": 7, "S": 6, "A": 4, "K": 3, "X": 4, "W": 8, "L": 10}
     expected = [f"{letter}{number}" for letter, count in highest.items() for number in range(1, count + 1)]
     assert sorted(RULES + unused) == sorted(expected)
 
