@@ -220,7 +220,8 @@ class Call:
 
     def drop_buffers(self) -> None:
         """Forget what the call has not sent or completely received, because it has ended."""
-        self.unsent.clear()
+        # `clear` would shrink the block in place. The hole behind it would be just too small for the next response.
+        self.unsent = bytearray()
         self._receive_buffer = bytearray()
         self._backlog, self._backlog_bytes, self.queued_bytes = None, 0, 0
         if self.counted_unsent:

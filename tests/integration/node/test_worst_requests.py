@@ -10,6 +10,7 @@ import http.client
 import importlib
 import pkgutil
 import socket
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +28,7 @@ import raftkv
 from raftkv import _pb
 from raftkv._pb import auth_pb2, kv_pb2, session_pb2, state_pb2, watch_pb2
 from raftkv.local import LocalCluster
+from raftkv.rpc.buffers import STALLED_S
 from raftkv.server.http.routes import ROUTES
 from tests.support.commands import NODE
 
@@ -206,6 +208,7 @@ def unread_responses(site: Site, name: str) -> None:
         for _ in range(16):
             body = b"\0" + len(request).to_bytes(4) + request
             connections.enter_context(slow_client(site, "/raftkv.v1.KV/Range", 20, body, ends=True, user="shop"))
+        time.sleep(4 * STALLED_S)  # stalled responses give way to waiting ones, which must reuse their memory
         assert len(site.root.range("shop/big/", prefix=True).items) == BIG_KEYS
         assert site.memory_mib() - before < 200
 
