@@ -1,7 +1,7 @@
 """`Environment`: what a node takes from the world outside, apart from its event loop, its ports and its storage.
 
-No other part of a node reads a clock, draws a random number or creates a thread pool; a lint rule checks that. So a
-test can run the whole node in virtual time, and a seed determines the run.
+No other module of `raftkv.server` reads a clock, draws a random number or creates a thread pool, except for TLS and the
+timestamps of logs; a lint rule checks that. So a test can run the whole node in virtual time, determined by a seed.
 """
 
 from __future__ import annotations

@@ -1,23 +1,23 @@
 """The replicated state machine: it applies committed entries and answers reads.
 
-The state is kept in the *store*, a local key-value database. The `keys` module defines its layout.
+The state is kept in a local key-value *database*. The `keys` module defines its layout.
 
 An entry holds *commands*, such as puts. A *group* holds those commands of an entry that came from one node.
-`apply_many` buffers the changes of several entries in an `Overlay`, and then writes them to the store atomically. After
-each command, `overlay.close_revision` increments the revision if the command has changed keys.
+`apply_many` buffers the changes of several entries in an `Overlay`, and then writes them to the database atomically.
+After each command, `overlay.close_revision` increments the revision if the command has changed keys.
 
 `apply_steps` does the same, but can pause anywhere, also within a command. During a pause, the machine shows readers
 the keys, permissions and quotas from before the batch. Leases, sessions, alarms and members may already be newer.
 
-Reads go through a `Reader`. The *sweep* deletes compacted data from the store in the background. The *rolling hash* is
-chained over all applied changes, and replicas compare it to detect divergence.
+Reads go through a `Reader`. The *sweep* deletes compacted data from the database in the background. The *rolling hash*
+is chained over all applied changes, and replicas compare it to detect divergence.
 
 Two kinds of command wrap another command. AS_USER names the user whose rights apply. SESSION_CALL names a *session*,
 and the call's sequence number (`seq`) in it. A session stores a client's results, so that a retried call is executed
 only once.
 
 Results and state depend only on the entries. A refused command is a normal result, not an exception. While entries are
-applied, only the store can raise, and a failed write is fatal to the node.
+applied, only the database can raise, and a failed write is fatal to the node.
 
 Invariants (see also docs/internals/invariants.md):
 - The applied index and the rolling hash are written atomically with the changes, so replaying the log from the applied
@@ -193,7 +193,7 @@ class StateMachine:
         """How many batches were too large for one write. `write_observers` are not told about these."""
         self.deleted_keys = 0
         """How many keys this object has deleted."""
-        self._before_spill: KeyValueView | None = None  # what readers see while the store has a part of a batch
+        self._before_spill: KeyValueView | None = None  # what readers see while the database has a part of a batch
         self._entry_hash = hashing.EntryHash(0, 0, 0)
         self._result_bytes_left = 0  # for the rest of the batch
         self._is_answered = True  # whether this node answers the command that is being applied
@@ -228,9 +228,9 @@ class StateMachine:
         self.auth = AuthState(store)
         self.quotas = PrefixQuotas(store)
         self.write_observers: list[Callable[[Mapping[bytes, bytes | None], Sequence[bytes]], None]] = []
-        """Called after each `apply_many` with the store keys and values that it wrote, where None marks a deletion.
+        """Called after each `apply_many` with the database keys and values that it wrote, where None marks a deletion.
         The second argument lists those store keys that describe leases or their attached keys."""
-        self._format = STATE_FORMAT  # the store's format; RESTRICTED_FORMAT after the first user, role or quota
+        self._format = STATE_FORMAT  # the database's format; RESTRICTED_FORMAT after the first user, role or quota
         self._entry_index = self._entry_term = 0  # index and term of the entry that is being applied
         # The next change to sweep, as a packed (revision, position in the revision). None if the sweep is done.
         self._sweep_position: bytes | None = store.get(SWEEP_KEY)
@@ -748,7 +748,7 @@ class StateMachine:
 
     @property
     def visible(self) -> ReadableStore:
-        """The store as of the applied index. It is valid only until the next step of an apply, or the next sweep."""
+        """The database as of the applied index. It is valid only until the next step of an apply, or the next sweep."""
         return self.store if self._before_spill is None else self._before_spill
 
     @property
@@ -757,7 +757,7 @@ class StateMachine:
         return PrefixQuotas(self.visible) if self.is_applying else self.quotas
 
     def view(self) -> KeyValueView:
-        """Return a view of the store as of the applied index."""
+        """Return a view of the database as of the applied index."""
         return self.store.view() if self._before_spill is None else BorrowedView(self._before_spill)
 
     def reader(self, view: KeyValueView | None = None) -> Reader:
@@ -873,7 +873,7 @@ class StateMachine:
         return self._sweep_position is not None
 
     def store_split_keys(self) -> list[bytes]:
-        """Return keys that split the store into parts of about 64 MiB, for processing the whole store incrementally."""
+        """Return keys that split the database into parts of about 64 MiB, for processing all of it incrementally."""
         # If the saved size was unusable, `bytes` is only the change since the node started, and may be negative.
         parts = 1 + (max(0, self.size.bytes) >> 26)
         revisions_per_part = -(-self.revision // parts)  # rounded up

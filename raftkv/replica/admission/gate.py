@@ -65,7 +65,7 @@ class State(NamedTuple):
 # does nothing that any of them forbids, and reports the first standing. In no state, it is in good standing.
 # fmt: off
 STATES: Final = (
-    # Final states. A node leaves them only by starting over without its data.
+    # The way out of these states is to start over without the data.
     State("ahead",         Act.ALL,  standing.AHEAD_OF_CLUSTER,          lambda g: g._is_ahead()),
     State("superseded",    Act.ALL,  standing.BESIDE_RUNNING_CLUSTER,    lambda g: g._is_superseded()),
     # The node serves nothing, but goes on with the peers of its own history, which may yet elect a leader.

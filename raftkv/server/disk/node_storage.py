@@ -145,7 +145,7 @@ class NodeStorage:
         (self.directory / REJOINING_FILE).unlink(missing_ok=True)
         self._identity_repaired = claim.repaired
         self.store = claim.store
-        """The unique id of this data directory (the node's *store*). The id lets the cluster detect a replaced disk."""
+        """The id of this node's store, by which the cluster detects a replaced disk."""
         self.is_copy = claim.copied
         """True if the directory turned out to be a copy of another one and was therefore given a new id."""
         remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one

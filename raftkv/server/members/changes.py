@@ -3,8 +3,7 @@
 A new member starts as a learner, so that the quorum does not depend on it before it is running. Each request is
 validated before anything is proposed. A request that fails validation or is rejected by Raft has no effect.
 
-The membership records each voter's *store*, the unique id of its data directory. A voter is *on record* while it uses
-that store. If it comes back with a different directory, its votes are ignored until MemberReplace readmits it.
+If a voter comes back with another store, its votes are ignored until MemberReplace readmits it.
 
 A peer is `active` if it has responded within the last election timeout. An error with `executed="no"` tells the client
 that its request had no effect.

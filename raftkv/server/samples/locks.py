@@ -1,11 +1,11 @@
 """Lists the locks and elections, with their queues, for a client such as the dashboard.
 
 The client requests one page of the list. A *sample* is the current content of that page. The data comes from the
-*store*, the state machine's key-value database.
+state's database.
 
 Each contender has the key `<name>/<lease id in hex>`, attached to its lease. The contender with the oldest key is the
-holder. An *attachment* is a store entry that links a key to its lease. The store has no list of locks, so the sampler
-builds one from the attachments.
+holder. An *attachment* is a database entry that links a key to its lease. The database has no list of locks, so the
+sampler builds one from the attachments.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ from raftkv.state.rights import KeyRanges
 CONTENDERS_LISTED = 20
 """A sample lists at most this many contenders of each lock."""
 ENTRIES_PER_STEP = 500
-"""Limits the store entries that one `load_step` processes, so that it does not block the event loop."""
+"""Limits the database entries that one `load_step` processes, so that it does not block the event loop."""
 NEW_ATTACHMENTS_MAX = 10_000
-"""If more attachments than this wait for `load_step`, the sampler drops them and scans the store again."""
+"""If more attachments than this wait for `load_step`, the sampler drops them and scans the database again."""
 
 
 class _Contender(NamedTuple):
@@ -96,7 +96,7 @@ class LockSampler(Sampler):
         self._stale_store_keys: set[bytes] = set()  # contenders whose metadata must be read again
 
     def load_step(self) -> bool:
-        """Load some more data from the store. Before each `sample`, call this method until it returns True."""
+        """Load some more data from the database. Before each `sample`, call this method until it returns True."""
         machine = self._machine
         if self._scan_position < KEYS_BY_LEASE_END:
             attachments, self._scan_position = scan_step(
@@ -110,7 +110,7 @@ class LockSampler(Sampler):
         return self._scan_position == KEYS_BY_LEASE_END and not self._new_attachments and not self._stale_store_keys
 
     def observe(self, writes: StoreWrites, lease_store_keys: Sequence[bytes]) -> None:
-        """Track what a batch of applied commands wrote to the store.
+        """Track what a batch of applied commands wrote to the database.
 
         Args:
             writes: the new value of each store key, or None for a deletion.

@@ -3,10 +3,9 @@
 A *page* is the list of keys, locks or leases that a dashboard shows. Each item of the list is a *row*.
 A *sample* is the state of a page at one moment, and a *sampler* produces the samples of one page.
 
-Samplers directly read the entries of the *store*, the state machine's database. `raftkv.state.keys` describes their
-layout. In short, each change of a key has a *change id* and a *record* with the key and value. Each live key has
-*metadata*, which starts with the id of the key's latest change. Clients receive a change as a *version* (`KeyVersion`),
-whose `id` is the change id.
+Samplers directly read the entries of the state's database. `raftkv.state.keys` describes their layout. In short, each
+change of a key has a *change id* and a *record* with the key and value. Each live key has *metadata*, which starts with
+the id of the key's latest change. Clients receive a change as a *version* (`KeyVersion`), whose `id` is the change id.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ CACHED_RECORD_BYTES_MAX = 4096
 READ_BYTES_MAX = 2 << 20
 """A sampler reads about this many bytes at a time, so that large records do not block the event loop."""
 KEYS_BY_LEASE_END = prefix_end(KEYS_BY_LEASE_PREFIX)
-"""The store keys in [KEYS_BY_LEASE_PREFIX, KEYS_BY_LEASE_END) are *attachments*: each attaches a key to a lease."""
+"""The database keys in [KEYS_BY_LEASE_PREFIX, KEYS_BY_LEASE_END) are *attachments*: each attaches a key to a lease."""
 
 StoreWrites = Mapping[bytes, bytes | None]
-"""The store entries that one batch of commands has written. A value of None is a deletion."""
+"""The database entries that one batch of commands has written. A value of None is a deletion."""
 ExpiryTimes = Callable[[Iterable[int]], dict[int, float]]
 """Maps lease ids to their expiry times, by `Environment.clock`. The result is empty on a follower."""
 
@@ -64,7 +63,7 @@ class Sampler(abc.ABC):
 
 
 def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -> tuple[dict[bytes, bytes], bytes]:
-    """Read the store entries in [start, end), but stop after `count_max` entries or READ_BYTES_MAX bytes of keys.
+    """Read the database entries in [start, end), but stop after `count_max` entries or READ_BYTES_MAX bytes of keys.
 
     Return the entries and the start of the next step. That start equals `end` if the scan is complete.
     """
@@ -108,7 +107,7 @@ class VersionEncoder:
         self._first_row = 0  # the index in `change_ids` at which `encode` starts
 
     def cache_record(self, change_id: bytes, writes: StoreWrites) -> None:
-        """Keep a record that was just written, so that the next sample need not read it from the store."""
+        """Keep a record that was just written, so that the next sample need not read it from the database."""
         record = writes.get(RECORD_PREFIX + change_id)
         if record and len(record) <= CACHED_RECORD_BYTES_MAX and len(self._cached_records) < CACHED_RECORDS_MAX:
             self._cached_records[change_id] = record
