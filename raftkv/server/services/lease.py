@@ -148,23 +148,28 @@ class LeaseService:
 
     async def time_to_live(self, raw: bytes, context: Context) -> Payload:
         """Return a lease's remaining time and, if requested, its keys."""
-        return await self.read_time_to_live(self._access.caller(context), raw, deadline_of(context), context)
+        caller, request = self._access.caller(context), LeaseTimeToLiveRequest.FromString(raw)
+        time_left = await self.ask_time_left(request, deadline_of(context))
+        return await self.encode_time_to_live(caller, request, time_left, context)
 
-    async def read_time_to_live(
-        self, caller: Caller, raw: bytes, deadline: float | None, context: Context | None = None
-    ) -> Payload:
-        """Implement `time_to_live` without a gRPC context, so that the Session service can use it too."""
-        request = LeaseTimeToLiveRequest.FromString(raw)
+    async def ask_time_left(self, request: LeaseTimeToLiveRequest, deadline: float | None) -> LeaseTimeLeft:
+        """The part of `time_to_live` that waits for the leader."""
         node = self._node
         future = node.ask_lease(request.ID, renew=False, deadline=deadline)
         try:
             if request.keys:
                 await node.read_barrier(deadline)  # the keys are read locally, so first apply all committed entries
-            time_left = await future
+            return await future
         finally:
             # Make the node stop tracking the future. If it has failed, `abandon` also retrieves its exception, which
             # asyncio would otherwise log.
             node.abandon(future)
+
+    async def encode_time_to_live(
+        self, caller: Caller, request: LeaseTimeToLiveRequest, time_left: LeaseTimeLeft, context: Context | None
+    ) -> Payload:
+        """The part of `time_to_live` that checks the permission and reads the keys."""
+        node = self._node
         readable_ranges = caller.rights().read
         # Listing the keys requires read permission for all keys attached to the lease.
         caller.require(not request.keys or node.machine.lease_is_within(request.ID, readable_ranges))

@@ -29,7 +29,7 @@ from raftkv.server.services.kv import KVService
 from raftkv.server.services.lease import LeaseService
 from raftkv.server.services.methods import REQUEST_TYPES, MethodCounts, Service, ServiceMethod, Stream
 from raftkv.server.services.quota import StorageQuota
-from raftkv.server.services.session_stream import RequestHandler, Route, SessionStreamHandler, StreamRequest
+from raftkv.server.services.session_stream import Read, RequestHandler, Route, SessionStreamHandler, StreamRequest
 from raftkv.state.commands import CommandKind, encode_session_call
 from raftkv.state.results import Done, Outline, Refusal, RefusalCode, Refused, Result
 from raftkv.state.txn import is_read_only, is_serializable, needs_space
@@ -195,12 +195,14 @@ class SessionService:
         request.stream.respond_when_done(request, renewal, self._lease.encode_keep_alive_response)
 
     def _lease_time_to_live(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        stream = request.stream
-        read = partial(self._lease.read_time_to_live, stream.caller, payload, request.deadline, stream.context)
-        if LeaseTimeToLiveRequest.FromString(payload).keys:
-            stream.respond_with_read(request, read, is_serializable=True)  # `read` waits for the leader itself
-        else:
-            stream.respond_in_task(request, read())
+        stream, query = request.stream, LeaseTimeToLiveRequest.FromString(payload)
+
+        async def ask() -> Payload | Read:
+            time_left = await self._lease.ask_time_left(query, request.deadline)
+            read = partial(self._lease.encode_time_to_live, stream.caller, query, time_left, stream.context)
+            return read if query.keys else await read()
+
+        stream.respond_in_task(request, ask())
 
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         check_session_open(SessionOpen.FromString(payload))

@@ -13,7 +13,8 @@ Step 1 is charged to the *intake* budget, and step 2 to the read or write budget
 plus a fixed `MESSAGE_COST`.
 
 A request counts against the stream's capacity until its response is sent. So if a client stops reading responses, the
-node stops reading that client's requests. Long before that, it stops building responses that hold keys.
+node stops reading that client's requests. Long before that, it stops building responses to reads, and those above
+64 KiB to writes.
 
 An asyncio task costs more than a typical request. So a request runs in its own task only if it might read many keys or
 must await several things in turn. For all other requests, the result is delivered by a callback.
@@ -423,9 +424,12 @@ class SessionStreamHandler:
         future.add_done_callback(on_done)
 
     def respond_in_task(
-        self, request: StreamRequest, call: Coroutine[Any, Any, Payload | Outline]
+        self, request: StreamRequest, call: Coroutine[Any, Any, Payload | Outline | Read]
     ) -> asyncio.Task[None]:
-        """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task."""
+        """Run `call` in a task and respond with its result. Cancelling the request cancels the returned task.
+
+        If the result is a read, that waits in the queue of reads, and gives the response.
+        """
 
         async def await_and_respond() -> None:
             try:
@@ -435,6 +439,8 @@ class SessionStreamHandler:
             else:
                 if isinstance(payload, Outline):
                     self.finish(request, payload)
+                elif callable(payload) or isinstance(payload, RangeRequest):
+                    self.on_read_confirmed(request, payload)
                 else:
                     self._remove(request)
                     self._queue_response(request, payload, error=None)
@@ -518,7 +524,7 @@ class SessionStreamHandler:
             and self._running_range_reads < RANGE_READS_MAX
         ):
             if len(self._responses) >= READS_PER_MESSAGE:
-                return  # this method is called again after the queued responses are sent
+                break  # this method is called again after the queued responses are sent
             request, read = self._ready_reads.popleft()
             if self._in_flight.get(request.id) is not request:
                 continue
@@ -537,7 +543,9 @@ class SessionStreamHandler:
             else:
                 self._remove(request)
                 self._queue_response(request, payload, error=None)
-        while self._ready_mutations and self._responses_bytes >= UNSENT_BYTES_MAX:
+        while self._ready_mutations and (
+            self._responses_bytes >= UNSENT_BYTES_MAX or (self._responses and self._stream.blocked)
+        ):
             self._count_as_read(self._ready_mutations.popitem()[0])
 
     def _count_as_read(self, request: StreamRequest) -> None:

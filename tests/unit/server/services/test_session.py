@@ -475,6 +475,29 @@ async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on
     assert served.services.inflight.requests == 0
 
 
+async def test_writes_with_few_unread_bytes_leave_the_share_of_writes_free_too(served: Served, talk: Talk) -> None:
+    """Fifty of these responses pause the stream, long before it has `UNSENT_BYTES_MAX`."""
+    await served.node.propose(
+        CommandKind.PUT, kv_pb2.PutRequest(key=b"big", value=b"x" * 70_000).SerializeToString(), None
+    )
+    method, message = BIG_ANSWERS["transaction"]
+    payload = message.SerializeToString()
+    await talk.send(*(pb.SessionRequest(id=each, method=method, payload=payload) for each in range(1, 501)))
+    await eventually(lambda: served.services.inflight.requests == served.services.inflight_reads.requests > 0)
+    assert all(len(answer.payload) > 70_000 for answer in (await talk.receive(500)).values())
+
+
+async def test_queries_that_wait_for_the_leader_hold_up_no_serializable_read(served: Served, talk: Talk) -> None:
+    served.node.hold()
+    method, message = BIG_ANSWERS["keys of a lease"]
+    numbers = range(1, session_stream.RANGE_READS_MAX + 1)
+    await talk.send(
+        *(pb.SessionRequest(id=each, method=method, payload=message.SerializeToString()) for each in numbers)
+    )
+    await talk.send(get(99, b"k", serializable=True))
+    assert list(await talk.receive(1)) == [99]
+
+
 async def test_a_node_at_its_limit_refuses(tmp_path: Path) -> None:
     async with serve(FakeNode(tmp_path, inflight_requests_max=5)) as served:
         with contextlib.closing(_Closing(Talk(served))) as closing:
