@@ -32,6 +32,7 @@ from raftkv.recipes.support.names import Named, recipe_key_prefix, store_or_chec
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.shield import shield
 
 TIME_BITS: Final = 41
 WORKER_BITS: Final = 10
@@ -166,7 +167,7 @@ class Ids(Named):
         """Reserve the next `ttl` seconds, claiming a worker number if necessary. Concurrent callers share one task."""
         if self._reserve_task is None or self._reserve_task.done():
             self._reserve_task = in_background(self._write_reservation())
-        await asyncio.shield(self._reserve_task)
+        await shield(self._reserve_task)
 
     async def _write_reservation(self) -> None:
         while True:

@@ -33,6 +33,7 @@ from raftkv.rpc.dialing import ClientTls, HttpProxy, connect, connect_error_text
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.trailers import EXECUTED_TRAILER
+from raftkv.shield import shield
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -517,7 +518,7 @@ class StreamCall(Generic[RequestT, ResponseT]):
     async def _wait_started(self) -> Call:
         if self._call is None:
             if self._status is None:
-                await asyncio.shield(self._started)
+                await shield(self._started)
             if self._call is None:
                 assert self._status is not None
                 raise self._exception_for(self._status)

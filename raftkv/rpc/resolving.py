@@ -14,6 +14,8 @@ import ipaddress
 import socket
 import threading
 
+from raftkv.shield import shield
+
 _Lookups = dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Future[list[str]]"]
 _lookups_in_flight: _Lookups = {}  # by (event loop, host)
 
@@ -39,7 +41,7 @@ async def resolve_host(host: str) -> list[str]:
             lookup.cancel()
             del _lookups_in_flight[loop, host]
             raise OSError(f"cannot resolve {host}: {error}") from error
-    return list(await asyncio.shield(lookup))  # each caller gets its own copy to modify
+    return list(await shield(lookup))  # each caller gets its own copy to modify
 
 
 def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:

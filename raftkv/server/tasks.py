@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from typing import Any, ParamSpec, TypeVar
 
+from raftkv.shield import shield
 from raftkv.storage.errors import SnapshotFailed
 
 P = ParamSpec("P")
@@ -73,7 +74,7 @@ async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *a
     """
     thread_task = asyncio.ensure_future(asyncio.to_thread(call, *args, **kwargs))
     try:
-        return await asyncio.shield(thread_task)
+        return await shield(thread_task)
     except asyncio.CancelledError:
         stop()
         await asyncio.wait((thread_task,))

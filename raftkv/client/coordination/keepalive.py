@@ -34,6 +34,7 @@ from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.rpc.grpc_library import grpc
+from raftkv.shield import shield
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -186,7 +187,7 @@ class LeaseKeepAlive:
             self._reopen_delay_s, self._has_timed_out = REOPEN_DELAY_S, False
             may_reuse_node: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
             self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), name="lease stream")
-            failed_endpoints = () if await asyncio.shield(may_reuse_node) else (endpoint,)
+            failed_endpoints = () if await shield(may_reuse_node) else (endpoint,)
             await asyncio.sleep(self._reopen_delay_s)
 
     async def _renew_via(

@@ -24,6 +24,7 @@ from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.caches.cache_entries import V
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
+from raftkv.shield import shield
 
 T = TypeVar("T")
 THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not counting those that wait for a cache
@@ -43,7 +44,7 @@ class _Pool:
         await self._slots.acquire()
         future = asyncio.wrap_future(self._submit(partial(context.run, call_synchronous, function, *args)))
         future.add_done_callback(self._release)
-        return await asyncio.shield(future)  # a cancelled function goes on running, so it keeps its slot
+        return await shield(future)  # a cancelled function goes on running, so it keeps its slot
 
     def _submit(self, job: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()

@@ -51,6 +51,7 @@ from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.shield import shield
 
 LOG: Final = logging.getLogger("raftkv")
 WATCH_WAIT_S: Final = 5.0  # how long loads wait for the watch to start before they proceed without it
@@ -153,7 +154,7 @@ class WriteBehind(Generic[V]):
 
         The writes continue if the caller is cancelled, because `write` may run in a thread, where it cannot be stopped.
         """
-        return await asyncio.shield(self._tasks.start(self._run_writers()))
+        return await shield(self._tasks.start(self._run_writers()))
 
     async def _run_writers(self) -> Exception | None:
         async with self._flush_mutex:

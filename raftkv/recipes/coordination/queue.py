@@ -77,6 +77,7 @@ from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import keep_room
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
+from raftkv.shield import shield
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -208,7 +209,7 @@ class Queue(Named):
             # arrives and the item can be put back even if `get` is cancelled.
             nonlocal removal
             removal = asyncio.create_task(self._remove_if_free(item), name="raftkv queue get")
-            return await asyncio.shield(removal)
+            return await shield(removal)
 
         try:
             return await self.obtain(remove, Deadline(timeout))
@@ -312,7 +313,7 @@ class Queue(Named):
                 release_task = asyncio.create_task(_release_line_lock(line_lock), name="raftkv queue line")
                 self._release_tasks.add(release_task)
                 release_task.add_done_callback(self._release_tasks.discard)
-                await asyncio.shield(release_task)
+                await shield(release_task)
         return attempt_result
 
     async def _obtain_holding_line_lock(

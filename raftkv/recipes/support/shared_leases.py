@@ -13,6 +13,7 @@ from raftkv.client.coordination import expiry
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.shield import shield
 
 T = TypeVar("T")
 REVOKE_IDLE_LEASE_AFTER_S: Final = 300.0  # how long an unused `WorkerLease` is kept for reuse
@@ -56,7 +57,7 @@ class WorkerLease:
         if self._idle_timer is not None:
             self._idle_timer.cancel()
         try:
-            await asyncio.shield(self._grant_task)
+            await shield(self._grant_task)
         except BaseException:
             self.drop_reference()
             raise

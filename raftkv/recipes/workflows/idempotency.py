@@ -52,6 +52,7 @@ from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.waiting import raise_on_timeout
 from raftkv.recipes.workflows.attempt import Attempt
+from raftkv.shield import shield
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -265,7 +266,7 @@ class Request:
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
                 async with enforce_deadline():
-                    await asyncio.shield(store_task)
+                    await shield(store_task)
             except (TimeIsUp, asyncio.CancelledError):
                 self._detach(store_task)
                 raise

@@ -18,6 +18,7 @@ import re
 from raftkv.server.auth.guess_limits import GuessLimits, LoginAttempt, reject_if_must_wait
 from raftkv.server.environment import Environment
 from raftkv.server.errors import InvalidField, TooManyRequests
+from raftkv.shield import shield
 
 PASSWORD_BYTES_MAX = 72
 """bcrypt ignores any further bytes of a password."""
@@ -109,7 +110,7 @@ class Passwords:
             task = self._pending_checks.get(digest) or self._start_check(attempt, raw, digest)
             # The shield lets the check finish even if the client cancels its call. Otherwise such a client could keep
             # the thread busy, and its failed checks would never count against the limits.
-            is_correct = await asyncio.shield(task)
+            is_correct = await shield(task)
         if is_correct:
             self._limits.record_success(attempt)
         return is_correct

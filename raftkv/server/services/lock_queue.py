@@ -65,6 +65,7 @@ from raftkv.server.services.background_reads import LOOP_COST_MAX, BackgroundRea
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.watch.buffers import HistoryGone, Listener
 from raftkv.server.watch.hub import WatchHub
+from raftkv.shield import shield
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import prefix_end
 from raftkv.state.results import Outline, Refusal, RefusalCode, Refused
@@ -379,7 +380,7 @@ class LockQueue:
         task.add_done_callback(key_calls.create_tasks.discard)
         # If the call is cancelled, nothing awaits `task`. Retrieve its exception so that asyncio does not log it.
         task.add_done_callback(lambda done: done.cancelled() or done.exception())
-        return await asyncio.shield(task)
+        return await shield(task)
 
     def _spawn_withdrawal(self, key: bytes, key_calls: _KeyCalls) -> None:
         key_calls.withdrawal_count += 1

@@ -29,6 +29,7 @@ from raftkv.recipes.support.transactions import pause_after_conflict
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.state import SagaKeys, SagaState
 from raftkv.recipes.workflows.saga.steps import NeedsPerson, Step, StepAttempt, StepRefused
+from raftkv.shield import shield
 
 LOG: Final = logging.getLogger("raftkv")
 PAUSE_MAX_S: Final = 60.0  # the backoff between the attempts at a step stops growing at this length
@@ -150,7 +151,7 @@ class Execution:
             return await self._save(new_state, attempt)
         save_task = in_background(self._save(new_state, attempt))
         try:
-            return await asyncio.shield(save_task)
+            return await shield(save_task)
         except asyncio.CancelledError:
             await asyncio.wait([save_task], timeout=STORE_RESULT_WAIT_S)
             raise
