@@ -12,6 +12,7 @@ from grpc import StatusCode
 
 from raftkv._pb import (
     auth_pb2,
+    cluster_pb2,
     election_pb2,
     kv_pb2,
     lease_pb2,
@@ -37,6 +38,7 @@ METHODS = {
     method.name: (f"/{service.full_name}/{method.name}", GetMessageClass(method.output_type))
     for module in (
         auth_pb2,
+        cluster_pb2,
         election_pb2,
         kv_pb2,
         lease_pb2,
@@ -100,11 +102,12 @@ class Client:
     async def pause(self, seconds_max: float) -> None:
         await asyncio.sleep(self.random.random() ** 2 * seconds_max)
 
-    async def prepare(self) -> None:
+    async def prepare(self, node: Member | None = None) -> None:
         """Log in, if the last call needed that."""
         if self._must_log_in:
             self._must_log_in = False
-            request = await self.call("Authenticate", auth_pb2.AuthenticateRequest(name=self.user, password="secret"))
+            login = auth_pb2.AuthenticateRequest(name=self.user, password="secret")
+            request = await self.call("Authenticate", login, node=node)
             if not request.error:
                 self._token = request.response.token
                 _, user_id, revision, *_ = self._token.split(".")
@@ -121,7 +124,7 @@ class Client:
         as_sdk: bool = False,
     ) -> Iterator[tuple[Request, Call]]:
         """Start a call. If it fails, the block ends, and the request has the error."""
-        world, node = self.world, node or self.random.choice(self.world.members)
+        world, node = self.world, node or self.random.choice(self.world.nodes)
         machine = node.node.api.machine
         request = Request(method, message, self._login, world.scheduler.now, self.ledger.index, machine.applied_index)
         headers = {"token": self._token, "hasleader": self.random.choice(("true", "", ""))}
@@ -160,7 +163,7 @@ class Client:
     async def call(
         self, method: str, message: Any, timeout_s: float | None = None, node: Member | None = None
     ) -> Request:
-        await self.prepare()
+        await self.prepare(node)
         timeout_s = self.random.choice((0.1, 0.5, 1.5)) if timeout_s is None else timeout_s
         as_sdk = method in SDK_METHODS and self.random.random() < 0.3
         with self.open(method, message, timeout_s, node=node, as_sdk=as_sdk) as (request, call):

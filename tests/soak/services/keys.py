@@ -178,7 +178,7 @@ class Operator(KeyClient):
                 await self.call("Alarm", AlarmRequest(action=AlarmRequest.DEACTIVATE, alarm=NOSPACE))
 
     async def move_leader(self, leader: Any) -> None:
-        target = self.random.choice(self.world.members).config.member_id
+        target = self.random.choice(self.world.nodes).node.api.node_id
         await self.call("MoveLeader", MoveLeaderRequest(targetID=target), node=leader)
 
 

@@ -11,16 +11,18 @@ from typing import Any
 from raftkv._pb.kv_pb2 import CompactionRequest, Compare, RangeRequest, TxnRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv._pb.state_pb2 import LeaseExpire
-from raftkv.raft.types import Entry
+from raftkv.raft.types import ConfState, Entry
 from raftkv.replica.effects import Apply
 from raftkv.state.auth import IDENTITY
-from raftkv.state.commands import CommandKind, decode_as_user
+from raftkv.state.commands import CommandKind, decode_as_user, decode_session_call
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import RefusalCode
 from raftkv.state.size import count_steps
 from raftkv.state.steps import finish
 from tests.soak.services.model import COMMANDS, NODE, Login, NodeModel
 from tests.support.virtual.loop import Scheduler
+from tests.unit.state.driver import SessionCall
+from tests.unit.state.model import Session
 
 
 @dataclass(eq=False)
@@ -53,6 +55,7 @@ class Ledger:
         self._scheduler = scheduler
         self._counts = counts
         self.model = NodeModel()
+        self.conf = ConfState(voters=())
         self.states = [self.model.frozen()]  # by log index
         self._entries: list[Entry] = []
         self._times: list[float] = []  # of each entry: when the first node began to apply it
@@ -69,9 +72,11 @@ class Ledger:
     def index_at(self, time: float) -> int:
         return bisect_left(self._times, time)
 
-    def record(self, applies: Sequence[Apply]) -> None:
-        """Take note of the entries that a node is about to apply."""
+    def record(self, applies: Sequence[Apply], conf: ConfState | None) -> None:
+        """Take note of the entries that a node is about to apply, and of the members after them."""
         model = self.model
+        if conf is not None and applies[-1].entry.index > self.index:
+            self.conf = conf
         for apply in applies:
             entry = apply.entry
             if entry.index <= self.index:
@@ -81,6 +86,7 @@ class Ledger:
             self._times.append(self._scheduler.now)
             assert entry.index == self.index, f"the entries before {entry.index} were skipped"
             model.term, revision = entry.term, model.revision
+            model.begin(entry.index)
             for group in apply.groups:
                 for seq, kind, payload in group.commands:
                     self._execute(kind, payload, self.sent.get((group.incarnation, seq)))
@@ -96,11 +102,16 @@ class Ledger:
         if kind == CommandKind.QUOTA_COUNT:
             self._counts["entries that only count keys"] += 1
             return
-        if kind == CommandKind.MEMBER_ATTR:
+        if kind in (CommandKind.MEMBER_ATTR, CommandKind.MEMBER_GONE):
             return
+        call = None
+        if kind == CommandKind.SESSION_CALL:
+            session, seq, first_incomplete, kind, payload = decode_session_call(payload)
+            call = SessionCall(session, seq, kind, payload, first_incomplete)
+            self._counts["retries of executed writes"] += seq in model.sessions.get(session, Session()).answers
         command = COMMANDS[kind].FromString(payload)
         revision, leases = model.revision, list(model.leases)
-        result = model.execute(login, command)
+        result = model.execute(login, call or command)
         self._scheduler.note("log", self.index, "revision", model.revision, login, command, "->", result)
         if isinstance(command, LeaseExpire):
             self.expired_at.update({lease: self._scheduler.now for lease in leases if lease not in model.leases})

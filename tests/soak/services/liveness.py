@@ -7,12 +7,14 @@ at a time, and other clients renew leases that expire or are revoked behind that
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from raftkv import RaftkvError
 from raftkv._pb.kv_pb2 import DeleteRangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
 from raftkv.replica.leases.manager import RETRY_TICKS
@@ -82,11 +84,25 @@ class Holder(KeyClient):
 
 async def check_holders(world: World) -> None:
     """Run the phase. It needs the feature "slices", without which a node does not pause in virtual time."""
-    draw, scheduler, config = world.random, world.scheduler, world.members[0].config
+    config = world.members[0].config
     world.network.delay_s = min(world.network.delay_s, DELAY_S_MAX)
     await asyncio.sleep(1)  # for the messages of the slower network
     # A late holder still has time for an election with a split vote, and for a request that stays unanswered.
     ttl_s = math.ceil((3 * config.election_ms + RETRY_TICKS * config.tick_ms) / 1000 / LATE)
+    async with world.sdk("root") as sdk:
+        lease = None
+        if "SDK" in world.features:
+            with contextlib.suppress(RaftkvError):  # the cluster may be out of space
+                lease = await sdk.lease(ttl_s)
+        leases = await _hold_during_large_command(world, ttl_s)
+        if lease is not None:
+            assert not lease.lost.is_set(), f"L10: the SDK has lost its lease: {lease.why_lost}"
+            world.counts["leases that the SDK has kept"] += 1
+    await world._settle(lambda: ["a lease to expire (L4)" * bool(leases & world.ledger.model.leases.keys())])
+
+
+async def _hold_during_large_command(world: World, ttl_s: int) -> set[int]:
+    draw, scheduler = world.random, world.scheduler
     holders, others = [Holder(world, "root") for _ in range(3)], [Holder(world, "root") for _ in range(3)]
     await asyncio.gather(*(each.grant(SHORT_TTL_S) for each in others), *(each.grant(ttl_s) for each in holders))
     starts_in_s = draw.choice((0, draw.uniform(0, 0.6), draw.uniform(0.53, 0.58))) * ttl_s
@@ -114,5 +130,4 @@ async def check_holders(world: World) -> None:
             await asyncio.sleep(draw.uniform(0.2, 0.4) * ttl_s)
             await world._inject(draw.choice(FAULTS))
         await asyncio.wait(tasks)
-    leases = {each.lease for each in holders}
-    await world._settle(lambda: ["a lease to expire (L4)" * bool(leases & world.ledger.model.leases.keys())])
+    return {each.lease for each in holders}

@@ -12,16 +12,19 @@ from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest,
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaDeleteResponse, QuotaSetRequest
-from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire
+from raftkv._pb.state_pb2 import AuthChange, LeaseCheckpoints, LeaseExpire, SessionExpire, SessionOpen
 from raftkv.state import prefix_quotas
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import RefusalCode
+from tests.unit.state.driver import SessionCall
 from tests.unit.state.model import CALLS, Item, Model, Refuse
 
 COMMANDS = CALLS | {
     CommandKind.ALARM: AlarmRequest,
     CommandKind.LEASE_EXPIRE: LeaseExpire,
     CommandKind.LEASE_CHECKPOINT: LeaseCheckpoints,
+    CommandKind.SESSION_OPEN: SessionOpen,
+    CommandKind.SESSION_EXPIRE: SessionExpire,
     CommandKind.AUTH_CHANGE: AuthChange,
     CommandKind.QUOTA_SET: QuotaSetRequest,
     CommandKind.QUOTA_DELETE: QuotaDeleteRequest,
@@ -62,6 +65,7 @@ class NodeModel(Model):
     limits: dict[bytes, tuple[int, int]] = field(default_factory=dict)
     uncounted: dict[bytes, bytes] = field(default_factory=dict)  # by prefix: the first key that is not counted yet
     alarms: set[int] = field(default_factory=set)
+    owners: dict[int, int] = field(default_factory=dict)  # by session: the id of its user
 
     def frozen(self) -> NodeModel:
         """Return a copy that later commands do not change. It shares the history of the keys, which only grows."""
@@ -72,6 +76,8 @@ class NodeModel(Model):
 
     def execute(self, login: Login, request: Any) -> Any:
         """Apply a command. Return its response, if it has one of interest, or the code of its refusal."""
+        if isinstance(request, SessionCall | SessionOpen | SessionExpire):
+            return self._use_session(login, request)
         is_by_node = isinstance(request, CompactionRequest | AlarmRequest | LeaseExpire | LeaseCheckpoints)
         if code := self.denial(login or (NODE if is_by_node else None), request):
             return code
@@ -103,6 +109,23 @@ class NodeModel(Model):
                 del self.events[event_count:]
                 return RefusalCode.KEYS_QUOTA  # clients get the same error for both limits
         return response
+
+    def _use_session(self, login: Login, request: SessionCall | SessionOpen | SessionExpire) -> Any:
+        if not getattr(request, "proposer_term", 0) and (code := self.denial(login, LeaseGrantRequest())):
+            return code  # like a grant, this needs only a valid login
+
+        def claim(session: int) -> bool:
+            return not (self.enabled_at and login) or self.owners.setdefault(session, login[0]) == login[0]
+
+        if isinstance(request, SessionOpen):
+            claim((opened := self.session_open()).session)
+            return opened
+        if isinstance(request, SessionExpire):
+            own = filter(claim, request.sessions)
+            return self.session_expire(SessionExpire(proposer_term=request.proposer_term, sessions=own))
+        if not claim(request.session):
+            return RefusalCode.SESSION_EXPIRED
+        return self.session_call(request, lambda command: self.execute(login, command))
 
     def read(self, login: Login, request: RangeRequest | TxnRequest) -> Any:
         return self.denial(login, request) or self.call(request)

@@ -37,7 +37,7 @@ class CheckedStorage(Storage):
                 running().stall(world.random.uniform(0, world.slice_s))
             return is_paused
 
-        world.ledger.record(applies)
+        world.ledger.record(applies, conf)
         results = yield from super().apply(applies, conf, pause)
         world.ledger.check_state(self.machine)
         world.counts["batches written in parts"] += self.machine.spilled_batches - spilled

@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.raft import quiet
+from raftkv.client.calls import pipeline
+from raftkv.raft import automatic_changes, quiet
 from raftkv.raft.messages import TimeoutNow
 from raftkv.replica.leases.lookahead import Lookahead
 from raftkv.replica.leases.manager import LeaseManager
@@ -27,6 +28,7 @@ from raftkv.server.watch.hub import WatchHub
 from raftkv.state import machine
 from raftkv.state.machine import StateMachine
 from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.sessions import SessionAnswers
 from tests.soak.services import run
 from tests.soak.services.world import World
 from tests.support.mutants import Patch, find_by_seed
@@ -42,6 +44,8 @@ COVERED = (
     *("writes refused for a quota", "space alarms", "key compactions", "bounded reads without the leader"),
     *("calls while a batch is half applied", "batches written in parts", "renewals during a large command"),
     *("leaders frozen while idle", "heartbeats sent asleep", "heartbeats received asleep"),
+    *("added members", "removed members", "replaced disks", "retries of executed writes", "SDK locks"),
+    *("SDK watch events", "SDK writes with an unknown outcome", "leases that the SDK has kept"),
 )
 
 
@@ -187,7 +191,22 @@ def a_clean_stop_leaves_half_a_batch(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(NodeStorage, "close", lambda self: None)
 
 
+def a_session_forgets_its_answers(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(SessionAnswers, "encode", lambda self: self.acknowledged.to_bytes(8))  # shows after a restart
+
+
+def the_sdk_calls_an_unknown_outcome_a_failure(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(pipeline, "outcome_unknown_error", pipeline.error_from_fault)
+
+
+def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(automatic_changes, "_promote_learners", lambda raft, previous_commit: None)
+
+
 MUTANTS = (
+    (a_session_forgets_its_answers, 0),
+    (the_sdk_calls_an_unknown_outcome_a_failure, 0),
+    (a_new_member_is_never_promoted, 0),
     (a_clean_stop_leaves_half_a_batch, 94),
     (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 4),
     (a_lease_with_a_checkpoint_waits_for_a_large_command, 60),

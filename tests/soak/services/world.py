@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -11,16 +12,22 @@ import pytest
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
+from raftkv import AsyncClient
 from raftkv.sim.run import SeedFailed
 from tests.soak.services import idle, liveness, patches
 from tests.soak.services.keys import USERS, KeyClient, Operator
 from tests.soak.services.ledger import Ledger
 from tests.soak.services.locks import SHORT_TTL_S, Contender, Observer
+from tests.soak.services.membership import MemberOperator
 from tests.soak.services.node import CheckedMember
+from tests.soak.services.sdk import SdkUser
 from tests.soak.services.watches import Watcher
 from tests.support.virtual.cluster import Cluster, Member
 
-FEATURES = ("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices")
+FEATURES = (
+    *("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices"),
+    *("SDK", "membership"),
+)
 FAULTS = ("crash", "stop", "isolate", "cut", "break", "freeze", "move leader")
 BUSY_S = 3
 DRAIN_S = 40
@@ -47,8 +54,18 @@ class World(Cluster):
         self.held: set[tuple[bytes, int]] = set()  # each key and token with which a lock was granted
         self.operator = Operator(self, "root")
         self._size = draw.choice((1, 5, *[3] * 10))
+        self._numbers = itertools.count(1)
         self._watchers: list[Watcher] = []
-        self._waits_for = "the cluster to form"
+        self._sdk_users: list[SdkUser] = []
+        self.waits_for = "the cluster to form"
+
+    @property
+    def nodes(self) -> list[Member]:
+        """The members, without a new one that has not joined yet."""
+        return [member for member in self.members if hasattr(member, "node")]
+
+    def sdk(self, user: str, **options: Any) -> AsyncClient:
+        return self.client(**options, **({"user": user, "password": "secret"} if "users" in self.features else {}))
 
     def play(self) -> Counter[str]:
         with pytest.MonkeyPatch.context() as patch, self:
@@ -63,7 +80,7 @@ class World(Cluster):
 
     def _set_deadline(self) -> None:
         def expire() -> None:
-            raise AssertionError(f"long after the last fault, the run still waits for {self._waits_for}")
+            raise AssertionError(f"long after the last fault, the run still waits for {self.waits_for}")
 
         self.scheduler.at(BUSY_S + DRAIN_S, expire)
 
@@ -95,6 +112,7 @@ class World(Cluster):
             "prefix quotas": operator.change_quotas,
             "space quota": operator.clear_alarms,
             "compaction": operator.compact,
+            "membership": MemberOperator(self, "root").run,
         }
         work += [chore() for feature, chore in chores.items() if feature in features]
         if "watches" in features:
@@ -103,13 +121,15 @@ class World(Cluster):
         if "locks" in features:
             work += [Contender(self, user()).run() for _ in range(draw.randint(2, 4))]
             endless.append(self.loop.spawn(Observer(self, user()).run()))
-        tasks = [self.loop.spawn(each) for each in work]
+        if "SDK" in features:
+            self._sdk_users = [SdkUser(self, user()) for _ in range(draw.randint(1, 2))]
+        tasks = [self.loop.spawn(each) for each in (*work, *(each.run() for each in self._sdk_users))]
         end = self.scheduler.now + BUSY_S
         while self.faults and self.scheduler.now < end - 0.8:
             await asyncio.sleep(draw.uniform(0, 1))
             tasks.append(self.loop.spawn(self._inject(draw.choice(self.faults))))
         await asyncio.sleep(end - self.scheduler.now)
-        self.is_busy, self._waits_for = False, "a client's call (L9)"
+        self.is_busy, self.waits_for = False, "a client's call (L9)"
         await asyncio.wait(tasks)
         await self._settle(lambda: [watcher.unfinished() for watcher in self._watchers])
         for task in endless:
@@ -118,25 +138,27 @@ class World(Cluster):
             await liveness.check_holders(self)
         await self._settle(self._leftovers)
         self._check_end()
-        if self.seed % 4 == 1 and len(self.members) > 1:
-            self._waits_for = "the end of the idle phase"
+        if self.seed % 4 == 1 and len(self.members) > 2:
+            self.waits_for = "the end of the idle phase"
             await idle.check_failover(self)
 
     def _start_nodes(self) -> None:
         draw = self.random
         quota_bytes = draw.choice((2000, 5000)) if "space quota" in self.features else 1 << 31
-        settings = {
+        self._node_settings = {
             "snapshot_entries": draw.choice((2, 8, 10_000)),
             "snapshot_catchup_entries": draw.choice((0, 5)),
             "auto_compaction_retention": "1s" if "compaction" in self.features and draw.random() < 0.3 else "",
             "watch_progress_notify_interval": draw.choice((0.1, 0.5)),
         }
-        self.settings |= {**settings, "quota_bytes": quota_bytes}
-        timing = {"tick_ms": 25, "heartbeat_ms": 75, "election_ms": 400, "request_timeout_s": 2.0}
-        for number in range(1, self._size + 1):
-            node = self.add(number, self._size, **settings, **timing)
-            object.__setattr__(node.config, "quota_backend_bytes", quota_bytes)  # below what the setting allows
-            node.start()
+        self.settings |= {**self._node_settings, "quota_bytes": quota_bytes}
+        for _ in range(self._size):
+            self.add_node(self._size).start()
+
+    def add_node(self, founders: int = 0, **settings: Any) -> Member:
+        node = self.add(next(self._numbers), founders, **self._node_settings, **settings)
+        object.__setattr__(node.config, "quota_backend_bytes", self.settings["quota_bytes"])  # below the minimum
+        return node
 
     async def _depose_first_leader(self) -> None:
         """Let the winner of the first election reach nobody. Its history is not the cluster's, so it starts over."""
@@ -151,7 +173,7 @@ class World(Cluster):
 
     async def _inject(self, fault: str) -> None:
         draw, network = self.random, self.network
-        node = draw.choice((draw.random() < 0.5 and self.leaders()) or self.members)
+        node = draw.choice((draw.random() < 0.5 and self.leaders()) or self.nodes)
         others, seconds, loop = (
             [other.name for other in self.members if other is not node],
             draw.uniform(0.05, 1.5),
@@ -176,13 +198,13 @@ class World(Cluster):
         else:
             await (node.stop() if fault == "stop" else node.crash(keeps_state=draw.random() < 0.5))
             await asyncio.sleep(seconds)
-            if node.loop is loop:  # or another fault has restarted it
+            if node.loop is loop and node in self.members:  # or it was restarted or removed meanwhile
                 node.start()
         await asyncio.sleep(seconds if fault in ("freeze", "isolate", "cut") else 0)
 
     async def _settle(self, also: Callable[[], list[str]]) -> None:
         while problems := [problem for problem in (*self._lag(), *also()) if problem]:
-            self._waits_for = problems[0]
+            self.waits_for = problems[0]
             await asyncio.sleep(0.2)
 
     def _lag(self) -> list[str]:
@@ -216,6 +238,8 @@ class World(Cluster):
         ledger = self.ledger
         for node in self.members:
             ledger.check_store(node.node.api.machine)
+        for user in self._sdk_users:
+            user.check_end()
         for lease, expired_at in ledger.expired_at.items():
             assert expired_at >= self.promised.get(lease, 0), f"L2: lease {lease} has expired early, at {expired_at}"
         assert not self.held & ledger.withdrawn, f"held keys were withdrawn: {sorted(self.held & ledger.withdrawn)}"

@@ -80,7 +80,7 @@ class Member:
 
     @property
     def is_up(self) -> bool:
-        return not self.loop.is_dead
+        return hasattr(self, "loop") and not self.loop.is_dead
 
     def new_loop(self) -> Loop:
         return Loop(self.cluster.scheduler, self.name, self.cluster.network)

@@ -123,7 +123,7 @@ class Storage(NodeStorage):
         del self.states[name]
 
     def renew_store(self) -> Store:
-        self.store = self._disk.id = Store(self.store + 1)
+        self.store = self._disk.id = self.store.renewed(self.store.id + 1)
         return self.store
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:

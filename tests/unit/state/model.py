@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -97,7 +97,7 @@ class Model:
     def call(self, request: Any) -> Any:
         """Apply a request. Returns the response, or the code of the refusal."""
         if isinstance(request, SessionCall):
-            return self.session_call(request)
+            return self.session_call(request, self.call)
         if isinstance(request, SessionOpen | SessionExpire):
             return self.session_open() if isinstance(request, SessionOpen) else self.session_expire(request)
         if isinstance(request, LeaseExpire | LeaseCheckpoints):
@@ -185,7 +185,7 @@ class Model:
             self.sessions.pop(session, None)
         return Done(self.revision)
 
-    def session_call(self, call: SessionCall) -> Any:
+    def session_call(self, call: SessionCall, execute: Callable[[Any], Any]) -> Any:
         session = self.sessions.get(call.session)
         if session is None:
             return RefusalCode.SESSION_EXPIRED
@@ -196,7 +196,7 @@ class Model:
         session.acknowledged = max(session.acknowledged, call.first_incomplete)
         for seq in [seq for seq in session.answers if seq < session.acknowledged]:
             del session.answers[seq]
-        answer = self.call(CALLS[call.kind].FromString(call.payload))
+        answer = execute(CALLS[call.kind].FromString(call.payload))
         session.answers[call.seq] = answer
         return answer
 
