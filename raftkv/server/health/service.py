@@ -2,7 +2,7 @@
 
     "" (liveness)                      SERVING until the node stops
     KV, Lease, Watch and most others   SERVING unless the node reports a problem, such as "no leader"
-    Maintenance, Auth                  SERVING until the node stops; Maintenance works even without a quorum
+    Maintenance, Auth, Activity        SERVING until the node stops; Maintenance works even without a quorum
 
 Most services have two names here, one in raftkv's own package and one in etcd's.
 
@@ -37,10 +37,12 @@ SERVICES_NEEDING_HEALTHY_NODE = (
     *("raftkv.v1.Election", "v3electionpb.Election"),
     "raftkv.v1.Session",
     "raftkv.v1.Quota",
+    "raftkv.v1.Samples",
 )
 SERVICES_UP_UNTIL_SHUTDOWN = (
     *("raftkv.v1.Maintenance", "etcdserverpb.Maintenance"),
     *("raftkv.v1.Auth", "etcdserverpb.Auth"),
+    "raftkv.v1.Activity",
 )
 WATCHERS_MAX = 10_000
 """The maximum number of concurrent watchers. They are shared by IP address."""
