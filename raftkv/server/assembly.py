@@ -256,7 +256,7 @@ class Node:
             lambda access: ActivityService(api, access, self._activity, api.measures, is_open, tls).service(),
             lambda access: SampleService(api, access, self.leases.lessor.expiry_times).service(),
         )
-        health_service = HealthService()
+        self.health_service = health_service = HealthService()
         health_service.register(server)
 
         def on_health(reasons: frozenset[str]) -> None:

@@ -22,7 +22,7 @@ from raftkv.rpc.connection import dial
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.methods import ClientGone, Context, MethodServer
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import failure, trailers
+from tests.unit.server.served import failure, trailers
 
 LIMITS = Limits(
     message_bytes_max=1 << 20,

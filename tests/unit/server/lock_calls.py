@@ -9,7 +9,7 @@ from raftkv._pb import election_pb2, kv_pb2, lease_pb2, lock_pb2
 from raftkv.state.commands import CommandKind
 from tests.support.stubs import stub
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served
+from tests.unit.server.served import Served
 
 
 def locks(served: Served):
@@ -21,14 +21,13 @@ def elections(served: Served):
 
 
 async def grant(served: Served, lease: int) -> int:
-    raw = lease_pb2.LeaseGrantRequest(ID=lease, TTL=60).SerializeToString()
-    await served.node.propose(CommandKind.LEASE_GRANT, raw, None)
+    await served.propose(CommandKind.LEASE_GRANT, lease_pb2.LeaseGrantRequest(ID=lease, TTL=60))
     return lease
 
 
-async def revoke(served: Served, lease: int) -> None:
-    raw = lease_pb2.LeaseRevokeRequest(ID=lease).SerializeToString()
-    await served.node.propose(CommandKind.LEASE_REVOKE, raw, None)
+async def revoke(served: Served, *leases: int) -> None:
+    """Revoke the leases in one entry, so that no other task runs in between."""
+    await served.propose(CommandKind.LEASE_REVOKE, *(lease_pb2.LeaseRevokeRequest(ID=lease) for lease in leases))
 
 
 def keys(served: Served, prefix: bytes) -> list[bytes]:

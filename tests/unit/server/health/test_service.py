@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -14,8 +15,9 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_reflection.v1alpha import reflection
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
+from raftkv.server.errors import NoBackup
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served, failure
+from tests.unit.server.served import Served, failure
 
 SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
 NAMES = (
@@ -40,25 +42,25 @@ async def statuses(served: Served) -> dict[str, bool]:
 
 async def test_every_service_registered_has_a_health(served: Served) -> None:
     for name in served.services.names:
-        assert served.health.status(name) == SERVING
+        assert served.parts.health_service.status(name) == SERVING
 
 
 @pytest.mark.parametrize("reason", ["no leader", "disk stalled", "restoring"])
 async def test_a_reason_stops_what_needs_a_healthy_node(served: Served, reason: str) -> None:
     assert all((await statuses(served)).values())
-    served.health.update(frozenset((reason,)))
+    served.parts.health_service.update(frozenset((reason,)))
     assert {name for name, serves in (await statuses(served)).items() if serves} == {
         "",
         "raftkv.v1.Maintenance",
         "etcdserverpb.Maintenance",
     }
-    served.health.update(frozenset())
+    served.parts.health_service.update(frozenset())
     assert all((await statuses(served)).values())
 
 
 async def test_stopping_ends_everything_and_cannot_be_taken_back(served: Served) -> None:
-    served.health.update(frozenset(("stopping", "no leader")))
-    served.health.update(frozenset())
+    served.parts.health_service.update(frozenset(("stopping", "no leader")))
+    served.parts.health_service.update(frozenset())
     assert not any((await statuses(served)).values())
 
 
@@ -78,11 +80,13 @@ async def test_watchers_see_changes_also_after_another_has_left(served: Served) 
     assert (await anext(aiter(leaves))).status == SERVING
     assert (await anext(seen)).status == SERVING
     leaves.cancel()
-    await eventually(lambda: served.health._watchers.total == 1)
-    served.health.update(frozenset(("no leader",)))
+    await eventually(lambda: served.parts.health_service._watchers.total == 1)
+    served.parts.health_service.update(frozenset(("no leader",)))
     assert (await anext(seen)).status == NOT_SERVING
-    served.health.update(frozenset(("no leader", "disk stalled")))  # the status stays the same, so watchers get nothing
-    served.health.update(frozenset())
+    served.parts.health_service.update(
+        frozenset(("no leader", "disk stalled"))
+    )  # the status stays the same, so watchers get nothing
+    served.parts.health_service.update(frozenset())
     assert (await anext(seen)).status == SERVING
 
 
@@ -91,14 +95,14 @@ async def test_a_stop_tells_watchers_and_waits_for_none(served: Served) -> None:
     stream = stub.Watch(HealthCheckRequest(service="raftkv.v1.KV"))
     seen = aiter(stream)
     await anext(seen)
-    served.health.update(frozenset(("stopping",)))
+    served.parts.health_service.update(frozenset(("stopping",)))
     assert (await anext(seen)).status == NOT_SERVING
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await anext(seen)
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     assert caught.value.details() == "etcdserver: server stopped"
     async with asyncio.timeout(15):  # half of the time that the server would wait
-        await served.server.stop(30)
+        await served.parts.client_server.stop(30)
 
 
 async def test_list_has_the_status_of_every_service(served: Served) -> None:
@@ -110,13 +114,14 @@ async def test_list_has_the_status_of_every_service(served: Served) -> None:
     statuses = await call(b"")
     assert statuses.keys() >= {"", *served.services.names}
     assert set(statuses.values()) == {SERVING}
-    served.health.update(frozenset(("no leader",)))
+    served.parts.health_service.update(frozenset(("no leader",)))
     statuses = await call(b"")
     assert (statuses[""], statuses["etcdserverpb.KV"]) == (SERVING, NOT_SERVING)
 
 
 @pytest.mark.parametrize("request_bytes", [b"", b"\xff"], ids=["empty", "malformed"])
 async def test_no_reflected_method_has_an_internal_error(served: Served, request_bytes: bytes) -> None:
+    served.node.spool_snapshot = mock.AsyncMock(side_effect=NoBackup("a storage in memory has no files"))
     ask = served.channel.stream_stream(f"/{reflection.SERVICE_NAME}/ServerReflectionInfo")
     (answer,) = [each async for each in ask(iter([ServerReflectionRequest(list_services="").SerializeToString()]))]
     paths = ["/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Future"]

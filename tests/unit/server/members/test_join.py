@@ -3,111 +3,88 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator
-from dataclasses import replace
+import copy
 from pathlib import Path
+from typing import Any
 
 import grpc
 import pytest
 
-from raftkv._pb.state_pb2 import MemberAttributes
-from raftkv.raft.types import ConfChange, ConfChangeKind
+from raftkv._pb.cluster_pb2 import MemberAddRequest, MemberListRequest
 from raftkv.rpc.call import CallStatus
-from raftkv.rpc.connection import dial
-from raftkv.rpc.server import Server
-from raftkv.server.environment import Environment
-from raftkv.server.members import join as joining
-from raftkv.server.members.join import MEMBERS_PATH, JoinRefused, MemberListService, call_node, is_outdated, join
-from raftkv.server.process.tls import NodeTls
+from raftkv.server.members.join import (
+    ADD_PATH,
+    MEMBERS_PATH,
+    JoinRefused,
+    call_node,
+    is_outdated,
+    join,
+)
 from raftkv.server.settings.config import NodeConfig
-from raftkv.state.commands import CommandKind, context_with_command
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode
+from tests.unit.server.served import Served, lose_leader
 
-OWN_ADDRESS = "127.0.0.1:2580"
-
-
-@contextlib.asynccontextmanager
-async def listing(node: FakeNode) -> AsyncIterator[str]:
-    """Have `node` list its members; gives the address."""
-    server = Server({MEMBERS_PATH: MemberListService(node).members})
-    try:
-        port = await server.bind("127.0.0.1:0")
-        await server.start()
-        yield f"127.0.0.1:{port}"
-    finally:
-        server.close()
+OWN_ADDRESS = "127.0.0.4:2380"
 
 
-def added(directory: Path, address: str) -> NodeConfig:
-    """The settings of n3, which an operator has added."""
+def added(contact: Served, **settings: Any) -> NodeConfig:
+    """The settings of n4, which an operator has added, and which knows only `contact`."""
     return NodeConfig(
-        name="n3",
-        data_dir=directory / "n3",
-        initial_cluster={"n1": address, "n3": OWN_ADDRESS},
+        name="n4",
+        data_dir=Path("n4"),
+        initial_cluster={contact.member.name: contact.node.config.listen_peer, "n4": OWN_ADDRESS},
         initial_cluster_state="existing",
         listen_peer=OWN_ADDRESS,
+        **settings,
     )
 
 
-async def add(node: FakeNode) -> None:
-    """Apply the change that adds n3."""
-    attributes = MemberAttributes(id=99, name="n3", peer_urls=[f"http://{OWN_ADDRESS}"])
-    context = context_with_command(CommandKind.MEMBER_ATTR, attributes.SerializeToString())
-    await node.change_conf(ConfChange(((ConfChangeKind.JOIN, 99),), context), None)
+async def add(leader: Served) -> int:
+    """Add n4, and return its id."""
+    return (await leader.cluster.MemberAdd(MemberAddRequest(name="n4", peerURLs=[f"http://{OWN_ADDRESS}"]))).member.ID
 
 
-async def test_a_member_that_lags_does_not_turn_a_new_one_away(tmp_path: Path) -> None:
+async def test_a_member_that_lags_does_not_turn_a_new_one_away(three: list[Served]) -> None:
     """It has not applied the change that added the new one."""
-    node = FakeNode(tmp_path)
-    node.hold()
-    async with listing(node) as address, asyncio.timeout(20):
-        config = added(tmp_path, address)
-        joined = asyncio.create_task(join(config, Environment.real(NodeTls(config))))
-        await eventually(lambda: node.barriers or joined.done())
-        await add(node)
-        node.release()
-        assert (await joined).node_id == 99
+    leader, lagging, _ = three
+    lagging.hold()
+    node_id = await add(leader)
+    joined = asyncio.create_task(join(added(lagging), leader.node.environment))
+    await eventually(lambda: lagging.pending or joined.done())
+    assert node_id not in lagging.node.conf.members()
+    lagging.release()
+    assert (await joined).node_id == node_id
 
 
-async def test_a_node_that_was_not_added_is_turned_away(tmp_path: Path) -> None:
-    async with listing(FakeNode(tmp_path)) as address:
-        with pytest.raises(JoinRefused, match="the cluster has no member n3"):
-            await join(config := added(tmp_path, address), Environment.real(NodeTls(config)))
+async def test_a_node_that_was_not_added_is_turned_away(three: list[Served]) -> None:
+    with pytest.raises(JoinRefused, match="the cluster has no member n4"):
+        await join(added(three[0]), three[0].node.environment)
 
 
-async def test_an_older_version_leaves_adding_to_the_operator(tmp_path: Path) -> None:
+async def test_an_older_version_leaves_adding_to_the_operator(three: list[Served]) -> None:
     """Its peer port only lists the members."""
-    node = FakeNode(tmp_path)
-    async with listing(node) as address:
-        config = replace(added(tmp_path, address), rejoin=True)
-        with pytest.raises(JoinRefused, match=f"run `raftkv member add n3 --peer {OWN_ADDRESS}`, then start"):
-            await join(config, Environment.real(NodeTls(config)))
-        await add(node)
-        assert (await join(config, Environment.real(NodeTls(config)))).node_id == 99
+    old, config = three[0], added(three[0], rejoin=True)
+    del old.parts.peer_server._handlers[ADD_PATH]
+    with pytest.raises(JoinRefused, match=f"run `raftkv member add n4 --peer {OWN_ADDRESS}`, then start"):
+        await join(config, old.node.environment)
+    assert await add(old) == (await join(config, old.node.environment)).node_id
 
 
-async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(tmp_path: Path) -> None:
-    member, founder = FakeNode(tmp_path), FakeNode(tmp_path)
-    async with listing(member) as address:
-        founder.config = replace(added(tmp_path, address), rejoin=True)
-        assert not await is_outdated(founder, dial), "it is a member"
-        founder.node_id += 1
-        assert await is_outdated(founder, dial)
-        founder.cluster_id += 1
-        assert not await is_outdated(founder, dial)
+async def test_a_founder_gives_up_its_id_only_for_its_own_cluster(three: list[Served]) -> None:
+    founder, dial = copy.copy(three[1].node), three[1].node.environment.dial_peer
+    founder.config = added(three[0], rejoin=True)
+    assert not await is_outdated(founder, dial), "it is a member"
+    founder.node_id += 1
+    assert await is_outdated(founder, dial)
+    founder.cluster_id += 1
+    assert not await is_outdated(founder, dial)
 
 
-async def test_a_member_without_a_leader_does_not_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "READ_BARRIER_TIMEOUT_S", 0.05)
-    node = FakeNode(tmp_path)
-    node.leader = 0
-    node.hold()
-    async with listing(node) as address:
-        with pytest.raises(CallStatus) as refused:
-            await call_node(
-                dial, address, MEMBERS_PATH, joining.MemberListRequest(linearizable=True).SerializeToString()
-            )
-        assert (refused.value.code, refused.value.reason) == (grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader")
-        assert await call_node(dial, address, MEMBERS_PATH, b""), "the cluster's id needs no leader"
+async def test_a_member_without_a_leader_does_not_list(three: list[Served]) -> None:
+    node = (await lose_leader(three, 60)).node
+    dial, address = node.environment.dial_peer, node.config.listen_peer
+    with pytest.raises(CallStatus) as refused:
+        await call_node(dial, address, MEMBERS_PATH, MemberListRequest(linearizable=True).SerializeToString())
+    assert refused.value.code is grpc.StatusCode.UNAVAILABLE
+    assert refused.value.reason == "etcdserver: request timed out, possibly due to previous leader failure"
+    assert await call_node(dial, address, MEMBERS_PATH, b""), "the cluster's id needs no leader"

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv._pb import auth_pb2 as pb
 from raftkv.server.health.service import HealthService
-from tests.unit.server.fake_node import Served, failure, trailers
+from tests.unit.server.served import Served, failure, lose_leader, trailers
 
 Code = grpc.StatusCode
 SERVICE = pb.DESCRIPTOR.services_by_name["Auth"]
@@ -56,9 +56,8 @@ async def test_users_and_roles_are_not_found_as_in_etcd(served: Served, name: st
     assert trailers(error)["raftkv-executed"] == "no"
 
 
-async def test_a_cluster_that_never_had_users_says_so_without_a_leader(served: Served) -> None:
-    served.node.leader = 0
-    served.node.hold()
+async def test_a_cluster_that_never_had_users_says_so_without_a_leader(three: list[Served]) -> None:
+    served = await lose_leader(three, 60)
     await ask(served, "AuthStatus", pb.AuthStatusRequest())
     await ask(served, "UserList", pb.AuthUserListRequest())
     await ask(served, "RoleList", pb.AuthRoleListRequest())

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from pathlib import Path
+import io
+from types import SimpleNamespace
+from unittest import mock
 
 import grpc
 import pytest
@@ -12,39 +14,47 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2
 
 from raftkv._pb import cluster_pb2, kv_pb2
 from raftkv._pb import maintenance_pb2 as pb
+from raftkv.server.node_api import NodeApi
+from raftkv.server.snapshots.sender import SpooledBackup
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, FakeSpool, Served, failure, serve, trailers
+from tests.unit.server.served import Served, failure, lose_leader, spy, trailers
 
 Code = grpc.StatusCode
 
 
-async def test_members_are_listed(served: Served) -> None:
+async def test_members_are_listed(three: list[Served]) -> None:
+    served = three[0]
+    await served.cluster.MemberAdd(cluster_pb2.MemberAddRequest(peerURLs=["http://127.0.0.4:2380"]))
+    barriers = served.barriers
     response = await served.cluster.MemberList(cluster_pb2.MemberListRequest())
-    assert served.node.barriers == 0
-    assert [(member.ID, member.name) for member in response.members] == [(served.node.node_id, "n1"), (77, "")]
-    assert list(response.members[0].clientURLs) == ["http://127.0.0.1:2379"]
+    assert served.barriers == barriers
+    by_name = {member.name: member for member in response.members}
+    assert sorted(member.name for member in response.members) == ["", "n1", "n2", "n3"]
+    assert [by_name[each.member.name].ID for each in three] == [each.node.node_id for each in three]
+    assert list(by_name["n1"].clientURLs) == ["http://127.0.0.1:2379"]
     assert response.header.cluster_id == served.node.cluster_id
     assert response.header.revision == 0  # as etcd
     await served.cluster.MemberList(cluster_pb2.MemberListRequest(linearizable=True))
-    assert served.node.barriers == 1
+    assert served.barriers == barriers + 1
 
 
-async def test_status_answers_without_a_leader_too(served: Served) -> None:
+async def test_status_answers_without_a_leader_too(three: list[Served]) -> None:
+    leader, served, _ = three
+    served.parts.storage.state.size_bytes = lambda: 4096
     status = await served.maintenance.Status(pb.StatusRequest())
     assert [int(part) for part in status.version.split(".")] >= [3, 4, 0]
-    assert (status.leader, status.raftTerm, status.dbSize) == (served.node.node_id, 3, 4096)
+    assert (status.leader, status.raftTerm, status.dbSize) == (leader.node.node_id, leader.parts.raft.term, 4096)
     assert status.dbSizeQuota == served.node.config.quota_backend_bytes
     assert list(status.errors) == []
     await served.maintenance.Alarm(pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=77, alarm=pb.NOSPACE))
-    served.node.leader = 0
-    served.node.hold()
+    await lose_leader(three, 60)
     status = await served.maintenance.Status(pb.StatusRequest(), timeout=2)
     assert list(status.errors) == ["etcdserver: no leader", "memberID:77 alarm:NOSPACE"]
     assert status.leader == status.header.leader == 0
 
 
-async def test_status_says_why_the_node_does_not_serve(served: Served) -> None:
-    served.node.not_serving_reasons = frozenset(("no leader", "leader unreachable"))
+async def test_status_says_why_the_node_does_not_serve(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(NodeApi, "not_serving_reasons", frozenset(("no leader", "leader unreachable")))
     status = await served.maintenance.Status(pb.StatusRequest())
     assert list(status.errors) == ["raftkv: leader unreachable"]
 
@@ -86,7 +96,7 @@ async def test_alarms_are_armed_listed_and_disarmed(served: Served) -> None:
 async def test_invalid_alarms_are_refused(served: Served, request_: pb.AlarmRequest, code: Code, name: str) -> None:
     error = await failure(served.maintenance.Alarm(request_))
     assert (error.code(), trailers(error)["raftkv-error"]) == (code, name)
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_an_alarm_may_name_any_member(served: Served) -> None:
@@ -119,34 +129,41 @@ async def test_hashes(served: Served) -> None:
         assert text in str(error.details())
 
 
-async def test_leadership_moves(served: Served) -> None:
+async def test_leadership_moves(three: list[Served]) -> None:
+    served, other, _ = three
     move = served.maintenance.MoveLeader
-    assert not (await move(pb.MoveLeaderRequest(targetID=77))).HasField("header")
-    assert served.node.transferred_to == 77
     error = await failure(move(pb.MoveLeaderRequest(targetID=5)))
     assert (error.code(), error.details()) == (Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
     await move(pb.MoveLeaderRequest(targetID=served.node.node_id))
-    served.node.leader = 77
+    assert not (await move(pb.MoveLeaderRequest(targetID=other.node.node_id))).HasField("header")
+    assert other.parts.consensus.is_leader()
     error = await failure(move(pb.MoveLeaderRequest(targetID=5)))
     assert (error.code(), error.details()) == (Code.FAILED_PRECONDITION, "etcdserver: not leader")
 
 
 async def test_defragment_and_downgrade(served: Served) -> None:
+    rewrites = spy(served.parts.storage.state, "compact")
     assert not (await served.maintenance.Defragment(pb.DefragmentRequest())).HasField("header")
-    assert served.node.defragmented == 1
+    assert len(rewrites) == 1
     error = await failure(served.maintenance.Downgrade(pb.DowngradeRequest()))
     assert error.code() is Code.UNIMPLEMENTED
 
 
+def back_up(served: Served, content: bytes) -> mock.Mock:
+    """Let the node's backup have this content. Returns the backup's `close`."""
+    backup = SpooledBackup(SimpleNamespace(size=len(content), read_verified=lambda: io.BytesIO(content).read))
+    backup.close, served.node.spool_snapshot = mock.Mock(), mock.AsyncMock(return_value=backup)
+    return backup.close
+
+
 @pytest.mark.parametrize("size", [0, 1, 511, 512, 513, 32 * 1024, 100_001])
-async def test_a_snapshot_has_the_size_and_checksum_that_etcdctl_expects(tmp_path: Path, size: int) -> None:
-    node = FakeNode(tmp_path)
-    node.spool = FakeSpool(bytes(range(256)) * (size // 256) + b"x" * (size % 256))
-    async with serve(node) as served:
-        parts = [part async for part in served.maintenance.Snapshot(pb.SnapshotRequest())]
+async def test_a_snapshot_has_the_size_and_checksum_that_etcdctl_expects(served: Served, size: int) -> None:
+    content = bytes(range(256)) * (size // 256) + b"x" * (size % 256)
+    close = back_up(served, content)
+    parts = [part async for part in served.maintenance.Snapshot(pb.SnapshotRequest())]
     payload = b"".join(part.blob for part in parts[:-1])
     assert len(payload) % 512 == 0
-    assert payload.startswith(node.spool.content)
+    assert payload.startswith(content)
     assert not payload[size:].strip(b"\0")
     assert parts[-1].blob == hashlib.sha256(payload).digest()
     assert max(len(part.blob) for part in parts) <= 32 * 1024
@@ -154,15 +171,15 @@ async def test_a_snapshot_has_the_size_and_checksum_that_etcdctl_expects(tmp_pat
     for part in parts[:-1]:
         left -= len(part.blob)
         assert part.remaining_bytes == left
-    assert node.spool.closed
+    assert close.called
 
 
 async def test_a_cancelled_snapshot_is_closed(served: Served) -> None:
-    served.node.spool = FakeSpool(bytes(50_000_000))
+    close = back_up(served, bytes(50_000_000))
     stream = served.maintenance.Snapshot(pb.SnapshotRequest())
     await anext(aiter(stream))
     stream.cancel()
-    await eventually(lambda: served.node.spool.closed)
+    await eventually(lambda: close.called)
 
 
 @pytest.mark.parametrize(

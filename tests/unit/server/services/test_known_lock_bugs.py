@@ -1,7 +1,7 @@
 """Known lock bugs of other systems: ours must not have them, and the checks must see them.
 
-The real services run on a real state machine. Their clients are the RPCs of the Lock service, and our SDK, whose lock
-uses its own transactions. A mutant is our own code with the bug added; the check for that bug must fail with it.
+The clients of a real node are the RPCs of the Lock service, and our SDK, whose lock uses its own transactions.
+A mutant is our own code with the bug added; the check for that bug must fail with it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 import grpc
 import pytest
 
-from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2
+from raftkv._pb import common_pb2, kv_pb2, lock_pb2
 from raftkv.client import AsyncClient, LockLost
 from raftkv.client.coordination.contender import Contender
 from raftkv.client.coordination.lease import Lease
@@ -20,26 +20,10 @@ from raftkv.server.auth.access import Caller
 from raftkv.server.services.lock_queue import HeldKey, KeyGone, LockQueue
 from raftkv.server.watch.buffers import Listener
 from raftkv.state import txn as state_txn
-from raftkv.state.commands import CommandKind
 from tests.support.mutants import mutation_tests
-from tests.support.stubs import stub
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served, failure
-
-
-def locks(served: Served):
-    return stub(lock_pb2, served.channel)
-
-
-async def grant(served: Served, lease: int) -> int:
-    request = lease_pb2.LeaseGrantRequest(ID=lease, TTL=60)
-    await served.node.propose(CommandKind.LEASE_GRANT, request.SerializeToString(), None)
-    return lease
-
-
-async def revoke(served: Served, lease: int) -> None:
-    request = lease_pb2.LeaseRevokeRequest(ID=lease)
-    await served.node.propose(CommandKind.LEASE_REVOKE, request.SerializeToString(), None)
+from tests.unit.server.lock_calls import grant, locks, revoke
+from tests.unit.server.served import Served, failure
 
 
 async def lock(served: Served, lease: int) -> lock_pb2.LockResponse:
@@ -78,15 +62,13 @@ async def left_to_itself(check: Callable[[Served], Awaitable[None]], served: Ser
 
 async def a_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> None:
     """The leases of the waiter and of the holder end together, so the waiter wakes and finds no older key."""
-    for order in ("own first", "holder first"):
+    for order in ((2, 1), (1, 2)):
         await grant(served, 1)
         await grant(served, 2)
         held = await lock(served, 1)
         waiter = asyncio.ensure_future(lock(served, 2))
         await waiting(served, 2)
-        # Neither of these awaits anything, so no other task runs in between.
-        for lease in (2, 1) if order == "own first" else (1, 2):
-            await revoke(served, lease)
+        await revoke(served, *order)
         error = await failure(waiter)
         assert error.code() is grpc.StatusCode.FAILED_PRECONDITION, error
         assert queue(served) == []
@@ -101,8 +83,7 @@ async def an_sdk_waiter_whose_lease_has_ended_gets_nothing(served: Served) -> No
         acquiring = asyncio.ensure_future(waiter.acquire(timeout=10))
         await waiting(served, 2)
         own = queue(served)[1].lease
-        await revoke(served, own)
-        await revoke(served, 1)
+        await revoke(served, own, 1)
         with pytest.raises(LockLost):
             await acquiring
         assert not waiter.held

@@ -26,11 +26,12 @@ from raftkv.server.errors import (
 )
 from raftkv.server.logs.unexpected import internal_errors
 from raftkv.state.commands import CommandKind
+from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import CorruptRecord
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
+from tests.unit.server.served import Served, failure, lose_leader, serve, spy, trailers
 
 Code = grpc.StatusCode
 PREFIX = b"\0"
@@ -41,19 +42,17 @@ def op(**kind: Any) -> pb.RequestOp:
 
 
 async def fill(served: Served, count: int, value: bytes = b"v") -> None:
-    for number in range(count):
-        request = pb.PutRequest(key=b"key/%05d" % number, value=value)
-        await served.node.propose(CommandKind.PUT, request.SerializeToString(), None)
+    await served.propose(CommandKind.PUT, *(pb.PutRequest(key=b"key/%05d" % n, value=value) for n in range(count)))
 
 
 async def test_a_put_proposes_the_bytes_as_they_came(served: Served) -> None:
     raw = pb.PutRequest(key=b"k", value=b"v").SerializeToString() + b"\xf8\x3f\x01"  # and an unknown field
     response = pb.PutResponse.FromString(await served.raw("/raftkv.v1.KV/Put", raw))
-    assert served.node.proposed == [(CommandKind.PUT, raw)]
+    assert served.proposed == [(CommandKind.PUT, raw)]
     assert response.header.revision == 2
     assert response.header.cluster_id == served.node.cluster_id
     assert response.header.member_id == served.node.node_id
-    assert response.header.raft_term == 3
+    assert response.header.raft_term == served.parts.raft.term > 0
     assert response.header.leader == served.node.node_id
 
 
@@ -71,21 +70,22 @@ async def test_both_names_lead_to_the_same_service(served: Served) -> None:
 
 
 async def test_reads_are_linearizable_unless_they_say_serializable(served: Served) -> None:
+    wishes = spy(served.parts.raft, "set_wants_commit_notice")
     await served.kv.Range(pb.RangeRequest(key=b"k"))
-    assert served.node.barriers == 1
-    assert served.node.expectations == []
+    assert served.barriers == 1
+    assert wishes == []
     await served.kv.Range(pb.RangeRequest(key=b"k", serializable=True))
-    assert served.node.barriers == 1
-    assert served.node.expectations == [True]  # a reader of this node wants commits at once
+    assert served.barriers == 1
+    assert wishes[0] == (True,)  # a reader of this node wants commits at once
     read = pb.TxnRequest(success=[op(range=pb.RangeRequest(key=b"k"))])
     await served.kv.Txn(read)
-    assert served.node.barriers == 2
+    assert served.barriers == 2
     read.success[0].request_range.serializable = True
     await served.kv.Txn(read)
-    assert served.node.barriers == 2
+    assert served.barriers == 2
     await served.kv.Txn(pb.TxnRequest(compare=[pb.Compare(key=b"k")]))
-    assert served.node.barriers == 3
-    assert served.node.proposed == []  # a transaction that only reads needs no log
+    assert served.barriers == 3
+    assert served.proposed == []  # a transaction that only reads needs no log
 
 
 async def test_a_long_range_is_read_in_a_thread_and_is_the_same(served: Served) -> None:
@@ -173,7 +173,8 @@ async def test_a_cancelled_range_stream_no_longer_counts(served: Served) -> None
     await eventually(lambda: not served.services.inflight.requests and not served.services.inflight.bytes)
 
 
-async def test_a_physical_compaction_waits_for_the_sweep(served: Served) -> None:
+async def test_a_physical_compaction_waits_for_the_sweep(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StateMachine, "sweep", lambda *_: False)
     await fill(served, 3)
     await served.kv.Compact(pb.CompactionRequest(revision=3))
     assert served.node.machine.compact_revision == 3
@@ -182,9 +183,9 @@ async def test_a_physical_compaction_waits_for_the_sweep(served: Served) -> None
     await eventually(lambda: served.node.machine.compact_revision == 4)
     await asyncio.sleep(0.1)
     assert not call.done()
-    while served.node.machine.sweep(100):
-        pass
+    monkeypatch.undo()
     await call
+    assert not served.node.machine.sweeping
 
 
 # What goes wrong.
@@ -378,7 +379,7 @@ async def test_bytes_that_are_no_request_are_refused(served: Served, method: str
     assert error.code() is Code.INVALID_ARGUMENT
     assert error.details() == f"raftkv: the message is not a valid {method} request"
     assert trailers(error)["raftkv-error"] == "MALFORMED"
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_nesting_beyond_what_protobuf_reads_is_refused(served: Served) -> None:
@@ -407,7 +408,7 @@ def _varint(number: int) -> bytes:
 async def test_grpc_refuses_a_message_above_its_own_limit(served: Served) -> None:
     error = await failure(served.kv.Put(pb.PutRequest(key=b"k", value=bytes(3_000_000))))
     assert error.code() is Code.RESOURCE_EXHAUSTED
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_negative_limits_and_revisions_mean_none_as_in_etcd(served: Served) -> None:
@@ -480,28 +481,27 @@ FAULTS: list[tuple[Exception, Code, str, str, str]] = [
 async def test_failures_of_the_node_get_etcds_errors(
     served: Served, fault: RequestError, code: Code, text: str, name: str, executed: str
 ) -> None:
-    served.node.fault = fault
-    error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
+    with served.failing(fault):
+        error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
+        read = await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
     assert (error.code(), error.details()) == (code, text)
     said = trailers(error)
     assert (said["raftkv-error"], said["raftkv-executed"]) == (name, executed)
     if name == "TOO_MANY_REQUESTS":
         assert said["grpc-retry-pushback-ms"] == "250"
-    read = await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
     assert read.details() == text
     assert trailers(read)["raftkv-executed"] == "no"  # a read changes nothing
 
 
 async def test_the_text_of_an_unexpected_exception_stays_in_the_node(served: Served) -> None:
     before = internal_errors["Put"]
-    served.node.fault = KeyError("/home/somebody/secret")
-    error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
+    with served.failing(KeyError("/home/somebody/secret")):
+        error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
     assert error.code() is Code.INTERNAL
     assert "secret" not in str(error.details())
     assert str(error.details()).startswith("raftkv: internal error ")
     assert trailers(error)["raftkv-executed"] == "unknown"
     assert internal_errors["Put"] == before + 1
-    served.node.fault = None
     await served.kv.Put(pb.PutRequest(key=b"k"))
     assert served.services.counts["raftkv.v1.KV/Put"].failed[Code.INTERNAL] == 1
 
@@ -510,74 +510,76 @@ async def test_the_text_of_an_unexpected_exception_stays_in_the_node(served: Ser
     "fault", [StateDamaged("no record"), CorruptRecord(Path("x"), b"k", "a flipped bit")], ids=["state", "disk"]
 )
 async def test_a_damaged_store_ends_the_node(served: Served, fault: Exception) -> None:
-    served.node.fault = fault
-    await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
-    assert served.node.fatal_faults == [fault]
+    with served.failing(fault):
+        await failure(served.kv.Range(pb.RangeRequest(key=b"k")))
+    served.node.exit_fatal.assert_called_once_with(fault)
+    served.node.exit_fatal.reset_mock()
 
 
 # Waiting.
 
 
-async def test_without_a_leader_calls_with_hasleader_fail_and_others_wait(served: Served) -> None:
-    served.node.leader = 0
-    served.node.hold()
+async def test_without_a_leader_calls_with_hasleader_fail_and_others_wait(three: list[Served]) -> None:
+    served = await lose_leader(three, 2)
     error = await failure(served.kv.Put(pb.PutRequest(key=b"k"), metadata=(("hasleader", "true"),)))
     assert error.details() == "etcdserver: no leader"
-    assert served.node.deadlines == []
+    assert served.pending == 0
     waiting = asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"k")))
     await asyncio.sleep(0.05)
     assert not waiting.done()
-    served.node.leader = served.node.node_id
-    served.node.release()
     await waiting
 
 
 async def test_a_callers_deadline_reaches_the_node_and_drops_the_command(served: Served) -> None:
-    served.node.hold()
+    served.hold()
+    deadlines = spy(served.parts.requests, "effective_deadline")
     began = asyncio.get_running_loop().time()
     error = await failure(served.kv.Put(pb.PutRequest(key=b"k"), timeout=2))
     assert error.code() in (Code.DEADLINE_EXCEEDED, Code.UNAVAILABLE)
-    (deadline,) = served.node.deadlines
+    [(deadline,)] = deadlines
     assert deadline is not None
     assert began < deadline <= asyncio.get_running_loop().time() + 2
-    served.node.release()
+    await eventually(lambda: not served.pending)
+    served.release()
     await served.kv.Range(pb.RangeRequest(key=b"other"))
-    assert served.node.proposed == []
+    assert served.proposed == []
     assert served.services.inflight.requests == 0
 
 
 async def test_without_a_deadline_the_node_decides(served: Served) -> None:
+    deadlines = spy(served.parts.requests, "effective_deadline")
     await served.kv.Put(pb.PutRequest(key=b"k"))
-    assert served.node.deadlines == [None]
+    assert deadlines == [(None,)]
 
 
 async def test_a_cancelled_call_leaves_nothing_behind(served: Served) -> None:
-    served.node.hold()
+    served.hold()
     call = served.kv.Put(pb.PutRequest(key=b"k"))
-    await eventually(lambda: served.services.inflight.requests == 1 and served.node.deadlines)
+    await eventually(lambda: served.services.inflight.requests == 1 and served.pending)
     call.cancel()
     await eventually(lambda: not served.services.inflight.requests)
-    await eventually(lambda: served.node.abandoned == 1)
+    assert not served.pending
     assert served.services.counts["raftkv.v1.KV/Put"].failed[Code.CANCELLED] == 1
-    served.node.release()
-    assert served.node.proposed == []
+    served.release()
+    await served.kv.Range(pb.RangeRequest(key=b"other"))
+    assert served.proposed == []
 
 
 # Budgets.
 
 
 @pytest.mark.parametrize("outcome", ["rejected", "invalid", "cancelled", "timed out"])
-async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Path, outcome: str) -> None:
+async def test_a_failed_call_is_freed_without_the_garbage_collector(outcome: str) -> None:
     """Collecting the calls of an overload would pause a leader for long enough to cause an election."""
 
     def count_live_calls() -> int:
         return sum(type(each) is Call and each.headers.get("outcome") == outcome for each in gc.get_objects(0))
 
-    async with serve(FakeNode(tmp_path, inflight_requests_max=1)) as served:
-        served.node.hold()
+    async with serve(inflight_requests_max=1) as served:
+        served.hold()
         if outcome == "rejected":
             admitted = served.kv.Put(pb.PutRequest(key=b"k"))
-            await eventually(lambda: served.node.deadlines)
+            await eventually(lambda: served.pending)
         gc.disable()
         try:
             request = pb.PutRequest(key=b"" if outcome == "invalid" else b"k")
@@ -585,7 +587,7 @@ async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Pa
                 request, metadata=[("outcome", outcome)], timeout=0.2 if outcome == "timed out" else 30
             )
             if outcome == "cancelled":
-                await eventually(lambda: served.node.deadlines)
+                await eventually(lambda: served.pending)
                 assert count_live_calls() == 1
                 call.cancel()
             else:
@@ -597,9 +599,9 @@ async def test_a_failed_call_is_freed_without_the_garbage_collector(tmp_path: Pa
             admitted.cancel()
 
 
-async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, inflight_requests_max=5)) as served:
-        served.node.hold()
+async def test_requests_above_the_limit_are_refused_at_once() -> None:
+    async with serve(inflight_requests_max=5) as served:
+        served.hold()
         taken = [asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"%d" % n))) for n in range(5)]
         await eventually(lambda: served.services.inflight.requests == 5)
         error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))  # while the others wait for ever
@@ -607,7 +609,7 @@ async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> N
         assert trailers(error)["raftkv-limit"] == "inflight_requests_max"
         assert int(trailers(error)["grpc-retry-pushback-ms"]) > 0
         await served.raw("/raftkv.v1.Maintenance/Status", b"")  # operators get through
-        served.node.release()
+        served.release()
         await asyncio.gather(*taken)
         await served.kv.Put(pb.PutRequest(key=b"k"))
         assert served.services.inflight.requests == served.services.inflight.bytes == 0
@@ -616,31 +618,31 @@ async def test_requests_above_the_limit_are_refused_at_once(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("method", "limit", "room"), [("Put", "inflight_requests_max", 8), ("Range", "inflight_reads_max", 6)]
 )
-async def test_a_burst_fills_the_limit_exactly(tmp_path: Path, method: str, limit: str, room: int) -> None:
+async def test_a_burst_fills_the_limit_exactly(method: str, limit: str, room: int) -> None:
     """The server rejects plain calls on arrival, and leaves traced calls to the handler. Callers see no difference."""
     traced = [("traceparent", f"00-{'1' * 32}-{'2' * 16}-01")]
-    async with serve(FakeNode(tmp_path, inflight_requests_max=8)) as served:
-        served.node.hold()
+    async with serve(inflight_requests_max=8) as served:
+        served.hold()
         send, request = getattr(served.kv, method), getattr(pb, f"{method}Request")(key=b"k")
         calls = [asyncio.ensure_future(send(request, metadata=traced if n == 49 else ())) for n in range(50)]
         await eventually(lambda: sum(call.done() for call in calls) == 50 - room)
         errors = [call.exception() for call in calls if call.done()]
         seen = {(error.code(), error.details(), trailers(error)["raftkv-limit"], *trailers(error)) for error in errors}
         assert [each[:3] for each in seen] == [(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests", limit)]
-        served.node.release()
+        served.release()
         await asyncio.wait(calls)
         counts = served.services.counts[f"raftkv.v1.KV/{method}"]
         assert (counts.started, counts.ok, counts.failed) == (50, room, {Code.RESOURCE_EXHAUSTED: 50 - room})
 
 
-async def test_requests_above_the_limit_of_bytes_are_refused(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, inflight_bytes_max=1_600_000)) as served:
-        served.node.hold()
+async def test_requests_above_the_limit_of_bytes_are_refused() -> None:
+    async with serve(inflight_bytes_max=1_600_000) as served:
+        served.hold()
         taken = asyncio.ensure_future(served.kv.Put(pb.PutRequest(key=b"big", value=bytes(1_500_000))))
         await eventually(lambda: served.services.inflight.requests)
         error = await failure(served.kv.Put(pb.PutRequest(key=b"k", value=bytes(200_000))))
         assert trailers(error)["raftkv-limit"] == "inflight_bytes_max"
-        served.node.release()
+        served.release()
         await taken
         assert served.services.inflight.bytes == 0
 
@@ -648,10 +650,10 @@ async def test_requests_above_the_limit_of_bytes_are_refused(tmp_path: Path) -> 
 # Room.
 
 
-async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, quota_backend_bytes=1 << 20)) as served:
+async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed() -> None:
+    async with serve(quota_backend_bytes=1 << 20) as served:
         await served.kv.Put(pb.PutRequest(key=b"k"))
-        served.node.machine.size.bytes = 2 << 20
+        await served.propose(CommandKind.PUT, pb.PutRequest(key=b"k", value=bytes(1 << 20)))
         refused = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
         assert refused.code() is Code.RESOURCE_EXHAUSTED
         assert refused.details() == "etcdserver: mvcc: database space exceeded"
@@ -662,15 +664,14 @@ async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed(tmp_path: P
         await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))
         await served.kv.Txn(pb.TxnRequest(success=[op(delete_range=pb.DeleteRangeRequest(key=b"k"))]))
         await served.kv.Range(pb.RangeRequest(key=b"k"))
-        await served.kv.Compact(pb.CompactionRequest(revision=2))
-        served.node.machine.size.bytes = 1000
+        await served.kv.Compact(pb.CompactionRequest(revision=served.node.machine.revision, physical=True))
         disarm = b"\x08\x02"  # action DEACTIVATE, every member and alarm
         await served.raw("/etcdserverpb.Maintenance/Alarm", disarm)
         await served.kv.Put(pb.PutRequest(key=b"k"))
 
 
-async def test_a_write_counts_for_the_quota_at_once(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, quota_backend_bytes=2 << 20)) as served:
+async def test_a_write_counts_for_the_quota_at_once() -> None:
+    async with serve(quota_backend_bytes=2 << 20) as served:
         node = served.node
         puts = [pb.PutRequest(key=b"%d" % each, value=bytes(300_000)) for each in range(20)]
         answers = await asyncio.gather(*[served.kv.Put(put) for put in puts], return_exceptions=True)
@@ -680,27 +681,25 @@ async def test_a_write_counts_for_the_quota_at_once(tmp_path: Path) -> None:
         assert node.machine.alarms == {(node.node_id, 1)}
 
 
-async def test_writes_wait_until_old_revisions_are_compacted(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, quota_backend_bytes=1 << 20)) as served:
-        node = served.node
-        node.machine.size.bytes = 2 << 20
-
-        def make_room() -> None:
-            node.machine.size.bytes = 1000
-
-        node.on_no_room = make_room
-        await served.kv.Put(pb.PutRequest(key=b"k", value=b"1"))
-        assert len(node.room_made) == 1
-        assert not node.machine.alarms
-        node.machine.size.bytes = 2 << 20
+async def test_writes_wait_until_old_revisions_are_compacted() -> None:
+    async with serve(quota_backend_bytes=1 << 20) as served:
+        machine, put = served.node.machine, pb.PutRequest(key=b"k", value=bytes(100_000))
+        attempts = spy(served.node.space, "make_room")
+        await served.propose(CommandKind.PUT, *[put] * 20)
+        assert machine.size.bytes > 1 << 20
+        await served.kv.Put(put)
+        assert len([each for each in attempts if len(each) == 1]) == 1  # the leader's early compactions pass `keep`
+        assert machine.compact_revision > 0
+        assert not machine.alarms
+        await served.propose(CommandKind.PUT, *[put] * 20)
         await asyncio.gather(*[served.kv.Put(pb.PutRequest(key=b"%d" % each)) for each in range(50)])
-        assert not node.machine.alarms
+        assert not machine.alarms
 
 
-async def test_a_node_with_a_nearly_full_disk_refuses_writes(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path)) as served:
-        await served.kv.Put(pb.PutRequest(key=b"k"))
-        served.node.disk_is_full = True
-        error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
-        assert error.details() == "etcdserver: mvcc: database space exceeded"
-        await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))
+async def test_a_node_with_a_nearly_full_disk_refuses_writes(served: Served) -> None:
+    await served.kv.Put(pb.PutRequest(key=b"k"))
+    served.parts.storage.disk_space = lambda: (1 << 20, 1 << 40)
+    await eventually(lambda: served.node.space.disk_is_full)
+    error = await failure(served.kv.Put(pb.PutRequest(key=b"k")))
+    assert error.details() == "etcdserver: mvcc: database space exceeded"
+    await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"k"))

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
-from collections.abc import AsyncIterator, Callable
-from pathlib import Path
+from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -15,13 +15,16 @@ import pytest
 from raftkv._pb import kv_pb2
 from raftkv._pb import lease_pb2 as pb
 from raftkv._pb.maintenance_pb2 import CORRUPT, NOSPACE, AlarmRequest
-from raftkv.server.errors import RequestTimeout, TimeoutKind
+from raftkv._pb.state_pb2 import LeaseExpire
+from raftkv.server.errors import RequestTimeout
+from raftkv.server.node_api import NodeApi
 from raftkv.server.services import background_reads, streams
 from raftkv.server.services import lease as lease_service
 from raftkv.state.commands import CommandKind
 from raftkv.state.leases import LeaseRecord
+from tests.support.virtual.cluster import Cluster
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
+from tests.unit.server.served import Served, failure, lose_leader, serve, trailers
 
 Code = grpc.StatusCode
 
@@ -31,11 +34,11 @@ async def grant(served: Served, lease: int = 0, ttl: int = 60) -> int:
 
 
 async def keep_alive(served: Served, *leases: int) -> list[pb.LeaseKeepAliveResponse]:
-    async def requests() -> AsyncIterator[pb.LeaseKeepAliveRequest]:
-        for lease in leases:
-            yield pb.LeaseKeepAliveRequest(ID=lease)
-
-    return [response async for response in served.lease.LeaseKeepAlive(requests())]
+    call = served.lease.LeaseKeepAlive()
+    for lease in leases:
+        await call.write(pb.LeaseKeepAliveRequest(ID=lease))
+    await call.done_writing()
+    return [response async for response in call]
 
 
 async def test_a_grant_answers_with_what_was_granted(served: Served) -> None:
@@ -76,8 +79,8 @@ async def test_a_time_to_live_below_the_shortest_is_raised(served: Served, ttl: 
     assert (response.TTL, response.ttl_ms) == (2, 2_000)
 
 
-async def test_the_shortest_time_to_live_follows_the_election_timeout(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, election_ms=1_000, heartbeat_ms=100)) as served:
+async def test_the_shortest_time_to_live_follows_the_election_timeout() -> None:
+    async with serve(election_ms=1_000, heartbeat_ms=100) as served:
         assert (await served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=1))).ttl_ms == 3_000
 
 
@@ -101,7 +104,7 @@ async def test_impossible_grants(
     assert trailers(error)["raftkv-executed"] == "no"
     if name:
         assert trailers(error)["raftkv-error"] == name
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_a_lease_may_have_any_number_but_zero(served: Served) -> None:
@@ -117,13 +120,13 @@ async def test_a_lease_may_have_any_number_but_zero(served: Served) -> None:
         assert (await served.kv.Range(kv_pb2.RangeRequest(key=b"%d" % lease))).count == 0
 
 
-async def test_no_negative_id_while_a_node_may_refuse_it(served: Served) -> None:
+async def test_no_negative_id_while_a_node_may_refuse_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     """A node of an older version, which keeps no record of stores, would refuse such a grant when it applies it."""
-    served.node.feature_level = 1
+    monkeypatch.setattr(NodeApi, "feature_level", 1)
     error = await failure(served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5, ID=-1)))
     assert (error.code(), trailers(error)["raftkv-error"]) == (Code.FAILED_PRECONDITION, "WRONG_VERSION")
     assert "upgrade all nodes" in (error.details() or "")
-    assert served.node.proposed == []
+    assert served.proposed == []
     await served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5, ID=1))
 
 
@@ -131,15 +134,14 @@ async def test_no_negative_id_while_a_node_may_refuse_it(served: Served) -> None
 async def test_unknown_fields_do_not_get_into_the_log(served: Served, method: str) -> None:
     """Every node would store them."""
     await grant(served, 7)
-    served.node.proposed.clear()
     request = pb.LeaseGrantRequest(TTL=5) if method == "LeaseGrant" else pb.LeaseRevokeRequest(ID=7)
     unknown = b"\xfa\x3f"  # of 1023, length-delimited
     await served.raw(f"/raftkv.v1.Lease/{method}", request.SerializeToString() + unknown + b"\xff\x7f" + bytes(0x3FFF))
-    ((_, proposed),) = served.node.proposed
+    _, (_, proposed) = served.proposed
     assert len(proposed) < 50
     error = await failure(served.raw(f"/raftkv.v1.Lease/{method}", unknown + b"\x80\x80\x74" + bytes(0x1D0000)))
     assert trailers(error)["raftkv-error"] == "REQUEST_TOO_LARGE"
-    assert len(served.node.proposed) == 1
+    assert len(served.proposed) == 2
 
 
 async def test_threads_encode_the_lists_of_leases_and_keys(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,138 +193,123 @@ async def test_a_put_on_an_unknown_lease(served: Served) -> None:
 async def test_keeping_alive_answers_in_order_and_zero_for_the_unknown(served: Served) -> None:
     for lease in (7, 8):
         await grant(served, lease, lease)
+    served.node.ask_lease = asked = mock.Mock(wraps=served.node.ask_lease)
     responses = await keep_alive(served, 8, 99, 7, -3, 8)
     assert [(response.ID, response.TTL) for response in responses] == [(8, 8), (99, 0), (7, 7), (-3, 0), (8, 8)]
     assert responses[0].ttl_ms == 8_000
     assert responses[0].header.revision == 1
     assert responses[0].header.cluster_id == served.node.cluster_id
-    assert [lease for lease, renew in served.node.leases_asked if renew] == [8, 99, 7, -3, 8]
+    assert [call.args[0] for call in asked.call_args_list if call.kwargs["renew"]] == [8, 99, 7, -3, 8]
 
 
-async def test_a_lease_that_ran_out_is_answered_with_zero(served: Served) -> None:
+async def test_a_lease_that_ran_out_is_answered_with_zero(three: list[Served]) -> None:
+    """Even before its expiry is applied."""
+    served, expiry = three[0], []
+    submit = served.parts.consensus.submit_as_leader
+
+    def delay_expiry(kind: CommandKind, payload: bytes) -> asyncio.Future[Any]:
+        if kind is not CommandKind.LEASE_EXPIRE:
+            return submit(kind, payload)
+        expiry.append(payload)
+        return asyncio.get_running_loop().create_future()
+
+    served.parts.consensus.submit_as_leader = delay_expiry
     await grant(served, 7, 5)
     await keep_alive(served, 7)
-    expired = []
-    for _ in range(60):
-        served.node.clock_s += 0.1
-        expired += served.node.lessor.take_due(lambda _: 0).expired_leases
-    assert expired == [7]
+    await asyncio.sleep(6)
+    assert [list(LeaseExpire.FromString(each).ids) for each in expiry] == [[7]]
     assert [response.TTL for response in await keep_alive(served, 7)] == [0]
     assert (await served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7))).TTL == -1
 
 
-async def test_keepalives_wait_for_a_leader_and_fail_at_the_limit(tmp_path: Path) -> None:
-    node = FakeNode(tmp_path)
-    async with serve(node) as served:
-        await grant(served, 7)
-        node.hold()
-        waiting = asyncio.create_task(keep_alive(served, 7))
-        await asyncio.sleep(0.05)
-        assert not waiting.done()
-        node.release()
-        assert (await waiting)[0].TTL == 60
-        node.fault = RequestTimeout(TimeoutKind.LEADER_FAILURE)
-        error = await failure(keep_alive(served, 7))
-        assert error.code() is Code.UNAVAILABLE
-        assert error.details() == "etcdserver: request timed out, possibly due to previous leader failure"
+async def test_keepalives_wait_for_a_leader_and_fail_at_the_limit(three: list[Served]) -> None:
+    await grant(three[0], 7)
+    served = await lose_leader(three, 2)
+    waiting = asyncio.create_task(keep_alive(served, 7))
+    await asyncio.sleep(0.05)
+    assert not waiting.done()
+    assert (await waiting)[0].TTL == 60
+    await lose_leader(three, 60)
+    error = await failure(keep_alive(served, 7))
+    assert error.code() is Code.UNAVAILABLE
+    assert error.details() == "etcdserver: request timed out, possibly due to previous leader failure"
 
 
 async def test_a_timeout_of_two_requests_together_is_answered_and_not_logged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`LeaseTimeToLive` with keys waits for a barrier first, while its question about the lease is under way."""
     loop = asyncio.get_running_loop()
     faults: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: faults.append(context))
-    node = FakeNode(tmp_path)
     pending: list[asyncio.Future[Any]] = []
 
     def ask(*_: object, **__: object) -> asyncio.Future[Any]:
         pending.append(loop.create_future())
         return pending[-1]
 
-    monkeypatch.setattr(node, "ask_lease", ask)
-    monkeypatch.setattr(node, "read_barrier", ask)
-    async with serve(node) as served:
-        call = asyncio.ensure_future(failure(served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7, keys=True))))
-        await eventually(lambda: len(pending) == 2)
-        while pending:
-            pending.pop().set_exception(RequestTimeout())
-        assert (await call).code() is Code.UNAVAILABLE
+    monkeypatch.setattr(served.node, "ask_lease", ask)
+    monkeypatch.setattr(served.node, "read_barrier", ask)
+    call = asyncio.ensure_future(failure(served.lease.LeaseTimeToLive(pb.LeaseTimeToLiveRequest(ID=7, keys=True))))
+    await eventually(lambda: len(pending) == 2)
+    while pending:
+        pending.pop().set_exception(RequestTimeout())
+    assert (await call).code() is Code.UNAVAILABLE
     gc.collect()  # when a future is deleted, asyncio logs its exception unless that was read
     assert not faults
 
 
-async def test_a_client_that_leaves_its_stream_leaves_nothing(tmp_path: Path) -> None:
-    node = FakeNode(tmp_path)
-    async with serve(node) as served:
-        node.hold()
-        call = served.lease.LeaseKeepAlive()
-        for lease in range(50):
-            await call.write(pb.LeaseKeepAliveRequest(ID=lease + 1))
-        await eventually(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
-        await eventually(lambda: node.waits == 50)
-        call.cancel()
-        await eventually(lambda: node.abandoned == 50)
-        counts = served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"]
-        await eventually(lambda: counts.failed[Code.CANCELLED] == 1)
+@pytest.mark.parametrize("served", [{"request_timeout_s": 600}], indirect=True)  # so that no timeout cleans up
+async def test_a_client_that_leaves_its_stream_leaves_nothing(served: Served) -> None:
+    served.hold()
+    call = served.lease.LeaseKeepAlive()
+    for lease in range(50):
+        await call.write(pb.LeaseKeepAliveRequest(ID=lease + 1))
+    await eventually(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
+    await eventually(lambda: served.pending == 50)
+    call.cancel()
+    await eventually(lambda: not served.pending)
+    counts = served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"]
+    await eventually(lambda: counts.failed[Code.CANCELLED] == 1)
 
 
-async def test_a_stream_that_wants_a_leader_ends_without_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "CHECK_INTERVAL_S_MIN", 0.05)
-    async with serve(FakeNode(tmp_path, election_ms=50, heartbeat_ms=10)) as served:
-        call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),))
-        other = served.lease.LeaseKeepAlive()
-        for stream in (call, other):
-            await stream.write(pb.LeaseKeepAliveRequest(ID=1))
-            await stream.read()
-        served.node.leader = 0
-        await asyncio.sleep(0.06)
-        served.node.leader = 1  # not three checks in a row
-        await asyncio.sleep(0.2)
-        assert not call.done()
-        served.node.leader = 0
-        error = await failure(call.read())
-        assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: no leader")
-        assert not other.done()
-        error = await failure(served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),)).read())
-        assert error.details() == "etcdserver: no leader"
-        other.cancel()
+async def test_a_stream_that_wants_a_leader_ends_without_one(three: list[Served]) -> None:
+    served = three[1]
+    call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),))
+    other = served.lease.LeaseKeepAlive()
+    for stream in (call, other):
+        await stream.write(pb.LeaseKeepAliveRequest(ID=1))
+        await stream.read()
+    await lose_leader(three, 2 * streams.CHECK_INTERVAL_S_MIN)  # not three checks in a row
+    await asyncio.sleep(5 * streams.CHECK_INTERVAL_S_MIN)
+    assert not call.done()
+    await lose_leader(three, 60)
+    error = await failure(call.read())
+    assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    assert not other.done()
+    error = await failure(served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),)).read())
+    assert error.details() == "etcdserver: no leader"
 
 
-async def test_a_stream_opened_during_an_election_waits_for_the_leader(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_stream_opened_during_an_election_waits_for_the_leader(three: list[Served]) -> None:
     """clientv3 opens its watch again at a node that already knows of the leader's death, and a refusal would end it."""
-    monkeypatch.setattr(streams, "CHECK_INTERVAL_S_MIN", 0.2)
-    monkeypatch.setattr(FakeNode, "leaderless_s", 0.1)  # however long it takes to open the stream
-    async with serve(FakeNode(tmp_path, election_ms=50, heartbeat_ms=10)) as served:
-        served.node.leader = 0
-        call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),))
-        await call.write(pb.LeaseKeepAliveRequest(ID=1))
-        await asyncio.sleep(0.25)
-        served.node.leader = 1
-        await asyncio.sleep(0.6)
-        await call.write(pb.LeaseKeepAliveRequest(ID=1))
-        await call.read()
-        assert not call.done()
-        call.cancel()
+    served = await lose_leader(three, 2 * streams.CHECK_INTERVAL_S_MIN)
+    call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),))
+    await call.write(pb.LeaseKeepAliveRequest(ID=1))
+    await asyncio.sleep(5 * streams.CHECK_INTERVAL_S_MIN)
+    await call.write(pb.LeaseKeepAliveRequest(ID=1))
+    await call.read()
+    assert not call.done()
 
 
-async def test_a_node_that_has_lost_its_leader_refuses_a_stream_at_once(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_node_that_has_lost_its_leader_refuses_a_stream_at_once(three: list[Served]) -> None:
     """Even if it is the first stream that requires a leader."""
-    monkeypatch.setattr(streams, "CHECK_INTERVAL_S_MIN", 60.0)  # so that no later check ends the stream
-    async with serve(FakeNode(tmp_path)) as served:
-        served.node.leader = 0
-        served.node._led_at -= 61.0
-        error = await failure(served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),)).read())
-        assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: no leader")
-        call = served.lease.LeaseKeepAlive()
-        await call.write(pb.LeaseKeepAliveRequest(ID=1))
-        await call.read()
-        call.cancel()
+    served = await lose_leader(three, 4 * streams.CHECK_INTERVAL_S_MIN)
+    await asyncio.sleep(1.5 * streams.CHECK_INTERVAL_S_MIN)
+    call = served.lease.LeaseKeepAlive(metadata=(("hasleader", "true"),), timeout=streams.CHECK_INTERVAL_S_MIN / 2)
+    error = await failure(call.read())
+    assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: no leader")
+    assert len(await keep_alive(served, 1)) == 1
 
 
 async def test_streams_end_with_a_status_when_the_node_stops(served: Served) -> None:
@@ -343,13 +330,13 @@ async def test_garbage_in_the_stream(served: Served) -> None:
     assert error.code() is Code.INVALID_ARGUMENT
 
 
-async def test_time_to_live(served: Served) -> None:
+async def test_time_to_live(three: list[Served], virtual: Cluster) -> None:
+    served, virtual.network.delay_s = three[0], 0
     await grant(served, 7, 60)
     for key in (b"b", b"a"):
         await served.kv.Put(kv_pb2.PutRequest(key=key, value=b"v", lease=7))
     look = pb.LeaseTimeToLiveRequest(ID=7)
-    await served.lease.LeaseTimeToLive(look)
-    served.node.clock_s += 10.3
+    await asyncio.sleep(10.3)
     response = await served.lease.LeaseTimeToLive(look)
     assert (response.ID, response.TTL, response.grantedTTL, list(response.keys)) == (7, 49, 60, [])
     assert response.ttl_ms == pytest.approx(49_700, abs=2)
@@ -364,10 +351,10 @@ async def test_all_leases(served: Served) -> None:
     assert list((await served.lease.LeaseLeases(pb.LeaseLeasesRequest())).leases) == []
     for lease in (9, 7, 8):
         await grant(served, lease)
-    barriers = served.node.barriers
+    barriers = served.barriers
     response = await served.lease.LeaseLeases(pb.LeaseLeasesRequest())
     assert [each.ID for each in response.leases] == [7, 8, 9]
-    assert served.node.barriers == barriers + 1
+    assert served.barriers == barriers + 1
 
 
 async def test_both_names(served: Served) -> None:
@@ -384,13 +371,13 @@ async def test_both_names(served: Served) -> None:
 async def test_which_calls_fail_while_an_alarm_is_active(served: Served) -> None:
     await grant(served, 7)
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
-    await served.node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)
+    await served.propose(CommandKind.ALARM, alarm)
     error = await failure(served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5)))
     assert error.code() is Code.RESOURCE_EXHAUSTED
     assert (await keep_alive(served, 7))[0].TTL == 60
     await served.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=7))
     alarm.alarm = CORRUPT
-    await served.node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)
+    await served.propose(CommandKind.ALARM, alarm)
     for call in (
         served.lease.LeaseGrant(pb.LeaseGrantRequest(TTL=5)),
         served.lease.LeaseRevoke(pb.LeaseRevokeRequest(ID=7)),

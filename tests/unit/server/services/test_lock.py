@@ -13,10 +13,16 @@ from raftkv.server.errors import RequestTimeout
 from raftkv.server.services import lock_queue
 from raftkv.state.commands import CommandKind
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import campaign, elections, grant, keys, lock, lock_now, locks, revoke, waiting
+from tests.unit.server.served import Served, failure, trailers
 
 Code = grpc.StatusCode
+
+
+@pytest.fixture
+def served(three: list[Served]) -> Served:
+    """A follower, which must ask a quorum before it reports a lock."""
+    return three[1]
 
 
 @pytest.mark.parametrize("name", ["raftkv.v1.Lock", "v3lockpb.Lock"])
@@ -114,13 +120,13 @@ async def test_a_cancelled_call_withdraws_its_key(served: Served) -> None:
 
 async def test_a_call_that_is_cancelled_while_its_key_is_created_withdraws_it(served: Served) -> None:
     await grant(served, 1)
-    served.node.hold()
+    served.hold()
     call = lock(served, b"l", 1, timeout=20)
-    await eventually(lambda: served.node.deadlines and served.node.deadlines[-1] is not None)
+    await eventually(lambda: served.pending)
     call.cancel()
     await eventually(lambda: served.services.counts["raftkv.v1.Lock/Lock"].failed[Code.CANCELLED])
-    served.node.release()
-    await eventually(lambda: [kind for kind, _ in served.node.proposed].count(CommandKind.TXN) == 2)
+    served.release()
+    await eventually(lambda: [kind for kind, _ in served.proposed].count(CommandKind.TXN) == 2 and not served.pending)
     assert keys(served, b"l/") == []
 
 
@@ -145,8 +151,7 @@ async def test_a_cancelled_call_leaves_the_key_to_another_call_for_it(served: Se
 async def enter(served: Served, lease: int) -> int:
     """Create a key in the queue as our SDK does by itself. Returns its create revision."""
     await grant(served, lease)
-    put = kv_pb2.PutRequest(key=b"l/%x" % lease, lease=lease).SerializeToString()
-    await served.node.propose(CommandKind.PUT, put, None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/%x" % lease, lease=lease))
     return served.node.machine.revision
 
 
@@ -187,11 +192,10 @@ async def test_a_lock_is_reported_only_after_a_linearizable_read(
     """This node's state may be outdated: good enough to choose the key to wait for, but not to report the lock."""
     monkeypatch.setattr(lock_queue, "RETRY_S", 0.2)
     first = await enter(served, 1)
-    served.node.fault = RequestTimeout(executed="no")
-    waiter = asyncio.ensure_future(turn(served, 1, first))
-    await asyncio.sleep(0.1)
+    with served.failing(RequestTimeout(executed="no")):
+        waiter = asyncio.ensure_future(turn(served, 1, first))
+        await asyncio.sleep(0.1)
     assert not waiter.done()
-    served.node.fault = None
     await revoke(served, 1)  # before the waiter reads again
     error = await failure(asyncio.wait_for(waiter, 20))
     assert trailers(error)["raftkv-error"] == "LEASE_EXPIRED"
@@ -199,7 +203,7 @@ async def test_a_lock_is_reported_only_after_a_linearizable_read(
 
 async def test_a_key_that_is_not_attached_to_the_lease_is_no_lock(served: Served) -> None:
     await grant(served, 1)
-    await served.node.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/1", value=b"?").SerializeToString(), None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/1", value=b"?"))
     error = await failure(lock_now(served, b"l", 1))
     assert error.details() == "mutex: session is expired"
 
@@ -209,45 +213,44 @@ async def test_a_waiter_keeps_waiting_while_there_is_no_leader(served: Served, m
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)
-    await revoke(served, 1)
-    served.node.fault = RequestTimeout(executed="no")  # the waiter is awake by now, but has not read yet
-    await asyncio.sleep(0.1)
+    with served.failing(RequestTimeout(executed="no"), commands=False):
+        await revoke(served, 1)
+        await asyncio.sleep(0.1)
     assert not second.done()
-    served.node.fault = None
     assert (await asyncio.wait_for(second, 20)).key == b"l/2"
 
 
-async def test_on_a_leader_the_release_makes_a_quorum_unnecessary(served: Served) -> None:
+async def test_on_a_leader_the_release_makes_a_quorum_unnecessary(three: list[Served]) -> None:
     """It was appended after the call began, so no round of heartbeats is needed to prove that this node still leads."""
-    served.node.is_leader = True
+    served = three[0]
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)
-    barriers = served.node.barriers
+    barriers = served.barriers
     await revoke(served, 1)
     assert (await asyncio.wait_for(second, 20)).key == b"l/2"
-    assert served.node.barriers == barriers
+    assert served.barriers == barriers
 
 
 async def test_a_follower_asks_a_quorum_before_it_reports_the_lock(served: Served) -> None:
     await lock_now(served, b"l", await grant(served, 1))
     second = lock(served, b"l", await grant(served, 2))
     await waiting(served, b"l", 2)
-    barriers = served.node.barriers
+    barriers = served.barriers
     await revoke(served, 1)
     assert (await asyncio.wait_for(second, 20)).key == b"l/2"
-    assert served.node.barriers == barriers + 1
+    assert served.barriers == barriers + 1
 
 
-async def test_a_leader_asks_a_quorum_if_the_caller_held_the_lock_already(served: Served) -> None:
+async def test_a_leader_asks_a_quorum_if_the_caller_held_the_lock_already(three: list[Served]) -> None:
     """Entries applied before the call began prove nothing about the time since."""
-    served.node.is_leader = True
+    served = three[0]
     lease = await grant(served, 1)
     held = await lock_now(served, b"l", lease)
-    barriers = served.node.barriers
+    barriers = served.barriers
     again = lock_pb2.LockRequest(name=b"l", lease=lease, fence=held.fence)
     assert (await locks(served).Lock(again)).fence == held.fence
-    assert served.node.barriers == barriers + 1
+    assert served.barriers == barriers + 1
 
 
 async def test_waiters_are_bounded_and_end_when_the_node_stops(served: Served) -> None:

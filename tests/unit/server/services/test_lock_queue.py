@@ -20,14 +20,15 @@ from raftkv.server.watch.hub import WatchHub
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refused
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, locks, revoke, waiting
+from tests.unit.server.served import Served, failure, trailers
 
 both = pytest.mark.parametrize("value", [None, b"v"], ids=["Lock", "Campaign"])
 
 
 def node_of(served: Served, *, deaf: bool = False) -> LockQueue:
     """The lock queue of another node with the same state. If `deaf`, it learns of no changes, as if it were stalled."""
+    served.node.has_applied_past = lambda mark: False  # as on a follower
     reads = served.services._background_reads
     hub = served.services.watches
     if deaf:
@@ -47,12 +48,12 @@ def hold(at: LockQueue, lease: int, value: bytes | None, deadline: float | None 
 
 
 def transactions(served: Served) -> int:
-    return [kind for kind, _ in served.node.proposed].count(CommandKind.TXN)
+    return [kind for kind, _ in served.proposed].count(CommandKind.TXN)
 
 
 async def asked(served: Served, count: int) -> None:
     """Wait until this many proposals wait for a leader."""
-    await eventually(lambda: len(served.node.deadlines) == count)
+    await eventually(lambda: served.pending == count)
 
 
 async def cancel(task: asyncio.Task[HeldKey]) -> None:
@@ -78,14 +79,13 @@ async def test_a_retry_at_the_same_node_while_the_first_call_withdraws_its_key(
 ) -> None:
     at = node_of(served)
     await grant(served, 1)
-    served.node.hold()  # there is no leader
-    known = len(served.node.deadlines)
+    served.hold()  # there is no leader
     first = hold(at, 1, value)
-    await asked(served, known + 1)
+    await asked(served, 1)
     await cancel(first)
     second = hold(at, 1, value)
-    await asked(served, known + 2)
-    served.node.release()
+    await asked(served, 2)
+    served.release()
     held = await second
     await settled(at)
     assert keys(served, b"l/") == [held.key], "what the second call was told it holds has gone"
@@ -97,14 +97,13 @@ async def test_a_retry_at_another_node_while_the_first_call_withdraws_its_key(
 ) -> None:
     one, other = node_of(served), node_of(served)
     await grant(served, 1)
-    served.node.hold()
-    known = len(served.node.deadlines)
+    served.hold()
     first = hold(one, 1, value)
-    await asked(served, known + 1)
+    await asked(served, 1)
     await cancel(first)
     second = hold(other, 1, value)
-    await asked(served, known + 2)
-    served.node.release()
+    await asked(served, 2)
+    served.release()
     held = await second
     await settled(one)
     assert keys(served, b"l/") == [held.key]
@@ -147,8 +146,7 @@ async def test_a_failed_call_that_adopted_a_key_leaves_it_to_its_holder_at_anoth
 async def test_a_failed_call_that_adopted_a_key_leaves_it_to_a_client_that_waits_for_its_turn(served: Served) -> None:
     slow, other = node_of(served, deaf=True), node_of(served)
     await queue_of_two(served)
-    put = kv_pb2.PutRequest(key=b"l/2", lease=2).SerializeToString()
-    await served.node.propose(CommandKind.PUT, put, None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/2", lease=2))
     created = served.node.machine.revision
     adopting = hold(slow, 2, None)
     await eventually(lambda: transactions(served) == 2)
@@ -181,13 +179,12 @@ async def test_after_failed_calls_at_two_nodes_no_key_is_left(served: Served, va
 async def test_after_two_failed_calls_at_one_node_no_key_is_left(served: Served, value: bytes | None) -> None:
     at = node_of(served)
     await grant(served, 1)
-    served.node.hold()
-    known = len(served.node.deadlines)
+    served.hold()
     for number in (1, 2):
         call = hold(at, 1, value)
-        await asked(served, known + number)
+        await asked(served, number)
         await cancel(call)
-    served.node.release()
+    served.release()
     await settled(at)
     assert keys(served, b"l/") == []
 
@@ -226,7 +223,7 @@ async def test_a_free_lock_is_one_write_and_so_is_a_second_call_for_it(served: S
 
 async def test_a_key_of_another_lease_is_left_as_it_is(served: Served) -> None:
     await grant(served, 1)
-    await served.node.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/1", value=b"?").SerializeToString(), None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"l/1", value=b"?"))
     error = await failure(elections(served).Campaign(election_pb2.CampaignRequest(name=b"l", lease=1, value=b"!")))
     assert error.details() == "election: not leader"
     (kv,) = served.node.machine.range(kv_pb2.RangeRequest(key=b"l/1")).kvs
@@ -245,12 +242,11 @@ async def test_a_waiter_that_fails_says_that_it_may_have_created_its_key_and_wit
     await queue_of_two(served)
     waiter = hold(at, 2, value, asyncio.get_running_loop().time())  # its deadline is over before it needs a quorum
     await eventually(lambda: len(served.services.watches) == 2)
-    await revoke(served, 1)
-    served.node.fault = fault  # the waiter is awake by now, but has not read yet
-    with pytest.raises(type(fault)) as raised:
-        await waiter
+    with served.failing(fault, commands=False):
+        await revoke(served, 1)
+        with pytest.raises(type(fault)) as raised:
+            await waiter
     assert raised.value.executed == "unknown"
-    served.node.fault = None
     await settled(at)
     assert keys(served, b"l/") == []
 
@@ -291,8 +287,8 @@ async def test_a_node_that_stops_leaves_the_keys_of_waiting_calls(served: Served
 
 async def test_the_leader_of_an_election_is_read_within_the_time_limit_of_reads(served: Served) -> None:
     """Also without a deadline, because a waiting call counts as in flight."""
-    served.node.fault = RequestTimeout(executed="no")
-    error = await failure(asyncio.wait_for(leader_of(served), 20))
+    with served.failing(RequestTimeout(executed="no")):
+        error = await failure(asyncio.wait_for(leader_of(served), 20))
     assert trailers(error)["raftkv-error"] == "TIMEOUT"
     assert served.services.inflight.requests == 0
 
@@ -331,7 +327,7 @@ async def test_an_invalid_call_without_a_lease_grants_none(served: Served) -> No
     ):
         error = await failure(call)
         assert trailers(error)["raftkv-error"] == "KEY_TOO_LARGE"
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_long_names_are_refused_by_every_method(served: Served) -> None:

@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import grpc
 
 from raftkv._pb import cluster_pb2, election_pb2, kv_pb2, lease_pb2, session_pb2, watch_pb2
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import Served, failure, trailers
 from tests.unit.server.lock_calls import elections, grant, keys, lock, lock_now, waiting
+from tests.unit.server.served import Served, failure, trailers
 
 REASON = "not a member"
 DESCRIBING = {"raftkv.v1.Maintenance/Status", "raftkv.v1.Cluster/MemberList"}
+ACTIVITY = "raftkv.v1.Activity/Follow"
 WITHIN_SESSION_STREAM = {"raftkv.v1.Session/Open", "raftkv.v1.Session/Close"}
 
 
 def go_out_of_service(served: Served) -> None:
-    served.node.out_of_service = REASON
-    served.node.on_out_of_service(REASON)
+    served.parts._gate_host.update = lambda: SimpleNamespace(serves=False, reason=REASON)
+    served.parts.health.update()
 
 
 async def assert_refused(call: object, executed: str = "no") -> None:
@@ -32,13 +34,15 @@ async def assert_refused(call: object, executed: str = "no") -> None:
 
 async def test_every_method_is_refused_until_the_node_is_in_service_again(served: Served) -> None:
     go_out_of_service(served)
-    for name in served.services.counts.keys() - DESCRIBING - WITHIN_SESSION_STREAM:
+    for name in served.services.counts.keys() - DESCRIBING - {ACTIVITY} - WITHIN_SESSION_STREAM:
         await assert_refused(served.raw(f"/{name}", b""))
     await assert_refused(served.cluster.MemberList(cluster_pb2.MemberListRequest(linearizable=True)))
     for name in DESCRIBING:
         await served.raw(f"/{name}", b"")
-    assert not served.node.proposed
-    served.node.out_of_service = ""
+    assert await served.channel.unary_stream(f"/{ACTIVITY}")(b"").read()
+    assert not served.proposed
+    del served.parts._gate_host.update
+    await eventually(lambda: not served.node.out_of_service)
     await served.kv.Put(kv_pb2.PutRequest(key=b"k"))
     await lock_now(served, b"l", await grant(served, 1))
 

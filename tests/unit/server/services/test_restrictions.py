@@ -6,7 +6,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator
-from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -20,15 +20,14 @@ from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import TooManyRequests
 from raftkv.server.load.limits import RETRY_AFTER_S, SPREAD_S_MAX, Inflight
 from raftkv.server.load.token_buckets import TokenBuckets
+from raftkv.server.node_api import NodeApi
 from raftkv.server.services import restrictions
 from raftkv.state import prefix_quotas
 from raftkv.state.commands import Command, CommandKind, Group
-from raftkv.state.machine import StateMachine
 from raftkv.state.results import PutDone
-from raftkv.state.store import MemoryStore
 from tests.compat.logins import BAD_TOKEN, DENIED, NO_USER, OK, Login, under
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve, trailers
+from tests.unit.server.served import Served, failure, serve, spy, trailers
 
 TOO_MANY = "etcdserver: too many requests"
 KEEP_ALIVE = [{"method": session_pb2.SESSION_METHOD_LEASE_KEEP_ALIVE}]
@@ -36,8 +35,8 @@ PUT = [{"method": session_pb2.SESSION_METHOD_PUT, "payload": PutRequest(key=b"ap
 
 
 @pytest.fixture
-async def served(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Served]:
-    async with serve(FakeNode(tmp_path, bcrypt_cost=4, **getattr(request, "param", {}))) as running:
+async def served(request: pytest.FixtureRequest) -> AsyncIterator[Served]:
+    async with serve(bcrypt_cost=4, **getattr(request, "param", {})) as running:
         yield running
 
 
@@ -94,28 +93,32 @@ async def test_a_role_disappears_under_a_holder_and_a_waiter(served: Served, roo
     assert served.node.machine.lease_keys(1) == [held.key], "the holder relies on it until the lease ends"
 
 
+@pytest.mark.parametrize(
+    ("user", "method", "fields"),
+    [
+        ("app", "Put", {"key": b"app/k"}),
+        ("", "MemberRemove", {"ID": 77}),
+        ("", "Range", {"key": b"app/k"}),
+        ("", "UserList", {}),
+        ("", "Compact", {"revision": 1}),
+        ("", "Alarm", {"action": "ACTIVATE", "memberID": 77, "alarm": "CORRUPT"}),
+    ],
+)
 async def test_a_node_that_lags_catches_up_before_it_decides(
-    served: Served, app: Login, monkeypatch: pytest.MonkeyPatch
+    three: list[Served], user: str, method: str, fields: dict[str, object]
 ) -> None:
-    node, current = served.node, served.node.machine
-
-    async def catch_up(deadline: float | None) -> None:
-        node.machine = current
-
-    monkeypatch.setattr(node, "read_barrier", catch_up)
-    node.machine, node.leader = StateMachine(MemoryStore()), 77
-    assert await app.outcome("Put", key=b"app/k") == OK
-    assert current.revision == 2
-    for method, fields in (
-        ("MemberRemove", {"ID": 77}),
-        ("Range", {"key": b"app/k"}),
-        ("UserList", {}),
-        ("Compact", {"revision": 1}),
-        ("Alarm", {"action": "ACTIVATE", "memberID": 77, "alarm": "CORRUPT"}),
-    ):
-        node.machine = StateMachine(MemoryStore())
-        assert await Login(served.channel).outcome(method, **fields) == NO_USER
-    assert not node.asked
+    leader, lagging, _ = three
+    relayed = spy(lagging.node.members, "ask_leader")
+    lagging.hold()
+    root = await Login(leader.channel).enable()
+    await root.add_user("app", under(b"app/"))
+    token = (await root.log_in(user)).token if user else ""
+    outcome = asyncio.create_task(Login(lagging.channel, token).outcome(method, **fields))
+    await eventually(lambda: lagging.pending or outcome.done())
+    assert not lagging.node.machine.has_had_restrictions
+    lagging.release()
+    assert (await outcome, lagging.node.machine.revision) == ((OK, 2) if user else (NO_USER, 1))
+    assert not relayed
 
 
 def read_in_stream(**fields: bytes) -> list[dict[str, object]]:
@@ -133,18 +136,17 @@ def read_in_stream(**fields: bytes) -> list[dict[str, object]]:
     ids=["Range", "Txn", "a key in the SDK's stream", "a range in the SDK's stream"],
 )
 async def test_a_read_is_refused_if_its_permission_ends_while_it_waits_for_a_quorum(
-    served: Served, root: Login, app: Login, monkeypatch: pytest.MonkeyPatch, method: str, fields: dict[str, object]
+    served: Served, root: Login, app: Login, method: str, fields: dict[str, object]
 ) -> None:
     """Rule A2. A check on arrival would show the user a value that was written after the revocation."""
     assert await app.outcome(method, **fields) == OK
-
-    async def revoke_and_write(deadline: float | None) -> None:
-        monkeypatch.undo()
-        await root("RoleRevokePermission", role="app", **under(b"app/"))
-        await root("Put", key=b"app/k", value=b"not for app")
-
-    monkeypatch.setattr(served.node, "read_barrier", revoke_and_write)
-    assert await app.outcome(method, **fields) == DENIED
+    with mock.patch.object(served.parts.requests, "read_with_waiter") as barrier:
+        outcome = asyncio.create_task(app.outcome(method, **fields))
+        await eventually(lambda: barrier.called)
+    await root("RoleRevokePermission", role="app", **under(b"app/"))
+    await root("Put", key=b"app/k", value=b"not for app")
+    served.node.submit_read_with_waiter(*barrier.call_args.args)
+    assert await outcome == DENIED
 
 
 async def test_a_write_by_certificate_may_be_overtaken_by_auth_enable(
@@ -154,29 +156,30 @@ async def test_a_write_by_certificate_may_be_overtaken_by_auth_enable(
     monkeypatch.setattr(Access, "caller", lambda *_: Caller(node, common_name="root"))
     await caller.add_user("root")
     assert await caller.outcome("Stream", requests=PUT) == OK
-    put = node.proposed[-1]
+    put = served.proposed[-1]
     await caller("AuthEnable")
     assert await node.propose(*put, None) == PutDone(3)
 
 
 async def test_no_password_enters_the_log_and_http_clients_name_their_token(served: Served, app: Login) -> None:
-    assert not any(b"secret" in payload for _, payload in served.node.proposed)
+    assert not any(b"secret" in payload for _, payload in served.proposed)
     for value in (app.token, f"Bearer {app.token}"):
         await served.kv.Put(PutRequest(key=b"app/k"), metadata=[("authorization", value)])
 
 
 async def test_the_first_restriction_waits_for_all_members(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restrictions, "GREETING_POLL_S", 0.0)
-    caller, served.node.feature_level = Login(served.channel), 2
+    monkeypatch.setattr(NodeApi, "feature_level", 2)
+    caller = Login(served.channel)
     assert "older version" in await caller.outcome("RoleAdd", name="r")
     assert "older version" in await caller.outcome("QuotaSet", prefix=b"a", max_keys=1)
     for level in (2, 3):
-        served.node.feature_level = level
+        monkeypatch.setattr(NodeApi, "feature_level", level)
         assert await caller.outcome("AuthDisable") == OK
         assert await caller.outcome("UserDelete", name="u") == "etcdserver: user name not found"
-    assert not served.node.proposed, "an older version may still return"
+    assert not served.proposed, "an older version may still return"
     await caller("RoleAdd", name="r")
-    served.node.feature_level = 0  # as after a restart while a member is down
+    monkeypatch.setattr(NodeApi, "feature_level", 0)  # as after a restart while a member is down
     await caller("RoleDelete", role="r")
 
 
@@ -202,6 +205,8 @@ async def test_quotas_show_no_part_of_a_command(served: Served) -> None:
     txn = TxnRequest(success=[{"request_put": {"key": b"app/%d" % number}} for number in range(3)])
     group = Group(1, 1, (Command(1, CommandKind.TXN, txn.SerializeToString()),))
     machine.step_cost = 1
+    served.hold()  # the test applies the command itself, to stop at each pause
+    served.node.read_barrier = mock.AsyncMock()  # as for a read that was confirmed before the command began
     during_pauses = set()
     for _ in machine.apply_steps([(machine.applied_index + 1, 3, [group])], None, must_pause=lambda: True):
         during_pauses.add((await anybody("QuotaList")).quotas[0].used_keys)
@@ -249,7 +254,7 @@ async def test_an_address_is_served_again_after_the_time_it_was_told(served: Ser
 @pytest.mark.parametrize("served", [{"inflight_requests_max": 4}], indirect=True)
 async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Served) -> None:
     caller = Login(served.channel)
-    served.node.hold()
+    served.hold()
     calls = [caller("Range", key=b"k") for _ in range(3)]
     await eventually(lambda: served.services.inflight.requests == 3)
     assert await caller.outcome("Range", key=b"k") == TOO_MANY
@@ -257,7 +262,7 @@ async def test_reads_leave_room_for_writes_and_keepalives_need_none(served: Serv
     await eventually(lambda: served.services.inflight.requests == 4)
     renewal = asyncio.create_task(caller.outcome("Stream", requests=KEEP_ALIVE))
     await eventually(lambda: served.services.counts["raftkv.v1.Lease/LeaseKeepAlive"].started)
-    served.node.release()
+    served.release()
     assert (await asyncio.gather(renewal, *calls))[0] == OK
     assert served.services.inflight.requests == 0
 

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncIterator, Sequence
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -15,15 +13,17 @@ from raftkv._pb import kv_pb2, lease_pb2
 from raftkv._pb import session_pb2 as pb
 from raftkv._pb.state_pb2 import SessionExpire, SessionOpen, SessionOpened
 from raftkv.client import AsyncClient, Get, Put
+from raftkv.replica.effects import Answers
 from raftkv.rpc.budget import Budget
 from raftkv.server.errors import NoLeader, RequestTimeout
+from raftkv.server.pending_requests import Waiter
 from raftkv.server.process import listeners
 from raftkv.server.services import session_stream
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.state.commands import CommandKind, decode_session_call
-from raftkv.state.results import Refusal, RefusalCode, Result
+from raftkv.state.results import Refusal, RefusalCode
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, Served, failure, serve
+from tests.unit.server.served import Served, failure, spy
 
 Code = grpc.StatusCode
 PUT = pb.SESSION_METHOD_PUT
@@ -85,12 +85,12 @@ async def test_a_batch_is_answered_and_its_bytes_are_proposed_as_they_came(serve
     requests = [put(each) for each in range(1, 301)]
     await talk.send(*requests)
     answers = await talk.receive(300)
-    assert served.node.proposed == [(CommandKind.PUT, request.payload) for request in requests]
+    assert served.proposed == [(CommandKind.PUT, request.payload) for request in requests]
     revisions = [kv_pb2.PutResponse.FromString(answers[each].payload).header.revision for each in range(1, 301)]
     assert revisions == list(range(2, 302))
     header = kv_pb2.PutResponse.FromString(answers[1].payload).header
     assert (header.cluster_id, header.member_id) == (served.node.cluster_id, served.node.node_id)
-    assert (header.raft_term, header.leader) == (3, served.node.leader)
+    assert (header.raft_term, header.leader) == (served.parts.raft.term, served.node.node_id)
     assert talk.messages < 20, "what finishes in one turn leaves as one message"
 
 
@@ -108,18 +108,19 @@ async def test_requests_that_wait_for_a_budget_count_as_in_flight(
     await talk.send(put(6))
     assert (await talk.ask(pb.SessionRequest(id=7, method=pb.SESSION_METHOD_LEASE_KEEP_ALIVE))).payload
     await asyncio.sleep(0.005)  # the timeout of request 3
-    assert served.node.proposed == []
+    assert served.proposed == []
     budget.overdraw(-debt)
     expired = (await talk.receive(6))[3].error
     assert (expired.reason, expired.executed) == ("DEADLINE_EXCEEDED", "no")
-    assert served.node.proposed == [(CommandKind.PUT, put(each).payload) for each in (1, 4, 6)]
+    assert served.proposed == [(CommandKind.PUT, put(each).payload) for each in (1, 4, 6)]
     assert served.services.inflight.requests == 0
 
 
 async def test_every_method(served: Served, talk: Talk) -> None:
     await talk.send(put(1, b"k"))
     await talk.receive(1)
-    await served.node.propose(CommandKind.PUT, put(0, b"other").payload, None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"other"))
+    wishes = spy(served.parts.raft, "set_wants_commit_notice")
     method = pb.SessionMethod.Value
 
     def request(each: int, name: str, message: Any) -> pb.SessionRequest:
@@ -147,13 +148,13 @@ async def test_every_method(served: Served, talk: Talk) -> None:
             assert response.kvs[0].value == b"v1"
         elif each == 3:
             assert response.count == 2
-            assert served.node.expectations == [True]
+            assert wishes[0] == (True,)
         elif each == 5:
             assert response.responses[0].response_range.kvs[0].key == b"k"
         elif each == 6:
             assert response.deleted == 1
         elif each in (7, 8, 9):
-            assert response.TTL == 60
+            assert response.TTL == 60 if each < 9 else 0 < response.TTL <= response.grantedTTL == 60
     session = await open_session(talk)
     closed = await talk.ask(request(12, "CLOSE", SessionExpire(sessions=[session], proposer_term=99)))
     assert closed.WhichOneof("result") == "payload"
@@ -163,7 +164,7 @@ async def test_every_method(served: Served, talk: Talk) -> None:
 async def test_a_mutation_within_a_session_is_done_once(served: Served, talk: Talk) -> None:
     session = await open_session(talk)
     first = await talk.ask(put(1, b"k", session=session, seq=1, first_incomplete=1))
-    kind, payload = served.node.proposed[-1]
+    kind, payload = served.proposed[-1]
     assert kind is CommandKind.SESSION_CALL
     assert decode_session_call(payload)[:4] == (session, 1, 1, CommandKind.PUT)
     await talk.ask(put(2, b"k", session=session, seq=2, first_incomplete=1))
@@ -177,18 +178,22 @@ async def test_the_sdk_finishes_its_calls_in_a_session_full_of_large_answers(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The oldest call waits until the answers of the others fill the session. It must succeed nevertheless."""
-    propose, refused = served.node.propose, asyncio.Event()
+    submit, answer, refused = served.node.submit_with_waiter, served.parts.requests.answer, asyncio.Event()
 
-    async def held_up(kind: CommandKind, payload: bytes, deadline: float | None) -> Result:
+    def held_up(waiter: Waiter, kind: CommandKind, payload: bytes, deadline: float | None) -> None:
         if b"oldest" in payload and not refused.is_set():
             raise NoLeader
-        result = await propose(kind, payload, deadline)
-        if isinstance(result, Refusal):
-            assert result.code is RefusalCode.SESSION_FULL
-            refused.set()
-        return result
+        submit(waiter, kind, payload, deadline)
 
-    monkeypatch.setattr(served.node, "propose", held_up)
+    def note_refusals(answers: Answers) -> None:
+        for _, result in answers.results:
+            if isinstance(result, Refusal):
+                assert result.code is RefusalCode.SESSION_FULL
+                refused.set()
+        answer(answers)
+
+    monkeypatch.setattr(served.node, "submit_with_waiter", held_up)
+    monkeypatch.setattr(served.parts.requests, "answer", note_refusals)
     async with AsyncClient([served.address], timeout=30) as client:
         await client.put("big", b"x" * 500_000)
         async with asyncio.TaskGroup() as calls:
@@ -214,7 +219,7 @@ async def test_an_unknown_session_executes_nothing(served: Served, talk: Talk) -
 async def test_invalid_numbers_of_calls_are_refused(served: Served, talk: Talk, numbers: dict[str, Any]) -> None:
     error = (await talk.ask(put(1, **numbers))).error
     assert (error.code, error.reason) == (Code.INVALID_ARGUMENT.value[0], "SESSION_CALL")
-    assert served.node.proposed == []
+    assert served.proposed == []
 
 
 async def test_one_bad_request_is_refused_alone(served: Served, talk: Talk) -> None:
@@ -261,52 +266,52 @@ async def test_a_request_that_is_too_large_is_refused_alone(served: Served, talk
 
 
 async def test_failures_say_whether_the_request_was_executed(served: Served, talk: Talk) -> None:
-    served.node.fault = RequestTimeout(executed="unknown")
-    await talk.send(put(1), get(2, b"k"))
-    answers = await talk.receive(2)
+    with served.failing(RequestTimeout(executed="unknown")):
+        await talk.send(put(1), get(2, b"k"))
+        answers = await talk.receive(2)
     assert (answers[1].error.reason, answers[1].error.executed) == ("TIMEOUT", "unknown")
     assert (answers[2].error.reason, answers[2].error.executed) == ("TIMEOUT", "no")
-    served.node.fault = NoLeader()
-    assert (await talk.ask(put(3))).error.reason == "NO_LEADER"
+    with served.failing(NoLeader()):
+        assert (await talk.ask(put(3))).error.reason == "NO_LEADER"
 
 
 async def test_of_an_unexpected_exception_the_client_gets_only_the_id(served: Served, talk: Talk) -> None:
-    served.node.fault = ValueError("secret")
-    error = (await talk.ask(put(1))).error
+    with served.failing(ValueError("secret")):
+        error = (await talk.ask(put(1))).error
     assert (error.code, error.reason, error.executed) == (Code.INTERNAL.value[0], "INTERNAL", "unknown")
     assert "secret" not in error.message
 
 
 async def test_each_request_has_a_deadline_of_its_own(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
+    deadlines = spy(served.parts.requests, "effective_deadline")
     await talk.send(put(1, timeout_ms=50), put(2))
     answers = await talk.receive(1)
     assert list(answers) == [1]
-    served.node.release()
+    served.release()
     await talk.receive(2)
-    loop = asyncio.get_running_loop()
-    assert served.node.deadlines[0] is not None
-    assert served.node.deadlines[0] < loop.time()
-    assert served.node.deadlines[1] is None
+    [(first,), (second,)] = deadlines
+    assert first <= asyncio.get_running_loop().time()
+    assert second is None
 
 
 async def test_cancelled_requests_are_dropped_and_not_answered(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     await talk.send(put(1), get(2, b"k"), get(3, b"k", range_end=b"l"), put(4), put(5), cancelled=[5])
-    await eventually(lambda: served.services.inflight.requests == 4 and served.node.waits >= 4)
+    await eventually(lambda: served.services.inflight.requests == 4 and served.pending == 4)
     await talk.send(cancelled=[1, 2, 3, 77])
-    await eventually(lambda: served.node.abandoned == 3)
-    served.node.release()
+    await eventually(lambda: served.pending == 1)
+    served.release()
     await talk.receive(1)
     assert list(talk.answers) == [4]
-    assert [kind for kind, _ in served.node.proposed] == [CommandKind.PUT]
+    assert [kind for kind, _ in served.proposed] == [CommandKind.PUT]
     await talk.ask(put(1))
     assert served.services.inflight.requests == 0
     assert served.services.inflight.bytes == 0
 
 
 async def test_a_second_request_with_the_id_of_an_unanswered_one_ends_the_stream(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     await talk.send(put(1), put(1))
     error = await failure(talk.receive(1))
     assert error.code() is Code.INVALID_ARGUMENT
@@ -320,11 +325,12 @@ async def test_bytes_that_are_no_message_end_the_stream(served: Served, talk: Ta
 
 
 async def test_the_requests_of_a_cancelled_stream_are_abandoned(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     await talk.send(*(put(each) for each in range(1, 101)))
-    await eventually(lambda: served.services.inflight.requests == 100)
+    await eventually(lambda: served.services.inflight.requests == served.pending == 100)
     talk.call.cancel()
-    await eventually(lambda: served.node.abandoned == 100)
+    abandoned = spy(served.parts.requests, "abandon")
+    await eventually(lambda: len(abandoned) == 100)
     assert served.services.inflight.requests == 0
     assert served.services.inflight.bytes == 0
 
@@ -364,23 +370,23 @@ async def test_reads_that_are_cancelled_at_once_leave_room_for_others(talk: Talk
 
 
 async def test_unanswered_requests_are_answered_after_a_half_close(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     await talk.send(put(1))
     await talk.call.done_writing()
     await asyncio.sleep(0.05)
-    served.node.release()
+    served.release()
     await talk.receive(1)
     assert await talk.call.read() is grpc.aio.EOF
     assert await talk.call.code() is Code.OK
 
 
 async def test_unanswered_requests_are_answered_when_the_node_stops(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     await talk.send(put(1))
     await eventually(lambda: served.services.inflight.requests == 1)
     served.services.end_streams()
     await asyncio.sleep(0.05)
-    served.node.release()
+    served.release()
     await talk.receive(1)
     error = await failure(talk.receive(2))
     assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: server stopped")
@@ -390,12 +396,12 @@ async def test_a_stream_has_a_bounded_number_of_unanswered_requests(
     served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session_stream, "REQUESTS_MAX", 10)
-    served.node.hold()
+    served.hold()
     await talk.send(*(put(each) for each in range(1, 26)))
     await eventually(lambda: served.services.inflight.requests == 10)
     await asyncio.sleep(0.05)
     assert served.services.inflight.requests == 10
-    served.node.release()
+    served.release()
     await talk.receive(25)
 
 
@@ -404,8 +410,7 @@ async def test_answers_that_are_not_read_hold_up_reads(
 ) -> None:
     monkeypatch.setattr(session_stream, "UNSENT_BYTES_MAX", 2 << 20)
     value = b"x" * 500_000
-    big = kv_pb2.PutRequest(key=b"big", value=value).SerializeToString()
-    await served.node.propose(CommandKind.PUT, big, None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"big", value=value))
     read = 0
     one = served.services._background_reads.single_key
 
@@ -437,11 +442,8 @@ async def leave_unread(served: Served, talk: Talk, kind: str, monkeypatch: pytes
     monkeypatch.setattr(session_stream, "UNSENT_BYTES_MAX", 2 << 20)
     puts = [kv_pb2.PutRequest(key=b"big", value=b"x" * 500_000)]
     puts += [kv_pb2.PutRequest(key=b"%04000d" % each, lease=7) for each in range(125)]
-    await served.node.propose(
-        CommandKind.LEASE_GRANT, lease_pb2.LeaseGrantRequest(ID=7, TTL=60).SerializeToString(), None
-    )
-    for each in puts:
-        await served.node.propose(CommandKind.PUT, each.SerializeToString(), None)
+    await served.propose(CommandKind.LEASE_GRANT, lease_pb2.LeaseGrantRequest(ID=7, TTL=60))
+    await served.propose(CommandKind.PUT, *puts)
     method, message = BIG_ANSWERS[kind]
     payload = message.SerializeToString()
     await talk.send(*(pb.SessionRequest(id=each, method=method, payload=payload) for each in range(1, 101)))
@@ -477,9 +479,7 @@ async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on
 
 async def test_writes_with_few_unread_bytes_leave_the_share_of_writes_free_too(served: Served, talk: Talk) -> None:
     """Fifty of these responses pause the stream, long before it has `UNSENT_BYTES_MAX`."""
-    await served.node.propose(
-        CommandKind.PUT, kv_pb2.PutRequest(key=b"big", value=b"x" * 70_000).SerializeToString(), None
-    )
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=b"big", value=b"x" * 70_000))
     method, message = BIG_ANSWERS["transaction"]
     payload = message.SerializeToString()
     await talk.send(*(pb.SessionRequest(id=each, method=method, payload=payload) for each in range(1, 501)))
@@ -488,7 +488,7 @@ async def test_writes_with_few_unread_bytes_leave_the_share_of_writes_free_too(s
 
 
 async def test_queries_that_wait_for_the_leader_hold_up_no_serializable_read(served: Served, talk: Talk) -> None:
-    served.node.hold()
+    served.hold()
     method, message = BIG_ANSWERS["keys of a lease"]
     numbers = range(1, session_stream.RANGE_READS_MAX + 1)
     await talk.send(
@@ -498,52 +498,41 @@ async def test_queries_that_wait_for_the_leader_hold_up_no_serializable_read(ser
     assert list(await talk.receive(1)) == [99]
 
 
-async def test_a_node_at_its_limit_refuses(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, inflight_requests_max=5)) as served:
-        with contextlib.closing(_Closing(Talk(served))) as closing:
-            talk = closing.talk
-            served.node.hold()
-            await talk.send(*(put(each) for each in range(1, 9)))
-            answers = await talk.receive(3)
-            assert {answer.error.reason for answer in answers.values()} == {"TOO_MANY_REQUESTS"}
-            assert {answer.error.retry_after_ms for answer in answers.values()} <= {100, 101, 102, 103}  # spread
-            assert next(iter(answers.values())).error.more["raftkv-limit"] == "inflight_requests_max"
-            served.node.release()
-            await talk.receive(8)
+@pytest.mark.parametrize("served", [{"inflight_requests_max": 5}], indirect=True)
+async def test_a_node_at_its_limit_refuses(served: Served, talk: Talk) -> None:
+    served.hold()
+    await talk.send(*(put(each) for each in range(1, 9)))
+    answers = await talk.receive(3)
+    assert {answer.error.reason for answer in answers.values()} == {"TOO_MANY_REQUESTS"}
+    assert {answer.error.retry_after_ms for answer in answers.values()} <= {100, 101, 102, 103}  # spread
+    assert next(iter(answers.values())).error.more["raftkv-limit"] == "inflight_requests_max"
+    served.release()
+    await talk.receive(8)
 
 
-async def test_the_quota_refuses_writes_and_says_so(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, quota_backend_bytes=1 << 20)) as served:
-        with contextlib.closing(_Closing(Talk(served))) as closing:
-            served.node.machine.size.bytes = 2 << 20
-            await closing.talk.send(put(1), get(2, b"k"))
-            answers = await closing.talk.receive(2)
-            assert answers[1].error.reason == "NO_SPACE"
-            assert answers[2].payload
-            assert served.node.machine.alarms
+@pytest.mark.parametrize("served", [{"quota_backend_bytes": 1 << 20}], indirect=True)
+async def test_the_quota_refuses_writes_and_says_so(served: Served, talk: Talk) -> None:
+    served.node.machine.size.bytes = 2 << 20
+    await talk.send(put(1), get(2, b"k"))
+    answers = await talk.receive(2)
+    assert answers[1].error.reason == "NO_SPACE"
+    assert answers[2].payload
+    assert served.node.machine.alarms
 
 
-async def test_without_space_a_repeated_call_still_gets_the_answer_of_an_earlier_attempt(tmp_path: Path) -> None:
-    async with serve(FakeNode(tmp_path, quota_backend_bytes=1 << 20)) as served:
-        with contextlib.closing(_Closing(Talk(served))) as closing:
-            talk = closing.talk
-            session = await open_session(talk)
-            numbers: dict[str, Any] = {"session": session, "first_incomplete": 1}
-            first = await talk.ask(put(1, seq=1, **numbers))
-            served.node.machine.size.bytes = 2 << 20
-            assert (await talk.ask(put(2, seq=1, perhaps_done=True, **numbers))).payload == first.payload
-            assert (await talk.ask(put(3, seq=2, **numbers))).error.reason == "NO_SPACE"
-            assert served.node.machine.alarms
-            assert (await talk.ask(put(4, seq=1, perhaps_done=True, **numbers))).payload == first.payload
-            refused = (await talk.ask(put(5, seq=3, perhaps_done=True, **numbers))).error
-            assert (refused.reason, refused.executed) == ("NO_SPACE", "no")
-            assert (await talk.ask(put(6, perhaps_done=True))).error.reason == "NO_SPACE", "of no session"
-            assert served.node.machine.revision == 2
-
-
-class _Closing:
-    def __init__(self, talk: Talk) -> None:
-        self.talk = talk
-
-    def close(self) -> None:
-        self.talk.call.cancel()
+@pytest.mark.parametrize("served", [{"quota_backend_bytes": 1 << 20}], indirect=True)
+async def test_without_space_a_repeated_call_still_gets_the_answer_of_an_earlier_attempt(
+    served: Served, talk: Talk
+) -> None:
+    session = await open_session(talk)
+    numbers: dict[str, Any] = {"session": session, "first_incomplete": 1}
+    first = await talk.ask(put(1, seq=1, **numbers))
+    served.node.machine.size.bytes = 2 << 20
+    assert (await talk.ask(put(2, seq=1, perhaps_done=True, **numbers))).payload == first.payload
+    assert (await talk.ask(put(3, seq=2, **numbers))).error.reason == "NO_SPACE"
+    assert served.node.machine.alarms
+    assert (await talk.ask(put(4, seq=1, perhaps_done=True, **numbers))).payload == first.payload
+    refused = (await talk.ask(put(5, seq=3, perhaps_done=True, **numbers))).error
+    assert (refused.reason, refused.executed) == ("NO_SPACE", "no")
+    assert (await talk.ask(put(6, perhaps_done=True))).error.reason == "NO_SPACE", "of no session"
+    assert served.node.machine.revision == 2

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -14,14 +14,11 @@ import pytest
 from raftkv._pb import kv_pb2
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
-from raftkv.server.services import streams
 from raftkv.server.services import watch as watch_service
 from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
 from raftkv.state.commands import CommandKind
-from raftkv.state.machine import StateMachine
-from raftkv.state.store import MemoryStore
 from tests.support.waiting import eventually
-from tests.unit.server.fake_node import FakeNode, Served, serve, trailers
+from tests.unit.server.served import Served, lose_leader, serve, trailers
 
 Code = grpc.StatusCode
 
@@ -30,7 +27,7 @@ class Watching:
     """One watch stream."""
 
     def __init__(self, served: Served, name: str = "etcdserverpb", metadata: tuple[tuple[str, str], ...] = ()) -> None:
-        method: Any = served.channel.stream_stream(f"/{name}.Watch/Watch")
+        method: Any = served.channel.stream_stream(f"/{name}.Watch/Watch", bytes, bytes)
         self.call = method(metadata=metadata)
         self._reading: asyncio.Future[Any] | None = None
 
@@ -79,17 +76,15 @@ async def watching(served: Served, *arguments: Any) -> AsyncIterator[Watching]:
 
 
 async def put(served: Served, key: bytes, value: bytes = b"v") -> None:
-    await served.node.propose(CommandKind.PUT, kv_pb2.PutRequest(key=key, value=value).SerializeToString(), None)
+    await served.propose(CommandKind.PUT, kv_pb2.PutRequest(key=key, value=value))
 
 
 async def delete(served: Served, key: bytes) -> None:
-    await served.node.propose(CommandKind.DELETE_RANGE, kv_pb2.DeleteRangeRequest(key=key).SerializeToString(), None)
+    await served.propose(CommandKind.DELETE_RANGE, kv_pb2.DeleteRangeRequest(key=key))
 
 
 async def compact(served: Served, revision: int) -> None:
-    await served.node.propose(
-        CommandKind.COMPACT, kv_pb2.CompactionRequest(revision=revision).SerializeToString(), None
-    )
+    await served.propose(CommandKind.COMPACT, kv_pb2.CompactionRequest(revision=revision))
 
 
 @pytest.mark.parametrize("name", ["etcdserverpb", "raftkv.v1"])
@@ -99,7 +94,7 @@ async def test_changes_as_they_happen(served: Served, name: str) -> None:
         created = await stream.create(key=b"k", prev_kv=True)
         assert (created.watch_id, created.canceled, created.header.revision) == (0, False, 2)
         assert created.header.member_id == served.node.node_id
-        assert created.header.raft_term == 3
+        assert created.header.raft_term == served.parts.raft.term > 0
         await put(served, b"other")
         await put(served, b"k", b"new")
         response = await stream.next()
@@ -133,8 +128,8 @@ async def test_from_a_past_revision_and_from_a_future_one(served: Served) -> Non
 
 
 async def test_a_long_history_is_read_in_a_thread(served: Served) -> None:
-    for number in range(3000):
-        await put(served, b"k/%d" % (number % 7), b"%d" % number)
+    puts = [kv_pb2.PutRequest(key=b"k/%d" % (number % 7), value=b"%d" % number) for number in range(3000)]
+    await served.propose(CommandKind.PUT, *puts)
     async with watching(served) as stream:
         await stream.create(key=b"k/", range_end=b"k0", start_revision=1)
         seen: list[bytes] = []
@@ -225,9 +220,8 @@ async def test_progress_of_a_resumed_watch(served: Served) -> None:
         await stream.nothing()
 
 
-async def test_progress_is_notified(tmp_path: Path) -> None:
-    node = FakeNode(tmp_path, watch_progress_notify_interval=0.2)
-    async with serve(node) as served, watching(served) as stream:
+async def test_progress_is_notified() -> None:
+    async with serve(watch_progress_notify_interval=0.2) as served, watching(served) as stream:
         await stream.create(key=b"k")
         await stream.create(key=b"k", progress_notify=True)
         await put(served, b"other")
@@ -236,25 +230,23 @@ async def test_progress_is_notified(tmp_path: Path) -> None:
         assert (progress.watch_id, progress.header.revision, len(progress.events)) == (1, 2, 0)
 
 
-async def test_a_client_that_does_not_read_and_the_node_that_stops(tmp_path: Path) -> None:
-    node = FakeNode(tmp_path)
-    async with serve(node) as served:
-        async with watching(served) as stream:
-            await stream.create(key=b"k")
-            for _ in range(300):
-                await put(served, b"k", bytes(100_000))
-                await asyncio.sleep(0)
-            assert served.services.watches.buffered_bytes < 2_000_000
-            assert served.services.watches.behind_count == 1
-            seen = 0
-            while seen < 300:
-                seen += len((await stream.next()).events)
-            for _ in range(300):
-                await put(served, b"k", bytes(100_000))
-            served.services.end_streams()
-            error = await stream.end()
-            assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: server stopped")
-        assert served.services.watches.buffered_bytes == 0
+async def test_a_client_that_does_not_read_and_the_node_that_stops(served: Served) -> None:
+    async with watching(served) as stream:
+        await stream.create(key=b"k")
+        for _ in range(300):
+            await put(served, b"k", bytes(100_000))
+            await asyncio.sleep(0)
+        assert served.services.watches.buffered_bytes < 2_000_000
+        assert served.services.watches.behind_count == 1
+        seen = 0
+        while seen < 300:
+            seen += len((await stream.next()).events)
+        for _ in range(300):
+            await put(served, b"k", bytes(100_000))
+        served.services.end_streams()
+        error = await stream.end()
+        assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: server stopped")
+    assert served.services.watches.buffered_bytes == 0
 
 
 async def test_after_a_half_close_the_watches_go_on_until_the_client_cancels(served: Served) -> None:
@@ -299,10 +291,10 @@ async def test_progress_reports_do_not_pile_up_for_a_client_that_does_not_read(s
     buffer.close()
 
 
-async def test_keys_are_bounded(tmp_path: Path) -> None:
+async def test_keys_are_bounded() -> None:
     """A watch keeps its keys as long as it lasts, and a stream may have many watches."""
     most = 1000
-    async with serve(FakeNode(tmp_path, max_key_bytes=most)) as served, watching(served) as stream:
+    async with serve(max_key_bytes=most) as served, watching(served) as stream:
         for fields in ({"key": bytes(most + 1)}, {"key": b"k", "range_end": b"l" * (most + 2)}):
             refused = await stream.create(**fields)
             assert (refused.watch_id, refused.canceled) == (-1, True)
@@ -325,20 +317,18 @@ async def test_watched_keys_are_bounded_together(served: Served) -> None:
     await eventually(lambda: served.services.watch_service.watches.bytes.total == 0)
 
 
-async def test_without_a_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "CHECK_INTERVAL_S_MIN", 0.0)
-    node = FakeNode(tmp_path, election_ms=100, heartbeat_ms=20)
-    wanted = (("hasleader", "true"),)
-    async with serve(node) as served, watching(served, "etcdserverpb", wanted) as stream, watching(served) as patient:
+async def test_without_a_leader(three: list[Served]) -> None:
+    served, wanted = three[1], (("hasleader", "true"),)
+    async with watching(served, "etcdserverpb", wanted) as stream, watching(served) as patient:
         await stream.create(key=b"k")
         await patient.create(key=b"k")
-        node.leader = 0
+        await lose_leader(three, 5)
         error = await stream.end()
         assert (error.code(), error.details()) == (Code.UNAVAILABLE, "etcdserver: no leader")
-        await put(served, b"k")
-        assert len((await patient.next()).events) == 1
         async with watching(served, "etcdserverpb", wanted) as late:
             assert (await late.end()).details() == "etcdserver: no leader"
+        await put(served, b"k")
+        assert len((await patient.next()).events) == 1
 
 
 async def test_malformed_requests_end_the_stream(served: Served) -> None:
@@ -364,21 +354,22 @@ async def test_too_many_watches(served: Served) -> None:
             assert trailers(error)["raftkv-limit"] == "watch_streams_max"
 
 
-async def test_a_snapshot_takes_the_place_of_the_state(served: Served) -> None:
+@pytest.mark.parametrize("three", [{"snapshot_entries": 2, "snapshot_catchup_entries": 0}], indirect=True)
+async def test_a_snapshot_takes_the_place_of_the_state(three: list[Served]) -> None:
     """After a snapshot is installed, no change comes twice and none from before the start."""
+    leader, served, _ = three
+    leader.parts.raft.log._cache_bytes_max = 0  # or it would send compacted entries from memory
     await put(served, b"k", b"1")
     async with watching(served) as stream:
         await stream.create(key=b"k")
         await put(served, b"k", b"2")
         assert [event.kv.value for event in (await stream.next()).events] == [b"2"]
-        elsewhere = FakeNode(Path("/nowhere"))
-        assert isinstance(served.node.machine.store, MemoryStore)
-        elsewhere.machine = StateMachine(served.node.machine.store.copy())
-        for value in (b"3", b"4"):
-            raw = kv_pb2.PutRequest(key=b"k", value=value).SerializeToString()
-            await elsewhere.propose(CommandKind.PUT, raw, None)
-        served.node.machine = elsewhere.machine
-        served.node.on_applied()
+        before = served.node.machine
+        with mock.patch.object(served.parts.replica, "receive"):  # it misses entries, which the leader then drops
+            for value in (b"3", b"4"):
+                await put(leader, b"k", value)
+            await asyncio.sleep(1)
         assert [event.kv.value for event in (await stream.next()).events] == [b"3", b"4"]
+        assert served.node.machine is not before
         await put(served, b"k", b"5")
         assert [event.kv.value for event in (await stream.next()).events] == [b"5"]

@@ -1,6 +1,6 @@
 """W7: the SDK's watch resumes where it was, whenever and however often its stream breaks.
 
-The SDK against the real services over a real state machine. A mutant is our own code with the bug added; the check must
+The SDK against a real node. A mutant is our own code with the bug added; the check must
 fail with it.
 """
 
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import random
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -20,11 +21,7 @@ from raftkv.client.coordination.watch_stream import WatchStream
 from raftkv.server.logs.unexpected import internal_errors
 from raftkv.state.commands import CommandKind
 from tests.support.mutants import mutation_tests
-from tests.unit.server.fake_node import Served
-
-
-async def apply(served: Served, kind: CommandKind, request: PutRequest | TxnRequest) -> None:
-    await served.node.propose(kind, request.SerializeToString(), None)
+from tests.unit.server.served import Served
 
 
 async def change(served: Served, rng: random.Random, number: int) -> list[tuple[str, bytes, bytes]]:
@@ -32,14 +29,14 @@ async def change(served: Served, rng: random.Random, number: int) -> list[tuple[
     key, value = b"k/%d" % (number % 5), b"%d" % number
     choice = rng.random()
     if choice < 0.6:
-        await apply(served, CommandKind.PUT, PutRequest(key=key, value=value))
+        await served.propose(CommandKind.PUT, PutRequest(key=key, value=value))
         return [("put", key, value)]
     if choice < 0.7:
-        await apply(served, CommandKind.PUT, PutRequest(key=b"elsewhere", value=value))
+        await served.propose(CommandKind.PUT, PutRequest(key=b"elsewhere", value=value))
         return []
     keys = [b"k/t%d" % each for each in range(3)]
     puts = [RequestOp(request_put=PutRequest(key=each, value=value)) for each in keys]
-    await apply(served, CommandKind.TXN, TxnRequest(success=puts))
+    await served.propose(CommandKind.TXN, TxnRequest(success=puts))
     return [("put", each, value) for each in keys]
 
 
@@ -70,7 +67,7 @@ async def nothing_is_lost_or_repeated_when_streams_break(served: Served) -> None
             if rng.random() < 0.3:
                 await asyncio.sleep(rng.random() * 0.02)
         while not looking.done():  # until the watch sees one, so that the test ends even if a change was missed
-            await apply(served, CommandKind.PUT, PutRequest(key=b"k/end"))
+            await served.propose(CommandKind.PUT, PutRequest(key=b"k/end"))
             await asyncio.wait([looking], timeout=0.2)
     assert seen == written
     assert internal_errors.total() == errors, "that clients go is no error of the node"
@@ -94,7 +91,7 @@ async def a_stream_that_ends_before_it_has_begun_is_followed_by_another(served: 
         options = [("grpc.primary_user_agent", "test")]
         async with AsyncClient([served.address], timeout=60, channel_options=options) as client:
             patch.setattr(Endpoint, "open_stream", open_stream)
-            await apply(served, CommandKind.PUT, PutRequest(key=b"k/1"))
+            await served.propose(CommandKind.PUT, PutRequest(key=b"k/1"))
             try:
                 async with asyncio.timeout(8), client.watch("k/", prefix=True, start_revision=1) as watch:
                     assert (await anext(watch)).key == b"k/1"
@@ -105,14 +102,13 @@ async def a_stream_that_ends_before_it_has_begun_is_followed_by_another(served: 
 
 async def a_watch_whose_history_went_while_it_was_away_says_so(served: Served) -> None:
     async with AsyncClient([served.address], timeout=60) as client, client.watch("k/", prefix=True) as watch:
-        await apply(served, CommandKind.PUT, PutRequest(key=b"k/1"))
+        await served.propose(CommandKind.PUT, PutRequest(key=b"k/1"))
         assert (await anext(watch)).key == b"k/1"
-        # Neither of these awaits the network, so the stream is broken before it sends any of the changes.
-        cut(client)
-        for _ in range(5):
-            await apply(served, CommandKind.PUT, PutRequest(key=b"k/1"))
-        compaction = CompactionRequest(revision=served.node.machine.revision)
-        await served.node.propose(CommandKind.COMPACT, compaction.SerializeToString(), None)
+        with mock.patch.object(served.node, "on_applied"):  # so that the stream breaks before it sends any change
+            await served.propose(CommandKind.PUT, *[PutRequest(key=b"k/1")] * 5)
+            await served.propose(CommandKind.COMPACT, CompactionRequest(revision=served.node.machine.revision))
+            cut(client)
+        served.node.on_applied()
         with pytest.raises(Compacted) as caught:
             async with asyncio.timeout(60):
                 await anext(watch)

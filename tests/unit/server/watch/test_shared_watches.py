@@ -1,6 +1,6 @@
 """Many equal watches of one client, which begin, stop, read slowly and lose streams; each gets every change once.
 
-The SDK against the real services over a real state machine. A mutant is our own code with a bug added; the check must
+The SDK against a real node. A mutant is our own code with a bug added; the check must
 fail with it.
 """
 
@@ -17,14 +17,14 @@ from raftkv.client.coordination.watch_stream import WatchQueue, WatchStream
 from raftkv.client.results import WatchBatch
 from raftkv.state.commands import CommandKind
 from tests.support.mutants import Patch, named
-from tests.unit.server.fake_node import Served
+from tests.unit.server.served import Served
 
 WRITES = 400
 END = b"end"
 
 
 async def put(served: Served, value: bytes) -> None:
-    await served.node.propose(CommandKind.PUT, PutRequest(key=b"k", value=value).SerializeToString(), None)
+    await served.propose(CommandKind.PUT, PutRequest(key=b"k", value=value))
 
 
 async def each_has_all_from_its_start_on(served: Served, seed: int) -> None:
