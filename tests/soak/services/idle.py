@@ -11,7 +11,7 @@ from raftkv.server.runtime.idleness import IDLE_AFTER_TICKS
 if TYPE_CHECKING:
     from tests.soak.services.world import World
 
-DELAY_S = 0.0005
+DELAY_S = 0.0002
 """The network is fast in this phase, so that the bounds can be tight. Its rare long delays stay below a tick."""
 CALM_S = 1.0
 """By then, everything that was sent on the slower network has arrived."""

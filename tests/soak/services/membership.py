@@ -59,7 +59,7 @@ class MemberOperator(KeyClient):
 
     async def _add(self) -> None:
         world, known = self.world, set(self._conf.members())
-        member = world.add_node(join=",".join(each.config.listen_client for each in world.members))
+        member = world.add_node(join=self._addresses())
         self._note("added members", member)
         is_learner = self.chance(0.3)
         if is_learner or "users" in world.features or self.chance(0.5):  # otherwise the node asks for itself
@@ -70,6 +70,9 @@ class MemberOperator(KeyClient):
             [learner] = self._conf.learners
             promote = MemberPromoteRequest(ID=learner)
             await self._until("a promotion", lambda: self._conf.is_voter(learner), "MemberPromote", promote)
+
+    def _addresses(self, but: Member | None = None) -> str:
+        return ",".join(each.config.listen_client for each in self.world.members if each is not but)
 
     def _pick(self) -> Member:
         return self.random.choice((self.chance(0.4) and self.world.leaders()) or self.world.members)
@@ -94,6 +97,8 @@ class MemberOperator(KeyClient):
         await _shut_down(member)
         member.disk = member.new_disk()
         object.__setattr__(member.config, "rejoin", rejoin)
+        if not member.config.peers or member.config.join:  # a sole founder would bootstrap another cluster
+            object.__setattr__(member.config, "join", self._addresses(but=member))
         member.start()
         await self._until("a readmission", self._is_whole, "" if rejoin else "MemberReplace", request)
 
