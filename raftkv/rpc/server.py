@@ -108,7 +108,7 @@ class Server:
         self._call_budgets = CallBudgets()
         self._tasks: set[asyncio.Task[None]] = set()  # one for each call, and for each connection being set up
         self._unstarted_counts: Counter[str] = Counter()  # by path: the calls whose task has not run yet
-        self._connections: set[ServedConnection] = set()
+        self._connections: dict[ServedConnection, None] = {}
         self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
         self._plaintext_sockets: set[socket.socket] = set()  # those of `_sockets` to which `tls` does not apply
@@ -222,7 +222,7 @@ class Server:
                 return
         is_excess = count >= self.connections_max
         pending = _PendingConnection(accepted)
-        self._connections.add(pending)
+        self._connections[pending] = None
         pending.task = self._spawn(self._open(accepted, pending, is_excess, None if is_plaintext else self.tls))
         pending.task.add_done_callback(lambda _: self._on_connection_lost(pending))
         if is_excess:
@@ -241,8 +241,8 @@ class Server:
                 connection = self.http1_factory(self._on_connection_lost, self._excess_reason if is_excess else "")
             connection.before_read = self.before_read
             pending.successor = connection
-            self._connections.discard(pending)
-            self._connections.add(connection)
+            self._connections.pop(pending, None)
+            self._connections[connection] = None
             return connection
 
         pending.accepted = None
@@ -348,7 +348,7 @@ class Server:
         self.serve(call)
 
     def _on_connection_lost(self, connection: ServedConnection) -> None:
-        self._connections.discard(connection)
+        self._connections.pop(connection, None)
         if connection.failure_reason:
             self._dropped_log.add(connection.peer_address, connection.failure_reason)
         if not self._connections:

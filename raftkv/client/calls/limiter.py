@@ -79,7 +79,7 @@ class CallLimiter:
         self._on_deadline: Final = on_deadline
         self._free_slots = calls_max  # always 0 while `_slot_waiters` holds a waiting call
         self._slot_waiters: deque[asyncio.Future[None]] = deque()  # one for each call that waits for a slot
-        self._calls_with_deadline: set[PendingCall] = set()
+        self._calls_with_deadline: dict[PendingCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = float("inf")  # <= every deadline in `_calls_with_deadline`
 
@@ -90,7 +90,7 @@ class CallLimiter:
         self._free_slots -= 1
         deadline = call.deadline
         if deadline is not None:
-            self._calls_with_deadline.add(call)
+            self._calls_with_deadline[call] = None
             if deadline < self._timer_at:
                 self._set_timer(deadline)
         return True
@@ -108,7 +108,7 @@ class CallLimiter:
 
     def leave(self, call: PendingCall) -> None:
         """Release the call's slot, and stop tracking its deadline."""
-        self._calls_with_deadline.discard(call)
+        self._calls_with_deadline.pop(call, None)
         if self._slot_waiters:
             self._release_slot()
         else:
@@ -149,7 +149,7 @@ class CallLimiter:
         for call in tuple(self._calls_with_deadline):
             assert call.deadline is not None, "only calls with a deadline are in this set"
             if call.deadline <= now:
-                self._calls_with_deadline.discard(call)
+                self._calls_with_deadline.pop(call, None)
                 self._on_deadline(call)
             else:
                 next_deadline = min(next_deadline, call.deadline)

@@ -108,7 +108,7 @@ class Pipeline:
         self._queue: deque[PendingCall] = deque()  # mutations to be sent or retried
         self._reads: deque[PendingCall] = deque()  # reads to be sent; they do not wait for a session
         self._in_flight: dict[int, PendingCall] = {}  # sent on the current stream, by request id
-        self._backing_off: set[PendingCall] = set()  # rejected calls that will be queued again after a delay
+        self._backing_off: dict[PendingCall, None] = {}  # rejected calls that will be queued again after a delay
         self._token_metadata: TokenMetadata = ()  # the auth token that the current stream was opened with
         self._is_token_rejected = False  # whether the node has rejected that token
         self._awaiting_new_token: list[PendingCall] = []  # calls rejected because of that token, oldest first
@@ -645,7 +645,7 @@ class Pipeline:
             "attempt_failed",
             AttemptFailed(call.method.name, endpoint.address, fault.code, fault.text, call.attempts, pause_s),
         )
-        self._backing_off.add(call)
+        self._backing_off[call] = None
         self._loop.call_later(pause_s, self._requeue, call)
 
     def _give_up(self, endpoint: Endpoint, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
@@ -653,7 +653,7 @@ class Pipeline:
         self._fail(call, make_error(fault, endpoint=endpoint.address, attempts=call.attempts))
 
     def _requeue(self, call: PendingCall) -> None:
-        self._backing_off.discard(call)
+        self._backing_off.pop(call, None)
         if call.future.done():
             return
         if call.is_read or call.session is not None:

@@ -135,7 +135,7 @@ class DirectStream:
         self._connection = connection
         self._call: Call = connection.open(SESSION_STREAM.path, metadata)
         self._cancelled = False
-        endpoint.open_streams.add(self)  # so that `Endpoint.cancel_streams` finds this stream
+        endpoint.open_streams[self] = None  # so that `Endpoint.cancel_streams` finds this stream
 
     async def receive(self, on_responses: ResponseHandler) -> None:
         parse = SESSION_STREAM.parse
@@ -180,7 +180,7 @@ class DirectStream:
         self._call.cancel()
 
     def close(self) -> None:
-        self._endpoint.open_streams.discard(self)
+        self._endpoint.open_streams.pop(self, None)
         self.cancel()
         self._connection.abort("the stream has ended")
 

@@ -154,7 +154,7 @@ class Endpoint:
         self.unary_calls_in_flight = 0
         self.response_count = 0  # the total number of responses and stream messages received
         self.is_learner = False  # a non-voting member, which refuses most requests
-        self.open_streams: set[Cancellable] = set()  # including the long calls of `open_call`
+        self.open_streams: dict[Cancellable, None] = {}  # including the long calls of `open_call`
         self.member_id = 0  # 0 if not known yet
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
         # The methods Watch and Check of gRPC's health service. Their request is the name of the service to check.
@@ -210,7 +210,7 @@ class Endpoint:
                 method.path, request_serializer=method.serialize, response_deserializer=method.parse
             )
         call: grpc.aio.StreamStreamCall[RequestT, StreamedT] = multicallable(metadata=tuple(metadata))
-        self.open_streams.add(call)
+        self.open_streams[call] = None
         return call
 
     def open_call(
@@ -218,7 +218,7 @@ class Endpoint:
     ) -> grpc.aio.UnaryUnaryCall[RequestT, ResponseT]:
         """Start a long-running unary call that is tracked like a stream. The caller must call `close_stream`."""
         call = self.unary(method)(request, metadata=tuple(metadata))
-        self.open_streams.add(call)
+        self.open_streams[call] = None
         return call
 
     def close_stream(self, call: Cancellable) -> None:
@@ -226,7 +226,7 @@ class Endpoint:
 
         Dropping the last reference to a call is not enough, because grpc.aio leaves it running (grpc #43462).
         """
-        self.open_streams.discard(call)
+        self.open_streams.pop(call, None)
         call.cancel()
 
     def cancel_streams(self) -> None:

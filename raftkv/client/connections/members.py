@@ -70,7 +70,7 @@ class MemberTracker:
                 if endpoint.health is not Health.NOT_SERVING:
                     return True
                 break
-        for address in self._advertised.keys() - set(pool.addresses):
+        for address in sorted(self._advertised.keys() - set(pool.addresses)):
             stranger = pool.new_endpoint(address)
             try:
                 if await self._learn_from(stranger):

@@ -221,7 +221,7 @@ class Pool:
     def set_endpoints(self, endpoints: Sequence[Endpoint]) -> None:
         """Use these endpoints from now on. The caller closes the channels of those that it has left out."""
         assert self._group is not None
-        for endpoint in set(self.endpoints) - set(endpoints):
+        for endpoint in [each for each in self.endpoints if each not in endpoints]:
             self.monitor.stop_monitoring(endpoint)
         added = [endpoint for endpoint in endpoints if endpoint not in self.endpoints]
         self.endpoints, self.addresses = tuple(endpoints), tuple(endpoint.address for endpoint in endpoints)

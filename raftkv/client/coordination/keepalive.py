@@ -98,7 +98,7 @@ class LeaseKeepAlive:
         self._has_timed_out = False  # whether the latest stream was replaced because a renewal timed out
         self._renew_one_at_a_time = False  # whether to send one renewal at a time, because a lease is suspect
         self.failure = ""  # why renewals are currently failing; empty if there is no known problem
-        self._granting: set[Lease] = set()  # leases that were requested and not granted yet
+        self._granting: dict[Lease, None] = {}  # leases that were requested and not granted yet
         self.closing = False  # once the client is closing, no new leases may be requested
         pool.close_start_callbacks.append(self._revoke_all)
 
@@ -127,11 +127,11 @@ class LeaseKeepAlive:
         """Track `lease` during its grant, so that closing the client revokes it. Raise Closed if already closing."""
         if self.closing:
             raise Closed("this client is closed")
-        self._granting.add(lease)
+        self._granting[lease] = None
         try:
             yield
         finally:
-            self._granting.discard(lease)
+            self._granting.pop(lease, None)
 
     def _revoke_all(self) -> None:
         """Revoke all kept-alive and requested leases in the background. This runs when the client closes."""

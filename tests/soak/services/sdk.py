@@ -95,7 +95,7 @@ class SdkUser(KeyClient):
 
     async def _lock(self) -> None:
         model, since = self.ledger.model, self.ledger.model.revision
-        async with self.sdk.lock(NAME, ttl=SHORT_TTL_S, timeout=2) as lock:
+        async with self.sdk.lock(NAME, ttl=SHORT_TTL_S, owner=self.user, timeout=2) as lock:
             heads = [model.oldest(NAME, revision) for revision in range(since, model.revision + 1)]
             assert any(head and (head.key, head.create_revision) == (lock.key, lock.fence) for head in heads), (
                 f"L1, L6: the SDK holds {lock.key!r}, which has not been the head of the queue"

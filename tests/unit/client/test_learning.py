@@ -35,7 +35,7 @@ class Learnt:
         self.pool = pool
         self.endpoint = endpoint
         self.stream = Stream()
-        endpoint.open_streams.add(self.stream)
+        endpoint.open_streams[self.stream] = None
         pool.router._cached_choices[RoutingPurpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:

@@ -146,10 +146,10 @@ async def test_a_stream_that_never_responds_is_closed(client: AsyncClient, node:
     other_streams = set(endpoint.open_streams)
     clock.advance(0.21)
     await eventually(lambda: node.count("KeepAlive") >= 1)
-    silent_streams = endpoint.open_streams - other_streams
+    silent_streams = endpoint.open_streams.keys() - other_streams
     assert silent_streams
     clock.advance(0.11)
-    await eventually(lambda: not silent_streams & endpoint.open_streams)
+    await eventually(lambda: not silent_streams & endpoint.open_streams.keys())
     clock.advance(0.3)
     await eventually(lease.lost.is_set)
 
