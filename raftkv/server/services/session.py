@@ -289,6 +289,10 @@ class SessionService:
             except NoSpace:
                 if not perhaps_done:
                     raise
+            except InvalidField as error:
+                if perhaps_done:  # the ranges may have been smaller at the earlier attempt
+                    error.executed = "unknown"
+                raise
             result = await self._node.propose(kind, payload, request.deadline)
             return result if isinstance(result, Outline) else encode_result(result)
 

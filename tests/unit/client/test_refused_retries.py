@@ -1,0 +1,35 @@
+"""A write is executed, its response is lost, and the node that gets the retry refuses it. Real nodes, virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import Get, InvalidRequest, OutcomeUnknown, Put
+from raftkv.server.services import background_reads
+from tests.support.virtual.cluster import Cluster
+
+
+async def test_a_transaction_whose_ranges_have_grown_since_is_not_called_invalid(
+    virtual: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("LOOP_COST_MAX", "TXN_COST_MAX"):
+        monkeypatch.setattr(background_reads, name, 300)
+    members = await virtual.start(3)
+    [leader] = virtual.leaders()
+    followers = [member for member in members if member is not leader]
+    ops = [Put("done", "v"), *[Get("k", prefix=True)] * 5]
+    async with virtual.client() as client, virtual.client(*followers) as other:
+        for each in (other, client, client):  # opens the sessions, and finds the leader
+            await each.put("ready", "v")
+            await asyncio.sleep(1)
+        virtual.network.cut(leader.name, "clients", 5)
+        call = asyncio.ensure_future(client.txn().then(*ops).commit())
+        await asyncio.sleep(0.01)
+        await other.txn().then(*(Put(f"k{number}", "v") for number in range(100))).commit()
+        with pytest.raises(OutcomeUnknown, match="split the transaction"):
+            await call
+        with pytest.raises(InvalidRequest, match="split the transaction"):
+            await other.txn().then(*ops).commit()
+        assert (await other.get("done")).version == 1
