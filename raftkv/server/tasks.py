@@ -46,17 +46,23 @@ class Tasks:
     def __init__(self) -> None:
         self.group = asyncio.TaskGroup()
         self.stopping = False  # whether the node has begun to stop
+        self._is_cancelled = False
         self._tasks: set[asyncio.Task[None]] = set()
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
         """Start a background task. `group` must have been entered."""
+        if self._is_cancelled:  # turns go on until the node is closed, but the group may have ended already
+            task = asyncio.create_task(coroutine, name=name)
+            task.cancel()
+            return task
         task = self.group.create_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     def cancel(self) -> None:
-        """Cancel all tasks."""
+        """Cancel all tasks, and those that are started later."""
+        self._is_cancelled = True
         for task in self._tasks:
             task.cancel()
 
