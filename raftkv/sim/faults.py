@@ -453,7 +453,9 @@ class Faults:
         Such a cluster stops until it is recovered, as docs/operate/membership.md says. `_can_lose_disk` cannot foresee
         it, because the leader may propose that change just after the loss, from the founder's last reply.
         """
-        nodes = self._cluster.nodes
+        nodes, applied = self._cluster.nodes, self._cluster.invariants.conf
+        if not (applied.founders or applied.copies_needed):
+            return False  # the cluster has moved on, although a removed node's log may still end with that change
         for log in [node.disk.durable for node in nodes.values()]:
             conf = history_from(log, log.snapshot().conf, log.last_index()).latest_conf
             if conf.copies_needed:

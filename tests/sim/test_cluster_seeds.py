@@ -14,13 +14,15 @@ from pathlib import Path
 import pytest
 
 from raftkv.raft import automatic_changes
+from raftkv.raft.types import ConfState
 from raftkv.server.assembly import raft_config
 from raftkv.server.settings.config import NodeConfig
 from raftkv.sim.__main__ import main
+from raftkv.sim.cluster import SimCluster
 from raftkv.sim.config import PRODUCTION, SMALL, SimConfig
 from raftkv.sim.faults import FaultMix
-from raftkv.sim.run import Report, SeedFailed, run_seed
-from tests.support.seeds import play, replay
+from raftkv.sim.run import Report, SeedFailed, run_phases, run_seed
+from tests.support.seeds import REGRESSIONS, play, replay
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "240"))
 FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
@@ -120,6 +122,13 @@ def test_no_other_loss_of_a_disk_excuses_a_cluster_that_stops(monkeypatch: pytes
     monkeypatch.setattr(automatic_changes, "_propose_founding", lambda raft: None)
     with pytest.raises(SeedFailed, match="V1"):
         replay(532263113, ticks=100)
+
+
+def test_a_stale_log_does_not_excuse_a_cluster_that_has_grown() -> None:
+    cluster = SimCluster(532263113, SimConfig.of(532263113, str(REGRESSIONS / "532263113.json")))
+    assert not run_phases(cluster, 100)
+    cluster.invariants._confs[1000] = ConfState(voters=(1, 2, 3))
+    assert not cluster.faults.is_only_voter_lost()
 
 
 @pytest.mark.parametrize("settings", [PRODUCTION, SMALL])
