@@ -97,6 +97,7 @@ async def check_holders(world: World) -> None:
         leases = await _hold_during_large_command(world, ttl_s)
         if lease is not None:
             assert not lease.lost.is_set(), f"L10: the SDK has lost its lease: {lease.why_lost}"
+            assert lease.id in world.ledger.model.leases, "L2: the SDK believes in a lease that has ended"
             world.counts["leases that the SDK has kept"] += 1
     await world._settle(lambda: ["a lease to expire (L4)" * bool(leases & world.ledger.model.leases.keys())])
 

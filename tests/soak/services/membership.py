@@ -51,6 +51,7 @@ class MemberOperator(KeyClient):
             if method:
                 request = await self.call(method, message, 1)
                 assert request.error in ("", *UNAVAILABLE, *AUTH_ERRORS, *NOT_NOW, *DONE_ALREADY), request
+                assert request.error or method == "MemberReplace" or is_reached(), f"acknowledged early: {request}"
             await asyncio.sleep(0.1)
 
     def _note(self, change: str, member: Member) -> None:

@@ -7,7 +7,8 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from raftkv import KeyValue, OutcomeUnknown, Put, RaftkvError
+from raftkv import KeyValue, OutcomeUnknown, Put, RaftkvError, Unauthenticated
+from tests.soak.services.client import LOGIN_ERRORS
 from tests.soak.services.keys import KEYS, KeyClient
 from tests.soak.services.locks import NAME, SHORT_TTL_S
 from tests.support.virtual.loop import running
@@ -37,8 +38,11 @@ class SdkUser(KeyClient):
             await self.pause(2 * self.world.think_s)
             if self.chance(0.1):  # so that the request or its answer is lost
                 running().call_later(self.random.uniform(0, 3 * self.world.network.delay_s), self._disconnect)
-            with contextlib.suppress(RaftkvError):
+            try:
                 await self.random.choice(actions)()
+            except RaftkvError as error:
+                is_token_refused = isinstance(error, Unauthenticated) and error.code in LOGIN_ERRORS
+                assert not is_token_refused, f"the SDK does not log in again: {error!r}"  # noqa: PT017
 
     def _disconnect(self) -> None:
         for end in [end for end in self.world.network.ends if isinstance(end, Pipe) and self.chance(0.3)]:
