@@ -17,6 +17,7 @@ import pytest
 from raftkv import RaftkvError
 from raftkv._pb.kv_pb2 import DeleteRangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
+from raftkv.raft.election_timeout import TIMEOUTS_MAX
 from raftkv.replica.leases.manager import RETRY_TICKS
 from raftkv.state.machine import StateMachine
 from raftkv.state.steps import STEP_COST, Steps
@@ -87,8 +88,8 @@ async def check_holders(world: World) -> None:
     config = world.members[0].config
     world.network.delay_s = min(world.network.delay_s, DELAY_S_MAX)
     await asyncio.sleep(1)  # for the messages of the slower network
-    # A late holder still has time for an election with a split vote, and for a request that stays unanswered.
-    ttl_s = math.ceil((3 * config.election_ms + RETRY_TICKS * config.tick_ms) / 1000 / LATE)
+    # A late holder still has time for two of the longest election timeouts, and for a request that stays unanswered.
+    ttl_s = math.ceil((2 * TIMEOUTS_MAX * config.election_ms + RETRY_TICKS * config.tick_ms) / 1000 / LATE)
     async with world.sdk("root") as sdk:
         lease = None
         if "SDK" in world.features:

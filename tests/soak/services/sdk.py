@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any
 
-from raftkv import KeyValue, OutcomeUnknown, Put, RaftkvError, Unauthenticated
+from raftkv import AuthError, Compacted, KeyValue, OutcomeUnknown, Put, RaftkvError, Unauthenticated
 from tests.soak.services.client import LOGIN_ERRORS
 from tests.soak.services.keys import KEYS, KeyClient
 from tests.soak.services.locks import NAME, SHORT_TTL_S
@@ -24,14 +24,31 @@ class SdkUser(KeyClient):
         consistency = self.random.choice((None, "read-your-writes"))
         self.sdk = world.sdk(user, timeout=self.random.choice((0.3, 1, 5)), consistency=consistency)
         self._is_linearizable = consistency is None
-        self._own_revision = 0
+        self._first_members = list(world.members)
+        self._own_revision = self._watched_from = self._seen = 0
         self._allowed: dict[bytes, int] = {}  # by value: how often it may be written
 
     async def run(self) -> None:
         async with self.sdk:
             watching = running().spawn(self._watch())
             await asyncio.gather(self._repeat(self._lock), *(self._repeat(self._write, self._range) for _ in range(2)))
+            if set(self._first_members) & set(self.world.members):  # or it may have had no time to learn of others
+                await self._recover()
             watching.cancel()
+
+    async def _recover(self) -> None:
+        """Wait until the client works again, and its watch has caught up."""
+        while True:
+            self.world.waits_for = "the SDK to recover"
+            try:
+                await self.sdk.delete("a/none", timeout=5)
+            except RaftkvError as error:
+                if isinstance(error, AuthError):
+                    return
+            else:
+                if not self._unseen():
+                    return
+            await asyncio.sleep(0.2)
 
     async def _repeat(self, *actions: Any) -> None:
         while self.world.is_busy:
@@ -111,17 +128,20 @@ class SdkUser(KeyClient):
             self._check_written(value, result.revision)
 
     async def _watch(self) -> None:
-        model = self.ledger.model
         while True:
-            first, seen = model.revision + 1, []
-            with contextlib.suppress(RaftkvError):
-                async with self.sdk.watch("a/", prefix=True, start_revision=first) as watch:
+            self._watched_from, self._seen = self.ledger.model.revision + 1, 0
+            with contextlib.suppress(Compacted, AuthError):
+                async with self.sdk.watch("a/", prefix=True, start_revision=self._watched_from, timeout=None) as watch:
                     async for event in watch:
-                        seen.append((event.item.mod_revision, event.key))
-                        expected = [(at, key) for at, _, key, _ in model.events if at >= first and key[:2] == b"a/"]
-                        assert seen == expected[: len(seen)], f"W1, W7: the SDK sees {seen}, the model {expected}"
+                        seen, unseen = (event.item.mod_revision, event.key), self._unseen()
+                        assert [seen] == unseen[:1], f"W1, W7: the SDK sees {seen}, but the next events are {unseen}"
+                        self._seen += 1
                         self.counts["SDK watch events"] += 1
             await self.pause(1)
+
+    def _unseen(self) -> list[tuple[int, bytes]]:
+        events = self.ledger.model.events
+        return [(at, key) for at, _, key, _ in events if at >= self._watched_from and key[:2] == b"a/"][self._seen :]
 
     def check_end(self) -> None:
         for value, allowed in self._allowed.items():

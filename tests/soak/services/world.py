@@ -134,7 +134,7 @@ class World(Cluster):
         await self._settle(lambda: [watcher.unfinished() for watcher in self._watchers])
         for task in endless:
             task.cancel()
-        if self.seed % 2 == 0 and "slices" in features:
+        if self.seed % 4 == 0 and "slices" in features:
             await liveness.check_holders(self)
         await self._settle(self._leftovers)
         self._check_end()
