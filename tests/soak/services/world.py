@@ -28,6 +28,8 @@ FEATURES = (
     *("watches", "locks", "users", "prefix quotas", "space quota", "compaction", "bounded reads", "slices"),
     *("SDK", "membership"),
 )
+SHARES = {"space quota": 0.25, "SDK": 0.3}
+"""Of the seeds, for the rarer features. A full quota hides other behaviour, and the SDK doubles the cost of a seed."""
 FAULTS = ("crash", "stop", "isolate", "cut", "break", "freeze", "move leader")
 BUSY_S = 3
 DRAIN_S = 40
@@ -44,7 +46,7 @@ class World(Cluster):
         self.counts = Counter({"simulator seeds": 1})
         self.network.delay_s = draw.choice((0.001, 0.005, 0.02))
         self.ledger = Ledger(self.scheduler, self.counts)
-        self.features = [feature for feature in FEATURES if draw.random() < (0.25 if "space" in feature else 0.55)]
+        self.features = [feature for feature in FEATURES if draw.random() < SHARES.get(feature, 0.55)]
         self.faults = [fault for fault in FAULTS if draw.random() < 0.6]
         self.settings: dict[str, Any] = {"features": self.features, "faults": self.faults}
         self.think_s = draw.choice((0.15, 0.3, 0.6))  # the longest pause of a reader or writer
