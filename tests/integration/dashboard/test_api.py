@@ -79,9 +79,14 @@ def url(cluster: LocalCluster) -> Iterator[str]:
 def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     with request(url, "cluster") as stream:
         frame = read_until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
-    assert any("votes for" in step["text"] for step in frame["stories"][0]["steps"]), frame["stories"]
-    texts = " ".join(step["text"] for step in frame["stories"][0]["steps"])
-    assert " follows " not in texts.partition("has a majority")[0]
+    story = frame["stories"][0]
+    texts = ". ".join(step["text"] for step in story["steps"])
+    winner = story["title"].split()[0]
+    # Before the campaign, a node may have lost the old leader and found it again.
+    campaign = texts.partition(f"{winner} asks for votes in term {story['term']}")[2]
+    votes, majority, _ = campaign.partition(f"{winner} has a majority")
+    assert majority and f" votes for {winner}" in campaign, texts
+    assert f" follows {winner}" not in votes, texts
     assert time.time() - 600 < frame["leader"]["since"] < time.time()
 
 

@@ -236,11 +236,14 @@ async def test_a_key_of_another_lease_is_left_as_it_is(served: Served) -> None:
 @both
 @pytest.mark.parametrize("fault", [RequestTimeout(executed="no"), NoLeader()], ids=["timeout", "no leader"])
 async def test_a_waiter_that_fails_says_that_it_may_have_created_its_key_and_withdraws_it(
-    served: Served, value: bytes | None, fault: RequestError
+    served: Served, value: bytes | None, fault: RequestError, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at = node_of(served)
     await queue_of_two(served)
-    waiter = hold(at, 2, value, asyncio.get_running_loop().time())  # its deadline is over before it needs a quorum
+    # The deadline is over from the start, but it applies only to the read that needs a quorum.
+    propose = served.node.propose
+    monkeypatch.setattr(served.node, "propose", lambda kind, payload, _: propose(kind, payload, None))
+    waiter = hold(at, 2, value, asyncio.get_running_loop().time())
     await eventually(lambda: len(served.services.watches) == 2)
     with served.failing(fault, commands=False):
         await revoke(served, 1)
