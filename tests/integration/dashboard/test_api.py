@@ -85,7 +85,8 @@ def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     # Before the campaign, a node may have lost the old leader and found it again.
     campaign = texts.partition(f"{winner} asks for votes in term {story['term']}")[2]
     votes, majority, _ = campaign.partition(f"{winner} has a majority")
-    assert majority and f" votes for {winner}" in campaign, texts
+    assert majority, texts
+    assert f" votes for {winner}" in campaign, texts
     assert f" follows {winner}" not in votes, texts
     assert time.time() - 600 < frame["leader"]["since"] < time.time()
 

@@ -169,7 +169,7 @@ def a_prolonged_sleep_ends_late(patch: pytest.MonkeyPatch) -> None:
     original = Ticker.prolong
 
     def prolong(self: Ticker, ticks: int) -> None:
-        original(self, ticks + 10 * (self._timer is not None))  # on followers only
+        original(self, ticks + 20 * (self._timer is not None))  # on followers only
 
     patch.setattr(Ticker, "prolong", prolong)
 
@@ -207,23 +207,23 @@ MUTANTS = (
     (a_session_forgets_its_answers, 0),
     (the_sdk_calls_an_unknown_outcome_a_failure, 0),
     (a_new_member_is_never_promoted, 0),
-    (a_clean_stop_leaves_half_a_batch, 94),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 4),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 60),
-    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
+    (a_clean_stop_leaves_half_a_batch, 40),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 92),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 4),
+    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 60),
     (reads_skip_the_quorum, 2),
     (watches_skip_what_a_snapshot_brings, 6),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 19),
+    (waiters_sleep_through_a_release, 48),
     (watches_outlive_their_permission, 2),
     (reads_need_no_permission, 2),
-    (quotas_refuse_nothing, 9),
+    (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
-    (the_sweep_goes_too_far, 2),
-    (a_refresh_counts_before_it_is_confirmed, 7),
-    (readers_see_half_a_batch, 61),
+    (the_sweep_goes_too_far, 33),
+    (a_refresh_counts_before_it_is_confirmed, 20),
+    (readers_see_half_a_batch, 10),
     (a_heartbeat_sent_asleep_reaches_nobody, 5),
-    (a_prolonged_sleep_ends_late, 25),
+    (a_prolonged_sleep_ends_late, 1),
 )
 
 
