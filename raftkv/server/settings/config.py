@@ -293,6 +293,11 @@ class NodeConfig:
         least=1,
         most=TOKEN_TTL_S_MAX,
     )
+    strict_auth: bool = _option(
+        False,
+        "While authentication is enabled, require a user for the member list, and root for the status, the auth status "
+        "and the list of leases.",
+    )
     bcrypt_cost: int = _option(
         10, "The bcrypt cost of new password hashes. Adding 1 doubles the hashing time.", least=4, most=16
     )
