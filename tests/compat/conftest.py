@@ -11,10 +11,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 
 
-@pytest.fixture(scope="package", params=KINDS)
+@pytest.fixture(scope="package", params=ALL_KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """The cluster under test, one for this folder: tests keep to keys of their own."""
     with running_cluster(request.param, tmp_path_factory.mktemp(request.param)) as running:

@@ -14,13 +14,14 @@ from raftkv.local.certificates import NODE_NAME, CertificateFiles
 from raftkv.local.layout import TLS_FOLDER, Layout
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.compat.servers import running_server
-from tests.support.clusters import ETCD_COMMAND
+from tests.support.clusters import COMMANDS
 from tests.support.ports import own_port
 from tests.support.waiting import until
 
 # With the interval that kubeadm sets.
 STORE_COMMANDS = {
-    "etcd": (*ETCD_COMMAND, "--experimental-watch-progress-notify-interval", "5s"),
+    "etcd": (*COMMANDS["etcd"], "--experimental-watch-progress-notify-interval", "5s"),
+    "etcd-3.5": (*COMMANDS["etcd-3.5"], "--experimental-watch-progress-notify-interval", "5s"),
     "raftkv": (*NODE_COMMAND, "--watch-progress-notify-interval", "5s"),
 }
 # What Deployments and the scheduler need. Every other kind would cost a cache and three connections to the store.

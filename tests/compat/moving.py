@@ -8,7 +8,7 @@ from pathlib import Path
 
 from raftkv.local.layout import Layout
 from raftkv.local.process import NodeProcess
-from tests.support.clusters import Cluster, Etcdctl
+from tests.support.clusters import Cluster, Etcdctl, etcd_program
 from tests.support.commands import run_raftkv
 from tests.support.ports import own_port
 from tests.support.waiting import until
@@ -42,14 +42,13 @@ def save_last_snapshot(cluster: Cluster, file: Path) -> None:
         etcdctl("snapshot", "save", str(file))
 
 
-def move(cluster: Cluster, command: Sequence[str], folder: Path) -> Cluster:
+def move(cluster: Cluster, kind: str, command: Sequence[str], folder: Path) -> Cluster:
     """Replace the members by those of the other store, which `command` starts at the same addresses. Needs TLS."""
     layout = cluster.local.layout
-    kind = "raftkv" if cluster.kind == "etcd" else "etcd"
     folder.mkdir()
     snapshot = folder / f"{cluster.kind}.snapshot"
     save_last_snapshot(cluster, snapshot)
-    if kind == "etcd":
+    if kind != "raftkv":
         backup, snapshot = snapshot, folder / "exported.snapshot"
         run_raftkv("snapshot", "export", backup, snapshot, code=0)
 
@@ -59,8 +58,9 @@ def move(cluster: Cluster, command: Sequence[str], folder: Path) -> Cluster:
         data.rename(folder / node.name)
         restore = ["snapshot", "restore", str(snapshot), f"--name={node.name}", f"--data-dir={data}"]
         restore.append(f"--initial-cluster={members}")
-        if kind == "etcd":
-            Etcdctl(())(*restore, f"--initial-advertise-peer-urls=https://{layout.peer(node)}")
+        if kind != "raftkv":
+            etcdutl = Etcdctl((), program=etcd_program(kind, "etcdutl"))
+            etcdutl(*restore, f"--initial-advertise-peer-urls=https://{layout.peer(node)}")
         else:
             run_raftkv(*restore, code=0)
     cluster.local.restart("all", command=command, timeout_s=120)

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from raftkv._pb import auth_pb2, cluster_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, watch_pb2
 from tests.compat.answers import Side
 from tests.support.clusters import running_cluster
+from tests.support.kinds import ETCDS
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
@@ -31,10 +32,10 @@ Range, Put, Delete, Txn = kv_pb2.RangeRequest, kv_pb2.PutRequest, kv_pb2.DeleteR
 Compare, Op = kv_pb2.Compare, kv_pb2.RequestOp
 
 
-@pytest.fixture(scope="module")
-def sides(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Side, Side]]:
+@pytest.fixture(scope="module", params=ETCDS)
+def sides(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Side, Side]]:
     with (
-        running_cluster("etcd", tmp_path_factory.mktemp("etcd"), 1) as etcd,
+        running_cluster(request.param, tmp_path_factory.mktemp("etcd"), 1) as etcd,
         running_cluster("raftkv", tmp_path_factory.mktemp("raftkv"), 1) as ours,
     ):
         pair = Side(etcd.endpoints[0]), Side(ours.endpoints[0])

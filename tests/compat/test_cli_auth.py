@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.clusters import Cluster, Etcdctl
 from tests.support.commands import RAFTKV
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 from tests.support.users import PASSWORD, add_user, cluster_with_auth, raftkv
 
 pytestmark = pytest.mark.integration
@@ -44,7 +44,7 @@ STORY = (
 )
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=ALL_KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 1) as running:
         add_user(running, "web", "shop/")

@@ -14,7 +14,7 @@ from raftkv.local.certificates import Authority
 from tests.compat.logins import DENIED, NO_USER
 from tests.compat.running import running
 from tests.support.clusters import Etcdctl, running_cluster
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 from tests.support.nodes import Nodes
 from tests.support.waiting import until
 
@@ -53,7 +53,7 @@ async def use_aetcd(host: str, port: str) -> None:
             await client.put(b"other", b"v")
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ALL_KINDS)
 def test_users_and_roles(kind: str, tmp_path: Path) -> None:
     with running_cluster(kind, tmp_path, 1) as cluster:
         etcdctl = Etcdctl(cluster.endpoints)

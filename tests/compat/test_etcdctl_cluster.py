@@ -167,7 +167,7 @@ def test_a_new_cluster_can_begin_with_what_etcdctl_saved(
     options = ["--name", "n1", "--data-dir", str(tmp_path / "data"), "--initial-cluster", "n1=127.0.0.1:1"]
     done = run_raftkv("snapshot", "restore", tmp_path / "saved", *options)
     assert done.returncode == 0, done.stderr
-    assert "--bump-revision" in done.stderr if cluster.kind == "etcd" else not done.stderr
+    assert "--bump-revision" in done.stderr if cluster.kind != "raftkv" else not done.stderr
     assert int(re.search(r"of the backup: (\d+)", done.stdout)[1]) >= at
 
 

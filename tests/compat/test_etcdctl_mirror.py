@@ -8,13 +8,13 @@ import pytest
 
 from tests.compat.running import running
 from tests.support.clusters import Cluster, Etcdctl, put_surely, running_cluster
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=ALL_KINDS)
 def target(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Etcdctl]:
     """What is mirrored into: a cluster of one, and its etcdctl."""
     with running_cluster(request.param, tmp_path_factory.mktemp(f"{request.param}-target"), 1) as cluster:

@@ -22,6 +22,7 @@ from tests.compat.kubernetes import (
 )
 from tests.compat.moving import etcdctl_with_tls, move
 from tests.support.clusters import Cluster, Etcdctl, running_cluster
+from tests.support.kinds import ETCDS
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
 
@@ -72,7 +73,7 @@ def lease_of_event(etcdctl: Etcdctl) -> tuple[str, int]:
 
 
 def check_lists_from_the_cache(store: Cluster, folder: Path) -> None:
-    """These need progress requests. The first kube-apiserver makes none, because it began on an old etcd."""
+    """These need progress requests. The first kube-apiserver makes none if it began on etcd 3.4."""
     with running_apiserver(store.local.layout, folder, "--etcd-compaction-interval=0") as api:
 
         def list_from_cache() -> float:
@@ -86,9 +87,10 @@ def check_lists_from_the_cache(store: Cluster, folder: Path) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize("etcd", ETCDS)
+def test_from_etcd_to_raftkv_through_a_failover_and_back(etcd: str, tmp_path: Path) -> None:
     with (
-        running_cluster("etcd", tmp_path / "store", 3, command=STORE_COMMANDS["etcd"], tls=True) as store,
+        running_cluster(etcd, tmp_path / "store", 3, command=STORE_COMMANDS[etcd], tls=True) as store,
         running_apiserver(store.local.layout, tmp_path, "--etcd-compaction-interval=5s") as api,
         running_controllers(api, tmp_path),
         running_traffic(api) as traffic,
@@ -112,7 +114,7 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None
 
         check_that_all_works()
 
-        store = move(store, STORE_COMMANDS["raftkv"], tmp_path / "in")
+        store = move(store, "raftkv", STORE_COMMANDS["raftkv"], tmp_path / "in")
         check_that_all_works()
         before_failover = version(first_answer(lambda: api.call("GET", CONFIG_MAPS)))
 
@@ -127,7 +129,7 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(tmp_path: Path) -> None
         old_list = f"{CONFIG_MAPS}?resourceVersion={before_failover}&resourceVersionMatch=Exact"
         first_answer(lambda: api.status(old_list) == 410)
 
-        store = move(store, STORE_COMMANDS["etcd"], tmp_path / "out")
+        store = move(store, etcd, STORE_COMMANDS[etcd], tmp_path / "out")
         check_that_all_works()
         first_answer(lambda: "lease not found" in etcdctl.run("lease", "revoke", lease).stderr)
         first_answer(lambda: api.status(EVENT) == 404)

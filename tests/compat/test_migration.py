@@ -13,8 +13,9 @@ from raftkv import Client
 from raftkv._pb import auth_pb2, kv_pb2, lease_pb2, watch_pb2
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
-from tests.support.clusters import Etcdctl, get_json
+from tests.support.clusters import Etcdctl, etcd_program, get_json
 from tests.support.commands import NODE, run_raftkv
+from tests.support.kinds import ETCDS
 from tests.support.ports import own_port
 from tests.support.waiting import until
 from tests.unit.state.driver import Driver
@@ -29,7 +30,9 @@ PASSWORDS = {"root": "secret", "anna": "pässwort", "long": "x" * 72 + "etcd ign
 class Store:
     """One address, at which etcd and raftkv serve by turns."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, kind):
+        self.etcd, self.etcdctl = [etcd_program(kind, "etcd")], etcd_program(kind, "etcdctl")
+        self.etcdutl = Etcdctl((), program=etcd_program(kind, "etcdutl"))
         self.folder, self.address, self.peer = folder, f"127.0.0.1:{own_port()}", f"http://127.0.0.1:{own_port()}"
         self.metadata = ()
 
@@ -90,15 +93,20 @@ class Store:
         raise AssertionError("the watch has ended")
 
     def save(self, name):
-        Etcdctl((self.address,), ("--user=root:secret",) if self.metadata else ())(
+        Etcdctl((self.address,), ("--user=root:secret",) if self.metadata else (), self.etcdctl)(
             "snapshot", "save", str(self.folder / name)
         )
         return self.folder / name
 
     def restore_for_etcd(self, file):
-        """Create the data directory `back`, and return the revision that etcdctl finds in the file."""
-        Etcdctl(())("snapshot", "restore", str(file), *self.flags("back"), f"--initial-advertise-peer-urls={self.peer}")
-        return Etcdctl(()).json("snapshot", "status", str(file))["revision"]
+        """Create the data directory `back`, and return the revision that etcdutl finds in the file."""
+        self.etcdutl("snapshot", "restore", str(file), *self.flags("back"), f"--initial-advertise-peer-urls={self.peer}")
+        return self.etcdutl.json("snapshot", "status", str(file))["revision"]
+
+
+@pytest.fixture(params=ETCDS)
+def store(request, tmp_path):
+    return Store(tmp_path, request.param)
 
 
 def raftkv(*arguments):
@@ -174,9 +182,9 @@ def everything(store, compact_revision):
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_a_round_trip_changes_nothing(tmp_path, seed):
-    store, choose = Store(tmp_path), random.Random(seed)
-    with store.serving(["etcd"], "etcd"):
+def test_a_round_trip_changes_nothing(store, tmp_path, seed):
+    choose = random.Random(seed)
+    with store.serving(store.etcd, "etcd"):
         add_users(store)
         store.log_in("root")
         compact_revision = random_history(store, choose, 300)
@@ -190,29 +198,28 @@ def test_a_round_trip_changes_nothing(tmp_path, seed):
         before, backup = everything(store, compact_revision), store.save("backup")
     assert raftkv("snapshot", "export", backup, tmp_path / "to-etcd").stderr == ""
     assert store.restore_for_etcd(tmp_path / "to-etcd") == before["revision"]
-    with store.serving(["etcd"], "back"):
+    with store.serving(store.etcd, "back"):
         assert everything(store, compact_revision) == before
         random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
 
 
-def test_a_revision_without_a_change_reaches_etcd(tmp_path):
-    store, revision = Store(tmp_path), 10**9
+def test_a_revision_without_a_change_reaches_etcd(store, tmp_path):
+    revision = 10**9
     state = Driver()
     state.put(b"k", b"v")
     state.store.write([(STATE_KEY, StateHeader(9, 2, revision, revision, 0).encode())], ())  # as after a restore
     backup = write_backup(tmp_path / "backup", state.store, SnapshotMeta(9, 2, ConfState((7,))))
     raftkv("snapshot", "export", backup, tmp_path / "to-etcd")
     assert store.restore_for_etcd(tmp_path / "to-etcd") == revision
-    with store.serving(["etcd"], "back"):
+    with store.serving(store.etcd, "back"):
         assert [kv.key for kv in store.call("KV", "Range", key=b"\0", range_end=b"\0").kvs] == [b"k"]
         assert store.call("KV", "Put", key=b"k").header.revision == revision + 1
         assert (store.events(2), len(store.events(revision))) == (revision, 1)
         store.call("KV", "Compact", revision=revision + 1, physical=True)
 
 
-def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(tmp_path):
-    store = Store(tmp_path)
-    with store.serving(["etcd"], "etcd"):
+def test_a_held_lock_expires_after_the_move_and_the_next_token_is_greater(store, tmp_path):
+    with store.serving(store.etcd, "etcd"):
         for _ in range(50):
             store.call("KV", "Put", key=b"busy")
         store.call("Lease", "LeaseGrant", ID=0xAB, TTL=5)

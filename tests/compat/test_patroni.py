@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.patroni import Server, query, running_servers, writing
-from tests.support.clusters import Cluster, running_cluster
+from tests.support.clusters import COMMANDS, Cluster, running_cluster
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.system, pytest.mark.slow]
@@ -77,9 +77,9 @@ def survive_kills(kind: str, folder: Path) -> None:
 
 @pytest.mark.timeout(600)
 def test_the_primary_dies_then_the_leader_of_the_store_then_both(tmp_path: Path) -> None:
-    # Both stores at the same time, because most of the test is a wait for Patroni's lease to end.
+    # All stores at the same time, because most of the test is a wait for Patroni's lease to end.
     with ThreadPoolExecutor() as pool:
-        runs = {kind: pool.submit(survive_kills, kind, tmp_path / kind) for kind in ("etcd", "raftkv")}
+        runs = {kind: pool.submit(survive_kills, kind, tmp_path / kind) for kind in COMMANDS}
     for kind, run in runs.items():
         if error := run.exception():
             raise AssertionError(f"on {kind}") from error

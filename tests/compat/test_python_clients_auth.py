@@ -11,7 +11,7 @@ import pytest
 from raftkv.client import Client
 from tests.compat import stories
 from tests.support.clusters import Cluster
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 
 pytestmark = [pytest.mark.full, pytest.mark.integration]
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration]
 PREFIX = "shop/"
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=ALL_KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 1) as running:
         add_user(running, "web", PREFIX)

@@ -19,7 +19,7 @@ from raftkv._pb import session_pb2
 from raftkv.local import AsyncLocalCluster
 from tests.compat.logins import BAD_TOKEN, DENIED, METHODS, NO_USER, OK, Login, under
 from tests.support.clusters import COMMANDS
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 
 pytestmark = pytest.mark.integration
 
@@ -168,7 +168,7 @@ SESSION_METHODS = {
 }
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=ALL_KINDS)
 def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 

@@ -24,14 +24,14 @@ from raftkv.client import (
     User,
 )
 from tests.support.clusters import Cluster
-from tests.support.kinds import KINDS
+from tests.support.kinds import ALL_KINDS
 from tests.support.users import PASSWORD, ROOT, add_user, cluster_with_auth
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
 
 
-@pytest.fixture(scope="module", params=KINDS)
+@pytest.fixture(scope="module", params=ALL_KINDS)
 def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster_with_auth(request.param, tmp_path_factory.mktemp("auth"), 3, "--auth-token-ttl", "2") as running:
         yield running

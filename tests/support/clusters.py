@@ -15,18 +15,33 @@ from typing import Any
 
 from raftkv.local import AsyncLocalCluster, LocalCluster
 from raftkv.local.supervisor import NODE_COMMAND
+from tests.support import ROOT
 from tests.support.waiting import until
 
 ETCD_COMMAND = (sys.executable, str(Path(__file__).with_name("etcd_node.py")))
 """Pass this as `command` to a `LocalCluster` or an `AsyncLocalCluster`, with or without TLS, and its nodes are etcd."""
-COMMANDS = {"etcd": ETCD_COMMAND, "raftkv": NODE_COMMAND}
+ETCD_3_5_PROGRAMS = ROOT / ".venv-etcd/usr/bin"
+COMMANDS = {
+    "etcd": ETCD_COMMAND,
+    "etcd-3.5": (*ETCD_COMMAND, "--program", str(ETCD_3_5_PROGRAMS / "etcd")),
+    "raftkv": NODE_COMMAND,
+}
+
+
+def etcd_program(kind: str, name: str) -> str:
+    """That version's `etcd`, `etcdctl` or `etcdutl`. In 3.4, etcdctl does the work of etcdutl."""
+    if kind == "etcd":
+        return name.replace("etcdutl", "etcdctl")
+    program = ETCD_3_5_PROGRAMS / name
+    assert program.exists(), f"{program} is missing: run .ci/install --full"
+    return str(program)
 
 
 @dataclass(frozen=True)
 class Cluster:
     """A running cluster, whoever made it."""
 
-    kind: str  # "etcd" or "raftkv"
+    kind: str  # a key of COMMANDS
     local: LocalCluster
 
     @property
@@ -92,12 +107,13 @@ class Etcdctl:
 
     endpoints: tuple[str, ...]
     flags: tuple[str, ...] = ()
+    program: str = "etcdctl"
 
     def run_bytes(
         self, *arguments: str, stdin: bytes = b"", timeout_s: float = 60.0
     ) -> subprocess.CompletedProcess[bytes]:
         """Run a command to its end, whatever its exit code."""
-        command = ["etcdctl", *self.flags, *arguments]
+        command = [self.program, *self.flags, *arguments]
         return subprocess.run(
             command,
             input=stdin,

@@ -6,6 +6,7 @@ LocalCluster(3, command=clusters.ETCD_COMMAND)
 from __future__ import annotations
 
 import os
+import shutil
 import sys
 
 from raftkv.local import lifeline
@@ -21,6 +22,9 @@ def main() -> None:
         del words[position]
         return words.pop(position)
 
+    program = take("--program") if "--program" in words else "etcd"
+    if not shutil.which(program):
+        sys.exit(f"{program} is missing: run .ci/install --full")
     client_url, peer_url = f"{scheme}://{take('--listen-client')}", f"{scheme}://{take('--listen-peer')}"
     advertised_url = f"{scheme}://{take('--advertise-peer')}" if "--advertise-peer" in words else peer_url
     arguments = [
@@ -31,7 +35,7 @@ def main() -> None:
         *(["--peer-client-cert-auth"] if scheme == "https" else []),
     ]
     lifeline.attach()  # so that etcd ends with the supervisor; this survives `exec`
-    os.execvp("etcd", ["etcd", *arguments, *words])
+    os.execvp(program, [program, *arguments, *words])
 
 
 if __name__ == "__main__":

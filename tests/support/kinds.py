@@ -3,4 +3,9 @@
 import pytest
 
 # On etcd, such a test shows that we expect the right thing. That seldom changes, so the gate does not wait for it.
-KINDS = (pytest.param("etcd", marks=[pytest.mark.system, pytest.mark.full]), "raftkv")
+_FULL = [pytest.mark.system, pytest.mark.full]
+ETCD_3_5 = pytest.param("etcd-3.5", marks=_FULL)
+KINDS = (pytest.param("etcd", marks=_FULL), "raftkv")
+ALL_KINDS = (*KINDS, ETCD_3_5)
+ETCDS = (pytest.param("etcd", marks=pytest.mark.system), ETCD_3_5)
+"""For a test that needs an etcd. "etcd" is the one on PATH, 3.4, and the gate has no other."""
