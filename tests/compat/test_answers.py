@@ -168,7 +168,7 @@ def compactions(at: Revision) -> Iterator[Request]:
     for revision in (at(1), at(3)):
         yield "KV/Range", Range(key=b"co", revision=revision)
         yield "KV/Txn", Txn(success=[get(key=b"co", revision=revision)])
-    for revision in (0, at(1), at(2), at(4), at(5), at(1000), MOST):  # at(3): docs/start/etcd.md
+    for revision in (0, at(1), at(4), at(5), at(1000), MOST):  # at(2) and at(3): docs/start/etcd.md
         yield "Maintenance/HashKV", maintenance_pb2.HashKVRequest(revision=revision)
     yield "KV/DeleteRange", Delete(key=b"co")
 
@@ -289,10 +289,14 @@ def watches(at: Revision) -> Iterator[Request]:
         [watch(key=b"w", watch_id=-1)], [watch(key=b"x", range_end=b"w")], [watch(key=b"x", range_end=b"x")],
         [watch(range_end=b"x")], [watch(key=b"w", start_revision=at(1)), NOTHING],
         [watch(key=b"w", start_revision=at(100))], [watch(key=b"w", filters=[0, 1])], [watch(key=b"w", filters=[7])],
-        [watch(key=b"w"), progress], [progress], [watch(key=b"w", watch_id=1), *[watch(key=b"w")] * 3],
+        [watch(key=b"w"), progress], [watch(key=b"w", watch_id=1), *[watch(key=b"w")] * 3],
     ):  # fmt: skip
         yield "Watch/Watch", requests
     yield "KV/DeleteRange", Delete(key=b"w")
+
+
+def progress_without_a_watch(at: Revision) -> Iterator[Request]:
+    yield "Watch/Watch", [watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest())]
 
 
 STORIES: list[Story] = [
@@ -302,6 +306,15 @@ STORIES: list[Story] = [
 
 @pytest.mark.parametrize("story", STORIES)
 def test_answers_are_etcds(sides: tuple[Side, Side], story: Story) -> None:
+    compare(sides, story)
+
+
+@pytest.mark.parametrize("sides", ["etcd"], indirect=True)
+def test_a_progress_request_without_a_watch_is_answered_as_by_3_4(sides: tuple[Side, Side]) -> None:
+    compare(sides, progress_without_a_watch)
+
+
+def compare(sides: tuple[Side, Side], story: Story) -> None:
     told = [side.tell(story) for side in sides]
     different = [
         f"{method} {str(request)[:300]}\n  etcd: {str(theirs)[:600]}\n  ours: {str(ours)[:600]}"
@@ -315,13 +328,14 @@ def is_same(method: str, theirs: list[Any], ours: list[Any]) -> bool:
     """But for what etcd does by accident: an error without its code; the keys of a lease in any order; in 3.4 alarms
     too, and without a header. Each server has a checksum of its own."""
     if method == "Maintenance/Alarm" and isinstance(ours[0], dict):
-        ours[0].pop("header")
+        if "header" not in theirs[0]:
+            ours[0].pop("header")
         theirs[0].get("alarms", []).sort(key=lambda alarm: int(alarm.get("memberID", 0)))
     if method == "Lease/LeaseTimeToLive" and "grantedTTL" in theirs[0]:
         assert abs(int(theirs[0].pop("TTL")) - int(ours[0].pop("TTL"))) < 60
         theirs[0].get("keys", []).sort(key=base64.b64decode)
     if method == "Maintenance/HashKV" and isinstance(ours[0], dict):
-        ours[0].pop("hash_revision")  # etcd 3.4 does not have it
+        ours[0].pop("hash_revision")  # etcd has it since 3.6
         for answer in (theirs[0], ours[0]):
             assert answer.pop("hash")
     if isinstance(theirs[0], tuple) and theirs[0][0] == "UNKNOWN":

@@ -34,7 +34,7 @@ class Store:
         self.etcd, self.etcdctl = [etcd_program(kind, "etcd")], etcd_program(kind, "etcdctl")
         self.etcdutl = Etcdctl((), program=etcd_program(kind, "etcdutl"))
         self.folder, self.address, self.peer = folder, f"127.0.0.1:{own_port()}", f"http://127.0.0.1:{own_port()}"
-        self.metadata = ()
+        self.kind, self.metadata = kind, ()
 
     def flags(self, data_dir):
         return ["--name=a", f"--data-dir={self.folder / data_dir}", f"--initial-cluster=a={self.peer}"]
@@ -115,7 +115,8 @@ def raftkv(*arguments):
 
 def add_users(store):
     for name, password in PASSWORDS.items():
-        store.call("Auth", "UserAdd", name=name, password=password)
+        # Debian's 3.5.30 refuses to set more than 72 bytes, but ignores the rest in a login too.
+        store.call("Auth", "UserAdd", name=name, password=password if store.kind == "etcd" else password[:72])
     store.call("Auth", "UserAdd", name="machine", options={"no_password": True})
     store.call("Auth", "UserGrantRole", user="root", role="root")
     store.call("Auth", "AuthEnable")

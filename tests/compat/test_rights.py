@@ -1,6 +1,7 @@
 """Every call against every kind of right, and the errors of auth management: the same expectations for etcd and raftkv.
 
-etcd 3.4 lacks some checks that raftkv has. In a row with `stricter`, etcd may let further callers pass.
+etcd 3.4 lacks some checks that raftkv has. In a row with `stricter`, it may let further callers pass.
+etcd 3.5.30 has most of them, and further ones that raftkv makes with --strict-auth.
 """
 
 from __future__ import annotations
@@ -162,24 +163,36 @@ NOT_IN_3_4 = [
     Row("QuotaDelete", {"prefix": b"q/"}, ROOT),
     Row("QuotaList", {}, USERS),
 ]
+STRICT = {"MemberList": USERS, "Status": ROOT, "AuthStatus": ROOT, "LeaseLeases": ROOT}
+"""Who is allowed with --strict-auth, which follows etcd 3.5.30."""
 SESSION_METHODS = {
     name.removeprefix("SESSION_METHOD_").title().replace("_", ""): number
     for name, number in session_pb2.SessionMethod.items()
 }
 
 
-@pytest.fixture(params=ALL_KINDS)
+@pytest.fixture(params=[*ALL_KINDS, pytest.param("raftkv-strict", marks=pytest.mark.full)])
 def kind(request: pytest.FixtureRequest) -> str:
     return str(request.param)
 
 
 @pytest.fixture
 async def anonymous(kind: str, tmp_path: Path) -> AsyncIterator[Login]:
+    command = (*COMMANDS["raftkv"], "--strict-auth") if kind == "raftkv-strict" else COMMANDS[kind]
     async with (
-        AsyncLocalCluster(1, directory=tmp_path, command=COMMANDS[kind], arguments=["--bcrypt-cost", "4"]) as cluster,
+        AsyncLocalCluster(1, directory=tmp_path, command=command, arguments=["--bcrypt-cost", "4"]) as cluster,
         grpc.aio.insecure_channel(cluster.endpoints[0]) as channel,
     ):
         yield Login(channel)
+
+
+def table_of(kind: str) -> list[Row]:
+    rows = NOT_IN_3_4 + TABLE
+    if kind.startswith("etcd"):
+        rows = [row for row in NOT_IN_3_4 if (kind, row.method) == ("etcd-3.5", "AuthStatus")] + TABLE
+    if kind in ("etcd-3.5", "raftkv-strict"):
+        rows = [dataclasses.replace(row, allowed=STRICT.get(row.method, row.allowed)) for row in rows]
+    return rows
 
 
 async def renew_leases(root: Login) -> None:
@@ -203,25 +216,31 @@ async def test_every_call_against_every_right(kind: str, anonymous: Login) -> No
     await root("Put", key=b"app/e/1")
     await renew_leases(root)
     wrong = []
-    for row, (name, caller) in itertools.product(TABLE if kind == "etcd" else NOT_IN_3_4 + TABLE, callers.items()):
+    for row, (name, caller) in itertools.product(table_of(kind), callers.items()):
         ways = [(row.method, {**row.fields, "peerURLs": own_urls} if "peerURLs" in row.fields else row.fields)]
-        if kind == "raftkv" and row.method in SESSION_METHODS:
+        if kind.startswith("raftkv") and row.method in SESSION_METHODS:
             payload = GetMessageClass(METHODS[row.method].input_type)(**row.fields).SerializeToString()
             ways.append(("Stream", {"requests": [{"method": SESSION_METHODS[row.method], "payload": payload}]}))
         for method, fields in ways:
             outcome = await caller.outcome(method, **fields)
-            if outcome != row.expected(name) and not (kind == "etcd" and is_etcd_quirk(row, name, outcome)):
+            if outcome != row.expected(name) and not (kind.startswith("etcd") and is_etcd_quirk(kind, row, name, outcome)):
                 wrong.append(f"{method} {row.fields} by {name}: {outcome}")
             if outcome == OK and row.method in CHANGES_LEASES:
                 await renew_leases(root)
     assert not wrong, "\n".join(wrong)
 
 
-def is_etcd_quirk(row: Row, caller: str, outcome: str) -> bool:
+def lax_in_3_5(row: Row) -> set[str]:
+    """The further callers that 3.5.30 lets pass. It lists leases to those who may read all their keys."""
+    return {"Watch": READ | ONE, "Observe": ANYONE, "LeaseLeases": READ}.get(row.method, set())
+
+
+def is_etcd_quirk(kind: str, row: Row, caller: str, outcome: str) -> bool:
     if (row.method, caller) == ("Authenticate", "bad token"):
         return outcome == BAD_TOKEN
-    # In Maintenance, etcd 3.4 sends the text of its inner error.
-    return outcome.replace("auth: ", "etcdserver: ") == row.expected(caller) or (row.stricter and outcome == row.answer)
+    # In Maintenance, etcd sends the text of its inner error.
+    is_lax = row.stricter and (kind == "etcd" or caller in lax_in_3_5(row))
+    return outcome.replace("auth: ", "etcdserver: ") == row.expected(caller) or (is_lax and outcome == row.answer)
 
 
 async def test_users_and_roles_are_managed_as_in_etcd(anonymous: Login) -> None:

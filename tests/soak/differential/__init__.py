@@ -3,6 +3,7 @@
 Random sequences of KV, transaction, lease, watch, compaction and auth requests, valid and invalid, go to a real raftkv
 node and a real etcd. Every field, status code and message must be equal, except as `differences.py` says; each of its
 rows quotes the manual. A failing sequence is shrunk and printed. A case is several sequences on one pair of servers.
+Even seeds compare with etcd 3.4. Odd ones compare with 3.5, and raftkv then runs with --strict-auth.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ SHRINK_ATTEMPTS = 150
 
 
 def run(seed: int, seconds: float) -> Counter[str]:
-    return compare(seed, SEQUENCES)
+    return compare(seed, SEQUENCES, kind=("etcd", "etcd-3.5")[seed % 2])
 
 
 def compare(
-    seed: int, sequences: int, command: Sequence[str] = NODE_COMMAND, shrink_attempts: int = SHRINK_ATTEMPTS
+    seed: int, sequences: int, command: Sequence[str] = NODE_COMMAND, shrink_attempts: int = SHRINK_ATTEMPTS, kind: str = "etcd",
 ) -> Counter[str]:
     """Play sequences on etcd and on the node that `command` starts."""
     choose = random.Random(seed)
-    with running_pair(command) as pair:
+    with running_pair(command, kind) as pair:
         for _ in range(sequences):
             steps = random_steps(choose)
             try:

@@ -1,4 +1,4 @@
-"""The only ways in which raftkv may answer differently from etcd 3.4. Each row quotes its line of the manual.
+"""The only ways in which raftkv may answer differently from etcd 3.4 and 3.5. Each row quotes its line of the manual.
 
 A row is a function of an `Exchange`. It returns the answer that raftkv must give, or `SAME` to leave that to the later
 rows and finally to etcd. It may edit the request before etcd gets it. If a row answers without reading `theirs`, etcd
@@ -54,7 +54,7 @@ class Exchange:
         return next((refusal for refusal in refusals if refusal is not SAME), SAME)
 
     def keys_of(self, lease: int) -> list[bytes]:
-        return list(self.etcd.ask("nobody", "LeaseTimeToLive", ID=lease, keys=True).keys) if lease else []
+        return list(self.etcd.inspect("LeaseTimeToLive", ID=lease, keys=True).keys) if lease else []
 
     def transactions(self) -> list[TxnRequest]:
         def within(txn: TxnRequest) -> Iterator[TxnRequest]:
@@ -97,7 +97,7 @@ def watch_refusal(refusal: Status) -> str:
 
 
 def _watch_refused(x: Exchange, reason: str) -> WatchResponse:
-    header = x.etcd.ask("nobody", "LeaseLeases").header
+    header = x.etcd.header()
     return WatchResponse(header=header, watch_id=-1, created=True, canceled=True, cancel_reason=reason)
 
 
@@ -183,7 +183,8 @@ def _open_to_anyone(x: Exchange) -> Any:
         return x.refusal_of(*(RequestOp(request_put={"key": key}) for key in x.keys_of(x.request.ID)))
     if x.method == "LeaseTimeToLive" and x.request.keys:
         return x.refusal_of(*(RequestOp(request_range={"key": key}) for key in x.keys_of(x.request.ID)))
-    return x.refusal("UserList") if x.method == "Compact" else SAME
+    needs_root = x.method == "Compact" or (x.method, x.etcd.kind) == ("LeaseLeases", "etcd-3.5")  # --strict-auth
+    return x.refusal("UserList") if needs_root else SAME
 
 
 def _negative_revision_in_txn(x: Exchange) -> Any:
@@ -205,6 +206,7 @@ def _negative_start(x: Exchange) -> Any:
     if x.method != "Watch" or (create := x.request.create_request).start_revision >= 0:
         return SAME
     if _is_empty_range(create) or (x.auth_enabled and x.refusal("Range", **_checked_span(create)) is not SAME):
+        create.start_revision = 0  # or 3.5 would report this fault first
         return SAME
     return _watch_refused(x, "etcdserver: mvcc: required revision has been compacted")
 
@@ -242,7 +244,10 @@ def _permission_replaced(x: Exchange) -> Any:
 
 def _long_password(x: Exchange) -> Any:
     is_stored = x.method == "UserChangePassword" or (x.method == "UserAdd" and not x.request.options.no_password)
-    if not is_stored or len(x.request.password.encode()) <= 72 or (x.method == "UserAdd" and not x.request.name):
+    if not is_stored or len(x.request.password.encode()) <= 72:
+        return SAME
+    if x.method == "UserAdd" and not x.request.name:
+        x.request.password = "p"  # or 3.5 would report this fault first
         return SAME
     refusal = x.refusal("UserList") if x.auth_enabled else SAME
     return _refused_with(x, "password") if refusal is SAME else refusal

@@ -58,6 +58,7 @@ class Pair:
         self.passwords: dict[str, str] = {}
         self.failed_logins = 0
         self.streams: dict[str, Streams] = {}
+        self.reset()  # so that revision 1 is compacted, for `drain_etcd`
 
     def call(self, caller: str, method: str, /, **fields: Any) -> None:
         self.send(caller, method, message(method, **fields))
@@ -117,14 +118,16 @@ class Pair:
             self.compare_events()
         ours = streams.ours.send(request)
         self.history.append((caller, "Watch", request, ours))
+        is_withheld = request.HasField("progress_request") and self.etcd.kind == "etcd-3.5"
+        sent = WatchRequest() if is_withheld else request
         expected = expected_answer(
-            Exchange(
-                caller, "Watch", request, ours, self.etcd, self.auth_enabled, lambda *_: streams.theirs.send(request)
-            )
+            Exchange(caller, "Watch", request, ours, self.etcd, self.auth_enabled, lambda *_: streams.theirs.send(sent))
         )
         starts = (watch.start_revision for watch in streams.watches.values())
         if request.HasField("progress_request") and max(starts, default=0) > self.revision + 1:
             expected = None  # "Progress request while a watch lags or starts in the future"
+        elif is_withheld:  # 3.5 responds later or never, and nothing shows which. 3.4 checks this response.
+            expected = WatchResponse(header=self.etcd.header(), watch_id=-1)
         self._check("Watch", ours, expected)
         self.covered["requests"] += 1
         if ours is not None and ours.canceled:
@@ -231,12 +234,13 @@ class Pair:
 
 
 @contextlib.contextmanager
-def running_pair(command: Sequence[str]) -> Iterator[Pair]:
+def running_pair(command: Sequence[str], kind: str) -> Iterator[Pair]:
     arguments = ["--bcrypt-cost", "4"]
+    strict = ["--strict-auth"] if kind == "etcd-3.5" else []
     with (
         scratch_folder("differential") as folder,
-        running_cluster("raftkv", Path(folder, "raftkv"), 1, command=command, arguments=arguments) as raftkv,
-        running_cluster("etcd", Path(folder, "etcd"), 1, arguments=arguments) as etcd,
-        contextlib.closing(Pair(Server(raftkv.leader()), Server(etcd.leader()))) as pair,
+        running_cluster("raftkv", Path(folder, "raftkv"), 1, command=command, arguments=arguments + strict) as raftkv,
+        running_cluster(kind, Path(folder, "etcd"), 1, arguments=arguments) as etcd,
+        contextlib.closing(Pair(Server(raftkv.leader()), Server(etcd.leader(), kind))) as pair,
     ):
         yield pair

@@ -58,8 +58,8 @@ def _comparable(response: Any) -> Any:
 
 
 class Server:
-    def __init__(self, endpoint: str) -> None:
-        self.endpoint = endpoint
+    def __init__(self, endpoint: str, kind: str = "raftkv") -> None:
+        self.endpoint, self.kind = endpoint, kind
         self.tokens = {"forger": "forged.1"}  # by caller
         self.channel = grpc.insecure_channel(endpoint, options=[("grpc.max_receive_message_length", -1)])
 
@@ -82,6 +82,8 @@ class Server:
                 response = self.begin(caller, method, request)
         except grpc.RpcError as error:
             return Status(error.code().name, error.details())
+        if method == "AuthDisable":
+            self.tokens.pop("admin", None)
         if method == "Authenticate":
             self.tokens[request.name], response.token = response.token, "token" if response.token else ""
         return _comparable(response)
@@ -93,6 +95,15 @@ class Server:
         """Get a token of root's for the caller "admin", whose requests are not compared."""
         request = message("Authenticate", name="root", password=password)
         self.tokens["admin"] = self.begin("nobody", "Authenticate", request).token
+
+    def inspect(self, method: str, /, **fields: Any) -> Any:
+        """Ask with all rights. The token of "admin" is valid whenever authentication is enabled."""
+        answer = self.ask("admin" if "admin" in self.tokens else "nobody", method, **fields)
+        assert not isinstance(answer, Status), f"{method} at {self.endpoint}: {answer}"
+        return answer
+
+    def header(self) -> Any:
+        return self.inspect("Range", key=b"z").header
 
     def must(self, method: str, /, **fields: Any) -> Any:
         answer = self.ask("root", method, **fields)
@@ -157,7 +168,7 @@ class WatchStream:
         etcd sends that notice when it begins to serve lagging watches, so their events need a second round.
         """
         for _ in range(rounds):
-            fence = {"key": readable_key, "start_revision": -2, "watch_id": FENCE_ID}
+            fence = {"key": readable_key, "start_revision": 1, "watch_id": FENCE_ID}
             created = self.send(WatchRequest(create_request=fence))
             assert not created.canceled, readable(created)
             while FENCE_ID not in self.received:

@@ -11,6 +11,7 @@ import pytest
 from tests.soak.differential import SHRINK_ATTEMPTS, compare, mutants
 from tests.soak.differential.differences import DIFFERENCES, Difference
 from tests.soak.differential.pair import Mismatch
+from tests.support.kinds import ETCDS
 
 ROOT = Path(__file__).parents[3]
 needs_servers = (
@@ -37,8 +38,9 @@ def test_every_difference_is_in_the_manual() -> None:
 
 
 @with_servers
-def test_same_answers_as_etcd() -> None:
-    covered = compare(seed=0, sequences=16)
+@pytest.mark.parametrize("kind", ETCDS)
+def test_same_answers_as_etcd(kind: str) -> None:
+    covered = compare(seed=0, sequences=16, kind=kind)
     assert covered["watch events"]
     assert covered["watch fragments"]
     assert 0 < covered["errors"] < covered["requests"] / 2
