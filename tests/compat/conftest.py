@@ -1,4 +1,4 @@
-"""Every test here runs against real etcd, where it is installed, and against raftkv.
+"""Every test here runs against real etcd, 3.4 and 3.5, and against raftkv.
 
 So what we expect of raftkv was seen to hold of etcd.
 """

@@ -100,7 +100,9 @@ class Store:
 
     def restore_for_etcd(self, file):
         """Create the data directory `back`, and return the revision that etcdutl finds in the file."""
-        self.etcdutl("snapshot", "restore", str(file), *self.flags("back"), f"--initial-advertise-peer-urls={self.peer}")
+        self.etcdutl(
+            "snapshot", "restore", str(file), *self.flags("back"), f"--initial-advertise-peer-urls={self.peer}"
+        )
         return self.etcdutl.json("snapshot", "status", str(file))["revision"]
 
 

@@ -223,7 +223,9 @@ async def test_every_call_against_every_right(kind: str, anonymous: Login) -> No
             ways.append(("Stream", {"requests": [{"method": SESSION_METHODS[row.method], "payload": payload}]}))
         for method, fields in ways:
             outcome = await caller.outcome(method, **fields)
-            if outcome != row.expected(name) and not (kind.startswith("etcd") and is_etcd_quirk(kind, row, name, outcome)):
+            if outcome != row.expected(name) and not (
+                kind.startswith("etcd") and is_etcd_quirk(kind, row, name, outcome)
+            ):
                 wrong.append(f"{method} {row.fields} by {name}: {outcome}")
             if outcome == OK and row.method in CHANGES_LEASES:
                 await renew_leases(root)

@@ -25,7 +25,11 @@ def run(seed: int, seconds: float) -> Counter[str]:
 
 
 def compare(
-    seed: int, sequences: int, command: Sequence[str] = NODE_COMMAND, shrink_attempts: int = SHRINK_ATTEMPTS, kind: str = "etcd",
+    seed: int,
+    sequences: int,
+    command: Sequence[str] = NODE_COMMAND,
+    shrink_attempts: int = SHRINK_ATTEMPTS,
+    kind: str = "etcd",
 ) -> Counter[str]:
     """Play sequences on etcd and on the node that `command` starts."""
     choose = random.Random(seed)

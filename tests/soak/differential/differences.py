@@ -291,6 +291,7 @@ DIFFERENCES = (
     Difference(ETCD, "Equal values of the `sort_target`", None),
     Difference(ETCD, "Progress request while a watch lags or starts in the future", None),
     Difference(ETCD, "Events of several revisions", None),
+    Difference(ETCD, "Event of a key that one transaction deletes and puts again", None),
     Difference(ETCD, "Watch from the compact revision", None),
     Difference(ETCD, "Watch cancelled by compaction", None),
 )

@@ -174,6 +174,8 @@ class Pair:
                 found.append("the revision continues")
             for event in response.events:
                 revision = event.kv.mod_revision
+                if self.etcd.kind == "etcd-3.5" and event.kv.version == 1:
+                    event.ClearField("prev_kv")  # "Event of a key that one transaction deletes and puts again"
                 is_deleted = survivors is not None and (event.type == Event.DELETE or event.kv.key not in survivors)
                 if not (is_deleted and revision == self.compact_revision):  # "Watch from the compact revision"
                     found.append(event)
