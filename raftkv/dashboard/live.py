@@ -109,7 +109,9 @@ class LiveCluster:
             self._report_arrived.clear()
             # What the user can choose on the page: the fault actions, and the rate of the test load.
             controls = {"actions": self.faults.actions, "load": {"rate": self.load_rate, "rates": load.RATES}}
-            self._publish({**self.view.frame(), **controls, "problem": self._error_text})
+            is_leader_hidden = any(feed.is_leader_hidden for feed in self.view.feeds.values())
+            problem = self._error_text or ("This etcd shows its leader only to root." if is_leader_hidden else "")
+            self._publish({**self.view.frame(), **controls, "problem": problem})
 
     def _publish(self, frame: dict[str, Any]) -> None:
         self._frame = frame

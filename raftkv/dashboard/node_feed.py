@@ -13,10 +13,12 @@ from collections import deque
 from collections.abc import Callable
 
 from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, NodeFacts
+from raftkv._pb.cluster_pb2 import MemberListRequest
 from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.client import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
+from raftkv.client.connections.monitor import status_from_members
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.methods import STATUS, Method
+from raftkv.client.methods import MEMBER_LIST, STATUS, Method
 from raftkv.dashboard.access import is_loopback
 from raftkv.host_port import split_host_port
 
@@ -56,6 +58,7 @@ class NodeFeed:
         self.reported_at = 0.0  # the `dashboard_time` at which `report` arrived
         self.wants_slow_reports: Callable[[], bool] = lambda: False  # whether two reports per second are enough
         self._is_slow_stream = False
+        self.is_leader_hidden = False  # whether the node is an etcd that denies this user its status
         self.error = ""  # why no reports can be received now
         # Each delay is a report's arrival time (our clock) minus its send time (the node's clock).
         self._delays: deque[float] = deque(maxlen=100)
@@ -105,7 +108,7 @@ class NodeFeed:
         while True:
             if self.is_responding:
                 with contextlib.suppress(RaftkvError):  # `follow` reports outages
-                    self.status = await _read_status(client)
+                    self.status = await self._read_status(client)
                 await asyncio.sleep(DETAILS_EVERY_S)
             else:
                 await asyncio.sleep(STATUS_EVERY_S)
@@ -127,20 +130,24 @@ class NodeFeed:
                 raise
             # The Activity service is missing or forbidden, so poll the Status call instead.
             while True:
-                self.add_report(await _report_from_status(client))
+                self.add_report(_report_from_status(await self._read_status(client)))
                 on_change(self)
                 self._is_slow_stream = self.wants_slow_reports()
                 await asyncio.sleep(SLOW_INTERVAL_S if self._is_slow_stream else STATUS_EVERY_S)
 
+    async def _read_status(self, client: AsyncClient) -> StatusResponse:
+        # STALE_READ routes the call like a serializable read, which needs no leader.
+        once, purpose = client.with_options(retry=None), RoutingPurpose.STALE_READ
+        try:
+            status, self.is_leader_hidden = await once.call(STATUS, StatusRequest(), purpose), False
+        except PermissionDenied:  # strict authentication shows the status only to root
+            members = await once.call(MEMBER_LIST, MemberListRequest(), purpose)
+            status, self.is_leader_hidden = status_from_members(members), not (members.history or members.header.leader)
+        return status
 
-async def _read_status(client: AsyncClient) -> StatusResponse:
-    # STALE_READ routes the call like a serializable read, which needs no leader.
-    return await client.with_options(retry=None).call(STATUS, StatusRequest(), RoutingPurpose.STALE_READ)
 
-
-async def _report_from_status(client: AsyncClient) -> ActivityReport:
+def _report_from_status(status: StatusResponse) -> ActivityReport:
     """Return a partial report built from etcd's Status call. Its `incarnation` is 0, which marks it as partial."""
-    status = await _read_status(client)
     status.header.raft_term = status.raftTerm
     return ActivityReport(
         header=status.header,

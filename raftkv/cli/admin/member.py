@@ -86,8 +86,11 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     request = cluster_pb2.MemberAddRequest(peerURLs=_parse_peer_urls(peer), isLearner=learner, name=name)
     response = _write(settings, MEMBER_ADD, request)
     peer_address = response.member.peerURLs[0].removeprefix("http://")
-    # The new node may join through any member that serves clients.
-    join_url = next((url for member_info in response.members for url in member_info.clientURLs), settings.endpoints[0])
+    # The new node may join through any member that has started. It has no user, which --strict-auth requires at the
+    # client port.
+    has_login = settings.credentials is not None or settings.tls is not None
+    urls = (each.peerURLs if has_login else each.clientURLs for each in response.members if each.clientURLs)
+    join_url = next(urls, settings.endpoints)[0]
     node_command = (
         f"raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
         f"--join {join_url.removeprefix('http://')}"

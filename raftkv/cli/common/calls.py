@@ -19,8 +19,8 @@ from raftkv.cli.common.options import Settings
 from raftkv.client.calls.single_call import call_once
 from raftkv.client.connections.addresses import resolve_endpoints
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import AuthError, ConfigError, RaftkvError, Unavailable
-from raftkv.client.methods import STATUS, Method, RequestT, ResponseT
+from raftkv.client.errors import ConfigError, RaftkvError, Unavailable
+from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 
 if TYPE_CHECKING:
@@ -104,14 +104,7 @@ class NodeClient:
         """Make one call."""
         from raftkv.client.calls import one_node
 
-        call = functools.partial(
-            one_node.call_endpoint, self._client._context, self.endpoint, method, request, self._timeout_s
-        )
-        if method.path == STATUS.path and self.pool.login.is_required:
-            with contextlib.suppress(AuthError):  # the SDK asks for the status without a login
-                return await call()
-            await self._client.connect()
-        return await call()
+        return await one_node.call_endpoint(self._client._context, self.endpoint, method, request, self._timeout_s)
 
 
 def query_endpoints(

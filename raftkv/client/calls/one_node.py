@@ -48,7 +48,11 @@ class NodeCall:
         self._failure_count += 1
         decision = None
         # `request_relogin` returns whether the client can log in again.
-        if fault.kind is FaultKind.TOKEN_REJECTED and pool.login.request_relogin(sent_metadata):
+        # Before the login, a node takes the client for the user in its certificate, who may have no rights.
+        lacks_token = fault.kind is FaultKind.TOKEN_REJECTED or (
+            fault.kind is FaultKind.PERMISSION_DENIED and not sent_metadata and self._failure_count == 1
+        )
+        if lacks_token and pool.login.request_relogin(sent_metadata):
             earlier_failures = self._failure_count - 1
             decision = decide_login_retry(earlier_failures, self.remaining_s(), pool.random.random)
         elif fault.kind is FaultKind.OVERLOADED:

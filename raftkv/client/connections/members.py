@@ -128,17 +128,19 @@ class MemberTracker:
     async def _read(self, endpoint: Endpoint, *, linearizable: bool) -> MemberListResponse | None:
         """Return the member list, or None unless a node of our cluster answers.
 
-        Only etcd asks for the token. An address that is not yet an endpoint gets it only if TLS has verified the node.
+        An address that is not yet an endpoint gets the token only if it asks for one and TLS has verified the node.
         """
         request = MemberListRequest(linearizable=linearizable)
         pool, is_ours = self._pool, endpoint in self._pool.endpoints
-        may_get_token = is_ours or (pool.tls is not None and not pool.is_raftkv_cluster)
-        for metadata in dict.fromkeys(((), pool.login.metadata if may_get_token else ())):
+        token = pool.login.metadata
+        for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.tls else ())):
             try:
                 response = await endpoint.unary(MEMBER_LIST)(request, timeout=TIMEOUT_S, metadata=metadata)
             except rpc_errors() as error:
                 if error.code().name not in BAD_TOKEN_CODES:
                     break
+                if is_ours and pool.login.request_relogin(token):
+                    pool.login.start_if_required()
             else:
                 if response.header.cluster_id != pool.cluster_id or not response.members:
                     return None

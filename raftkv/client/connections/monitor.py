@@ -14,6 +14,9 @@ be alive once it has responded in the current generation.
 
 The client works with etcd clusters too. If etcd's leader is unreachable, the client delays writes until a new leader is
 known. During that time, the router's `is_awaiting_etcd_leader` is True.
+
+Strict authentication, in raftkv as in etcd 3.5.30, shows a node's status only to root. Other users ask for the member
+list instead. raftkv names the leader in every response; for etcd, a linearizable list proves that there is one.
 """
 
 from __future__ import annotations
@@ -24,12 +27,13 @@ import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from raftkv._pb import maintenance_pb2
+from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv._pb.maintenance_pb2 import StatusRequest, StatusResponse
 from raftkv.backoff import Backoff
 from raftkv.client.connections import health
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
-from raftkv.client.methods import STATUS
+from raftkv.client.methods import MEMBER_LIST, STATUS
 from raftkv.rpc.channel import READY, TRANSIENT_FAILURE
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 
@@ -56,12 +60,20 @@ DISCOVERY_BACKOFF: Final = Backoff(DISCOVERY_PAUSE_S, 2.0)  # between rounds tha
 BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")
 
 
+def status_from_members(response: MemberListResponse) -> StatusResponse:
+    """Return what the member list tells about the status of the node that has sent it."""
+    header = response.header
+    is_learner = any(member.isLearner for member in response.members if header.member_id == member.ID)
+    return StatusResponse(header=header, leader=header.leader, raftTerm=header.raft_term, isLearner=is_learner)
+
+
 class ClusterMonitor:
     """The monitoring tasks of one connection `Pool`, and the methods that trigger them."""
 
     def __init__(self, pool: Pool) -> None:
         self._pool: Final = pool
         self._discovery_requested = asyncio.Event()  # set to begin a discovery round
+        self._is_status_denied = False
         self.is_idle = False  # no call is in flight, so `_detect_stalled_calls` sleeps until `wake`
         self._has_calls = asyncio.Event()  # set by `wake`
         self._probe_requested: dict[Endpoint, asyncio.Event] = {}  # set to have the node probed
@@ -274,7 +286,8 @@ class ClusterMonitor:
         pool = self._pool
         failed_rounds = 0
         while True:
-            is_leader_known = pool.router.leader_id != 0 and not pool.router.is_awaiting_etcd_leader
+            has_leader = pool.router.leader_id != 0 or pool.router.is_leader_hidden
+            is_leader_known = has_leader and not pool.router.is_awaiting_etcd_leader
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if is_leader_known else DISCOVERY_BACKOFF.pause_s(failed_rounds)):
                     await self._discovery_requested.wait()
@@ -296,17 +309,29 @@ class ClusterMonitor:
 
     async def _fetch_status(self, endpoint: Endpoint) -> None:
         pool = self._pool
-        request, metadata = maintenance_pb2.StatusRequest(), pool.login.metadata
+        metadata, was_logged_in = pool.login.metadata, not pool.login.is_required
+        generation, has_hidden_leader = pool.router.generation, False
         try:
-            status = await endpoint.unary(STATUS)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
+            if self._is_status_denied:
+                request = MemberListRequest(linearizable=not pool.is_raftkv_cluster)
+                members = await endpoint.unary(MEMBER_LIST)(request, timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
+                status = status_from_members(members)
+                has_hidden_leader = not status.leader and not members.history and not pool.is_raftkv_cluster
+            else:
+                status = await endpoint.unary(STATUS)(StatusRequest(), timeout=DISCOVERY_TIMEOUT_S, metadata=metadata)
         except rpc_errors() as error:
+            code = error.code().name
             # `request_relogin` marks the token as rejected, and returns whether the client has credentials.
-            if error.code().name in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
+            if code in BAD_TOKEN_CODES and pool.login.request_relogin(metadata):
                 pool.login.start_if_required()
+            elif code == "PERMISSION_DENIED" and was_logged_in and not self._is_status_denied:
+                self._is_status_denied = True
+                self.find_leader()
             return  # the next round retries
+        is_current = generation == pool.router.generation  # no node has failed since the request
         header = status.header
         endpoint.cluster_id = header.cluster_id
-        if pool.cluster_id == 0 and status.leader:
+        if pool.cluster_id == 0 and (status.leader or has_hidden_leader):
             # The first node that knows a leader determines which cluster this client uses. A node that knows no
             # leader could be in the wrong cluster, because it may have been started with a different member list.
             pool.cluster_id = header.cluster_id
@@ -319,12 +344,14 @@ class ClusterMonitor:
         if status.isLearner is not endpoint.is_learner:
             endpoint.is_learner = status.isLearner
             pool.router.clear_route_cache()
-        if status.leader and not header.leader and not pool.is_raftkv_cluster:
+        if (status.leader or has_hidden_leader) and not header.leader and not pool.is_raftkv_cluster:
             pool.router.set_etcd(is_etcd=True)  # etcd's headers never name the leader
         pool.record_response_header(endpoint, header)
         pool.record_leader(max(status.raftTerm, header.raft_term), status.leader)
         if header.raft_term >= pool.router.term:
             pool.router.mark_alive(endpoint)
+            if has_hidden_leader and is_current:
+                pool.router.record_hidden_leader()
         if not pool.router.is_awaiting_etcd_leader:
             pool.wake_waiters()
 

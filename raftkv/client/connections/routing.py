@@ -19,7 +19,8 @@ frozen. Its open connections make such a node look like a healthy follower.
 
 **etcd.** etcd's followers keep forwarding writes to a dead leader until they notice its death. Those writes hang for
 seconds, so the client sends writes directly to etcd's leader. If the leader is unreachable, the client *holds* (delays)
-writes until the next leader is known.
+writes until the next leader is known. If etcd hides its leader from the client's user, any node that fails may have
+been the leader, so writes are held until a linearizable request has succeeded since.
 """
 
 from __future__ import annotations
@@ -64,6 +65,7 @@ class EndpointRouter:
         "_uses_etcd_routing",
         "generation",
         "is_awaiting_etcd_leader",
+        "is_leader_hidden",
         "leader_id",
         "term",
     )
@@ -86,6 +88,7 @@ class EndpointRouter:
         # The current generation. Each endpoint's `alive_generation` is the generation in which it last responded.
         self.generation = 0
         self.is_awaiting_etcd_leader = False  # True while writes wait for etcd to elect a new leader
+        self.is_leader_hidden = False  # True if etcd does not tell this user who leads
         self._uses_etcd_routing = False  # True if the cluster is etcd and the routing is "auto"
         # The (term, leader id) at the time of the last `release_held_writes`. Writes are not held again for that pair.
         self._leader_at_last_release = (0, 0)
@@ -109,6 +112,11 @@ class EndpointRouter:
             self._cached_choices.clear()
         return leader_changed and leader_id != 0
 
+    def record_hidden_leader(self) -> None:
+        """Record that etcd has a working leader now, without knowing which."""
+        self.is_leader_hidden, self.leader_id = True, 0
+        self.release_held_writes()
+
     def forget_leader(self) -> None:
         """Forget the term and the leader. Call this if they may have come from a node of a different cluster."""
         self.term = self.leader_id = 0
@@ -123,6 +131,8 @@ class EndpointRouter:
         """Start a new generation, in which every node must respond again to count as alive."""
         self.generation += 1
         self._cached_choices.clear()
+        if self.is_leader_hidden:
+            self._leader_at_last_release = (0, 0)
         self.must_hold_writes()  # updates `is_awaiting_etcd_leader`
 
     def must_hold_writes(self) -> bool:

@@ -153,7 +153,9 @@ class Caller:
         """Require write permission for all keys that are attached to the lease."""
         self.require(self._node.machine.lease_is_within(lease, self.rights().write))
 
-    async def check_with_catch_up(self, check: Callable[[], object], deadline: float | None) -> None:
+    async def check_with_catch_up(
+        self, check: Callable[[], object], deadline: float | None, *, waits_for_leader: bool = True
+    ) -> None:
         """Run the permission check `check`, and repeat it after a read barrier if it fails.
 
         The first attempt may fail merely because this node has not yet applied a recently granted permission.
@@ -162,7 +164,8 @@ class Caller:
             check()
         except Refused as refused:
             with contextlib.suppress(RequestError):  # if the barrier fails, use the state that this node has
-                if refused.refusal.code is RefusalCode.INVALID_AUTH_TOKEN:  # a new login needs no quorum either
+                # After an invalid token comes a new login, which needs no quorum either.
+                if not waits_for_leader or refused.refusal.code is RefusalCode.INVALID_AUTH_TOKEN:
                     await try_to_catch_up(self._node, deadline)
                 else:
                     await self._node.read_barrier(deadline)
@@ -216,8 +219,12 @@ class Access:
             return caller
         return Caller(node, context.peer_host, identity, has_token=True)
 
-    async def authorize(self, context: Context, needs: RequiredLogin, deadline: float | None) -> Caller:
+    async def authorize(
+        self, context: Context, needs: RequiredLogin, deadline: float | None, *, waits_for_leader: bool = True
+    ) -> Caller:
         """Return the caller if it satisfies `needs`. If the token is newer than this node's state, catch up first.
+
+        Without `waits_for_leader`, a node that has no leader decides by the state that it has.
 
         Raises:
             Refused: the caller is not a valid user, or is not root although `needs` requires that.
@@ -225,13 +232,12 @@ class Access:
         """
         caller = self.caller(context)
         if caller.has_newer_token:
-            await self._node.read_barrier(deadline)
+            await (self._node.read_barrier(deadline) if waits_for_leader else try_to_catch_up(self._node, deadline))
             caller = self.caller(context)
         if needs is not RequiredLogin.NONE:
             # `caller.rights` serves as a check, because it raises if the caller is not a valid user.
-            await caller.check_with_catch_up(
-                caller.check_root if needs is RequiredLogin.ROOT else caller.rights, deadline
-            )
+            check = caller.check_root if needs is RequiredLogin.ROOT else caller.rights
+            await caller.check_with_catch_up(check, deadline, waits_for_leader=waits_for_leader)
         return caller
 
     @contextlib.contextmanager

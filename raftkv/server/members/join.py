@@ -98,8 +98,7 @@ async def join(config: NodeConfig, environment: Environment) -> JoinInfo:
             except _AddressUnusable as error:
                 unusable = error
             except CallStatus as status:  # the call ended with a gRPC error
-                # `ERROR_TRAILER` names the error. These two names mean that the caller has not authenticated as root.
-                if dict(status.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED"):
+                if _needs_login(status):
                     raise JoinRefused(
                         f"the cluster at {address} has authentication enabled, so root must add this node: "
                         f"run `{_add_command(config)} --user root`, then start the node again"
@@ -147,6 +146,10 @@ async def _join_at_either_port(config: NodeConfig, environment: Environment, add
         raise error if is_peer_port or _is_answer(error) or _tls_problem(error) else client_error from None
 
 
+def _needs_login(status: CallStatus) -> bool:
+    return dict(status.trailers).get(ERROR_TRAILER) in ("USER_NAME_EMPTY", "PERMISSION_DENIED")
+
+
 def _is_answer(error: Exception) -> bool:
     """Return whether a node has received the call at the right port, and has refused it."""
     return isinstance(error, CallStatus) and ERROR_TRAILER in dict(error.trailers)
@@ -169,7 +172,15 @@ async def _list_members(dial: Dial, address: str, path: str) -> MemberListRespon
 
 async def _join_at(config: NodeConfig, dial: Dial, address: str, paths: tuple[str, str]) -> JoinInfo:
     list_path, add_path = paths
-    member_list = await _list_members(dial, address, list_path)
+    try:
+        member_list = await _list_members(dial, address, list_path)
+    except CallStatus as status:
+        if not _needs_login(status):
+            raise
+        raise _AddressUnusable(
+            f"the node at {address} has --strict-auth, so its client port lists the members only to users: "
+            "give --join a member's peer address"
+        ) from status
     if (own_entry := _own_entry(config, member_list.members)) is not None:
         return _join_result(config, member_list.header.cluster_id, own_entry.ID, member_list.members)
     if not config.join and not config.rejoin:

@@ -117,5 +117,7 @@ class SampleService:
         if request.subject == SampleRequest.LOCKS:
             return LockSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         if request.subject == SampleRequest.LEASES:
+            if self._node.config.strict_auth:  # as for LeaseLeases
+                caller.check_root()
             return LeaseSampler(machine, request, caller.rights().read, self._expiry_times, self._node.clock)
         raise InvalidField("subject", "must be KEYS, LOCKS or LEASES")

@@ -62,7 +62,13 @@ class AuthService:
             ("raftkv.v1.Auth", "etcdserverpb.Auth"),
             (
                 ServiceMethod("Authenticate", self.authenticate, inflight_limited=False, login=RequiredLogin.NONE),
-                ServiceMethod("AuthStatus", self.status, inflight_limited=False, login=RequiredLogin.NONE),
+                ServiceMethod(
+                    "AuthStatus",
+                    self.status,
+                    inflight_limited=False,
+                    login=RequiredLogin.NONE,
+                    strict_login=RequiredLogin.ROOT,
+                ),
                 ServiceMethod("UserGet", self.user_get, inflight_limited=False, login=RequiredLogin.ANY_USER),
                 ServiceMethod("RoleGet", self.role_get, inflight_limited=False, login=RequiredLogin.ANY_USER),
                 ServiceMethod("UserList", self.user_list, inflight_limited=False),

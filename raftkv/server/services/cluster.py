@@ -44,13 +44,18 @@ class ClusterService:
 
     def service(self) -> Service:
         """Return the definition of the etcd-compatible methods, registered under raftkv's and etcd's service names."""
-        # Anyone may list the members, without a login. No method here is subject to the limits on in-flight requests.
+        # No method here is subject to the limits on in-flight requests.
         method_names = [name for name in self._changes.handlers_by_method if name != "MemberReplace"]
         return Service(
             ("raftkv.v1.Cluster", "etcdserverpb.Cluster"),
             (
                 ServiceMethod(
-                    "MemberList", self.member_list, inflight_limited=False, login=RequiredLogin.NONE, serves_data=False
+                    "MemberList",
+                    self.member_list,
+                    inflight_limited=False,
+                    login=RequiredLogin.NONE,
+                    strict_login=RequiredLogin.ANY_USER,
+                    serves_data=False,
                 ),
                 *(
                     ServiceMethod(name, self._make_handler(name), mutates=True, inflight_limited=False)

@@ -81,7 +81,9 @@ class LeaseService:
                 ServiceMethod("LeaseRevoke", self.revoke, mutates=True, login=RequiredLogin.ANY_USER),
                 ServiceMethod("LeaseKeepAlive", bidi=self.keep_alive, login=RequiredLogin.ANY_USER),
                 ServiceMethod("LeaseTimeToLive", self.time_to_live, login=RequiredLogin.ANY_USER),
-                ServiceMethod("LeaseLeases", self.leases, login=RequiredLogin.ANY_USER),
+                ServiceMethod(
+                    "LeaseLeases", self.leases, login=RequiredLogin.ANY_USER, strict_login=RequiredLogin.ROOT
+                ),
             ),
         )
 

@@ -75,7 +75,12 @@ class MaintenanceService:
             (
                 ServiceMethod("Alarm", self.alarm, mutates=True, inflight_limited=False, login=RequiredLogin.ANY_USER),
                 ServiceMethod(
-                    "Status", self.status, inflight_limited=False, login=RequiredLogin.NONE, serves_data=False
+                    "Status",
+                    self.status,
+                    inflight_limited=False,
+                    login=RequiredLogin.NONE,
+                    strict_login=RequiredLogin.ROOT,
+                    serves_data=False,
                 ),
                 ServiceMethod("Defragment", self.defragment, inflight_limited=False),
                 ServiceMethod("Hash", self.hash, inflight_limited=False),

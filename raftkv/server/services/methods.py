@@ -100,6 +100,7 @@ class ServiceMethod:
         inflight_limited: the limits on in-flight requests apply. A `bidi` method ignores this flag.
         login: who may call the method while authentication is enabled: anyone (NONE), any logged-in user (ANY_USER), or
             only root (ROOT). Rate limits apply only to ANY_USER methods.
+        strict_login: replaces `login` on a node with --strict-auth.
         waits_for_others: the method may wait for other clients, as Lock does. The latency metrics exclude the method.
         serves_data: the method is refused while the node is out of service. False if it only describes the node.
     """
@@ -112,6 +113,7 @@ class ServiceMethod:
     mutates: bool = False
     inflight_limited: bool = True
     login: RequiredLogin = RequiredLogin.ROOT
+    strict_login: RequiredLogin | None = None
     waits_for_others: bool = False
     serves_data: bool = True
 
@@ -347,8 +349,12 @@ class MethodRegistry:
 
     async def _authorize(self, method: ServiceMethod, context: Context) -> None:
         """Raise `Refused` unless the caller has the login that `method` needs."""
-        if method.login is not RequiredLogin.NONE:
-            await self._access.authorize(context, method.login, deadline_of(context))
+        needs = method.strict_login if method.strict_login and self._node.config.strict_auth else method.login
+        if needs is not RequiredLogin.NONE:
+            # A method that anyone may call by default also answers without a leader, and so must its refusal.
+            await self._access.authorize(
+                context, needs, deadline_of(context), waits_for_leader=method.login is not RequiredLogin.NONE
+            )
 
     async def _fail(
         self, error: Exception, method: ServiceMethod, counts: MethodCounts, context: Context, size: int | None = None

@@ -1,0 +1,140 @@
+"""Clusters that show their status only to root: raftkv with --strict-auth, and etcd 3.5.30."""
+
+import json
+import urllib.request
+
+import pytest
+
+from raftkv import Client, PermissionDenied, Unauthenticated
+from raftkv.local import LocalCluster
+from tests.browser.browsers import serving
+from tests.integration.dashboard.test_api import answer, is_whole, read_until, request
+from tests.support.clusters import COMMANDS
+from tests.support.commands import Terminal, ask_raftkv, run_raftkv
+from tests.support.kinds import ETCD_3_5
+from tests.support.ports import own_port
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def secure(cluster):
+    with Client(cluster.endpoints, timeout=60) as client:
+        for user in ("root", "web"):
+            client.auth.add_user(user, "secret")
+            client.auth.add_role(user)
+            client.auth.grant_role(user, user)
+        client.auth.grant_permission("web", "readwrite", "web/", prefix=True)
+        client.auth.enable()
+
+
+def strict_cluster(size, kind="raftkv"):
+    arguments = ["--bcrypt-cost=4", *(["--strict-auth"] if kind == "raftkv" else [])]
+    return LocalCluster(size, command=COMMANDS[kind], arguments=arguments)
+
+
+def connect(cluster, user):
+    return Client(cluster.endpoints, user=user, password="secret", timeout=60)
+
+
+def leader_index(cluster):
+    with connect(cluster, "root") as root:
+
+        def leaders():
+            statuses = [each.status for each in root.cluster.status(timeout=5)]
+            return [index for index, each in enumerate(statuses) if each and each.leader == each.member_id]
+
+        until(lambda: len(leaders()) == 1)
+        return leaders()[0]
+
+
+@pytest.fixture(scope="module")
+def node():
+    with strict_cluster(1) as cluster:
+        secure(cluster)
+        yield cluster
+
+
+def test_each_request_needs_its_user(node):
+    with Client(node.endpoints, timeout=60) as anyone, connect(node, "web") as web, connect(node, "root") as root:
+        for call in (anyone.cluster.members, anyone.auth.status):
+            with pytest.raises(Unauthenticated):
+                call()
+        for call in (web.leases, web.auth.status):
+            with pytest.raises(PermissionDenied):
+                call()
+        assert len(web.cluster.members()) == 1
+        assert "user name is empty" in anyone.cluster.status()[0].error
+        assert "permission denied" in web.cluster.status()[0].error
+        assert root.cluster.status()[0].status.leader
+        assert root.auth.status().enabled
+        root.leases()
+
+
+def test_the_gateway_is_as_strict_but_health_stays_open(node):
+    url = f"http://{node.endpoints[0]}"
+    for route in ("maintenance/status", "cluster/member/list", "auth/status"):
+        with pytest.raises(urllib.error.HTTPError) as raised:
+            urllib.request.urlopen(f"{url}/v3/{route}", b"{}")
+        with raised.value as response:
+            assert "user name is empty" in response.read().decode()
+    with urllib.request.urlopen(f"{url}/health") as response:
+        assert json.load(response)["health"] == "true"
+
+
+def test_commands_say_what_the_user_may_not_see(node):
+    [endpoint] = node.endpoints
+    assert ask_raftkv(endpoint, "endpoint", "status", "--user", "root:secret")[0] == 0
+    assert ask_raftkv(endpoint, "endpoint", "health", "--user", "web:secret")[0] == 0
+    assert ask_raftkv(endpoint, "member", "list", "--user", "web:secret")[0] == 0
+    assert "permission denied" in ask_raftkv(endpoint, "endpoint", "status", "--user", "web:secret")[2]
+
+
+def test_a_node_that_joins_is_sent_to_the_peer_port(node, tmp_path):
+    client, peer = (f"127.0.0.1:{own_port()}" for _ in range(2))
+    flags = ["--name=n2", f"--data-dir={tmp_path}", f"--listen-client={client}", f"--listen-peer={peer}"]
+    assert "give --join a member's peer address" in run_raftkv("node", *flags, "--join", node.endpoints[0]).stderr
+    printed = ask_raftkv(node.endpoints[0], "member", "add", "n2", "--peer", peer, "--user", "root:secret")[1]
+    assert f"--join {node.status()[0].peer}" in printed
+    assert ask_raftkv(node.endpoints[0], "member", "remove", "n2", "--user", "root:secret")[0] == 0
+
+
+def dashboard_of_web(cluster):
+    terminal = Terminal(cluster.directory / "none", **cluster.layout.client_environment())
+    return serving(terminal, "dashboard", "--no-open", "--user", "web:secret")
+
+
+def test_the_dashboard_shows_any_user_the_leader_but_not_the_leases(node):
+    with dashboard_of_web(node) as url, request(url, "cluster") as stream:
+        assert not read_until(stream, is_whole)["problem"]
+        assert "permission denied" in answer(url, "leases")
+
+
+@pytest.mark.full
+@pytest.mark.system
+def test_the_dashboard_says_that_etcd_hides_its_leader():
+    with strict_cluster(1, "etcd-3.5") as etcd:
+        secure(etcd)
+        with dashboard_of_web(etcd) as url, request(url, "cluster") as stream:
+            read_until(stream, lambda frame: "only to root" in frame["problem"])
+
+
+@pytest.mark.parametrize("kind", ["raftkv", ETCD_3_5])
+def test_an_ordinary_user_fails_over_and_root_sees_a_node_without_a_quorum(kind):
+    with strict_cluster(3, kind) as cluster:
+        secure(cluster)
+        with connect(cluster, "web") as web, connect(cluster, "root") as root:
+            pool = web._wrapped._context.pool
+            web.put("web/a", "1")
+            until(lambda: pool.cluster_id and all(endpoint.member_id for endpoint in pool.endpoints))
+            first = leader_index(cluster)
+            cluster.kill(cluster.names[first])
+            until(lambda: not pool.endpoints[first].is_ready())
+            web.put("web/a", "2")  # an etcd follower would forward this to the dead leader, and lose it
+            assert web.get("web/a").version == 2
+
+            root.get("web/a")
+            cluster.kill(cluster.names[first - 1])
+            last = first - 2
+            until(lambda: (status := root.cluster.status()[last].status) and not status.leader)
+            assert "permission denied" in web.cluster.status()[last].error
