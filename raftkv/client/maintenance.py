@@ -129,7 +129,7 @@ class Maintenance:
                 what was yielded.
             Unavailable: the connection broke, or the node has no data yet.
 
-        Same as etcd v3 `Snapshot`. These are the bytes that `etcdctl snapshot save` writes to its file.
+        Same as etcd v3 `Snapshot`. A raftkv node sends its own format, which `raftkv snapshot export` converts.
         """
         async with contextlib.aclosing(self._snapshot_parts(endpoint, timeout)) as parts:
             async for part in parts:

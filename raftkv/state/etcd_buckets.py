@@ -341,6 +341,36 @@ def _etcd_changes(records: Iterable[Entry], found: Converted) -> Iterator[Entry]
         yield _REVISION.pack(found.revision, b"_", 0), b""  # as `etcdutl` records a revision without a change
 
 
+def strip_records(state: Iterable[Entry]) -> Iterator[Entry]:
+    """Yield the entries of a state, but its records without the keys and values that `export_etcd` writes."""
+    for key, value in state:
+        yield key, value[: RECORD_HEAD.size] if key >= keys.RECORD_PREFIX else value
+
+
+def restore_records(stripped: Iterable[list[Entry]], read: ReadBucket) -> Iterator[list[Entry]]:
+    """Undo `strip_records` with the exported database. Yield the state in blocks of bounded size.
+
+    Raises:
+        StateDamaged: the database was not exported from this state.
+    """
+    changes, block, size = read(b"key"), list[Entry](), 0
+    with _reading():
+        for key, value in chain.from_iterable(stripped):
+            if key >= keys.RECORD_PREFIX:
+                revision, position = CHANGE_ID.unpack_from(key, 1)
+                change_key, change = next(changes, (b"", b""))
+                kv = KeyValue.FromString(change)
+                is_same_change = change_key.startswith(_REVISION.pack(revision, b"_", position))
+                if not is_same_change or RECORD_HEAD.unpack(value)[-2:] != (len(kv.key), len(kv.value)):
+                    raise StateDamaged(f"is damaged: change {position} of revision {revision} is missing")
+                value += kv.key + kv.value
+            block.append((key, value))
+            if (size := size + 100 + len(key) + len(value)) > _BATCH_BYTES:
+                yield block
+                block, size = [], 0
+    yield block
+
+
 def _etcd_leases(leases: list[Entry], notes: list[str]) -> Iterator[Entry]:
     rounded_count = 0
     for key, value in leases:

@@ -17,7 +17,7 @@ import contextlib
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -28,7 +28,6 @@ from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.log.store import LogStore
-from raftkv.storage.snapshots.backup import Backup
 from raftkv.storage.state_store import StateStore
 
 ConvertState = Callable[[StateStore], tuple[Index, Term]]
@@ -36,13 +35,17 @@ ConvertState = Callable[[StateStore], tuple[Index, Term]]
 
 
 def restore_data_dir(
-    data_dir: Path, backup: Backup, identity: Identity, conf: ConfState, convert_state: ConvertState
+    data_dir: Path,
+    backup: Iterable[list[tuple[bytes, bytes]]],
+    identity: Identity,
+    conf: ConfState,
+    convert_state: ConvertState,
 ) -> None:
     """Create the data directory for one node of a new cluster. On failure, no files are left behind.
 
     Args:
         data_dir: the directory to create. It must be empty, or not exist.
-        backup: a backup of any cluster.
+        backup: the blocks of a backup of any cluster.
         identity: the name, node id and cluster id of the node that will open the directory.
         conf: the members of the new cluster.
         convert_state: converts the state for the new cluster. Its exceptions propagate.

@@ -19,7 +19,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -83,8 +83,8 @@ def _pause(*_: object) -> None:
     signal.setitimer(signal.ITIMER_REAL, paused_s if is_starved else WORK_S)
 
 
-def main() -> None:
-    """Run one task."""
+def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None:
+    """Run the one of `tasks` that the command line names."""
     os.nice(NICENESS)
     with contextlib.suppress(OSError, AttributeError):  # not Linux, or not allowed
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
@@ -100,7 +100,7 @@ def main() -> None:
     signal.siginterrupt(signal.SIGALRM, False)  # restart interrupted system calls; LevelDB does not always do so
     _pause()
     try:
-        result = _TASKS[sys.argv[1]](**json.loads(line))
+        result = tasks[sys.argv[1]](**json.loads(line))
     except Exception as error:  # noqa: BLE001 - every error is reported to the parent
         kind = "OSError" if isinstance(error, OSError) else type(error).__name__
         result = {"fault": kind, "text": str(error)}  # the type and the message of the exception

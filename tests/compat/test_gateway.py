@@ -91,6 +91,7 @@ def test_members_status_and_snapshot(node):
     with opened(node, "/v3/maintenance/snapshot", "") as stream:
         whole = b"".join(base64.b64decode(json.loads(line)["result"]["blob"]) for line in stream)
     assert hashlib.sha256(whole[:-32]).digest() == whole[-32:]
+    assert whole[16:20] == b"\xed\xda\x0c\xed"  # bbolt
 
 
 REFUSALS = {

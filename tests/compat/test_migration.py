@@ -189,10 +189,30 @@ def test_a_round_trip_changes_nothing(tmp_path, seed):
         compact_revision = random_history(store, choose, 300)
         before, backup = everything(store, compact_revision), store.save("backup")
     assert raftkv("snapshot", "export", backup, tmp_path / "to-etcd").stderr == ""
-    assert store.restore_for_etcd(tmp_path / "to-etcd") == before["revision"]
+    assert store.restore_for_etcd(backup if seed else tmp_path / "to-etcd") == before["revision"]
     with store.serving(["etcd"], "back"):
         assert everything(store, compact_revision) == before
         random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
+
+
+def test_etcdctls_backup_keeps_quotas_until_etcd_has_written_to_it(tmp_path):
+    store = Store(tmp_path)
+    with store.serving(NODE, "raftkv"), Client(store.address) as client:
+        client.put("team/a", "old")
+        client.quotas.set("team/", max_keys=5)
+        backup = store.save("backup")
+    raftkv("snapshot", "restore", backup, *store.flags("direct"))
+    with store.serving(NODE, "direct"), Client(store.address) as client:
+        assert (len(client.quotas.list()), client.get("team/a").value) == (1, b"old")
+        assert store.revision() > 10**9
+    store.restore_for_etcd(backup)
+    with store.serving(["etcd"], "back"):
+        revision = store.call("KV", "Put", key=b"team/a", value=b"new").header.revision
+        later = store.save("later")
+    for name, file in (("saved", later), ("copied", tmp_path / "back/member/snap/db")):
+        output = raftkv("snapshot", "restore", file, "--skip-hash-check", *store.flags(name)).stdout
+        assert "Imported from etcd" in output
+        assert f"(of the backup: {revision})" in output
 
 
 def test_a_revision_without_a_change_reaches_etcd(tmp_path):

@@ -18,6 +18,7 @@ KINDS = {
     r"state\.keys\.": "state",
     r"state\.commands\.": "commands",
     r"storage\.(snapshot_|snapshots\.)format\.": "snapshot",
+    r"server\.snapshots\.portable\.": "portable_backup",
     r"storage\.watermark\.": "watermark",
     r"local\.layout\.": "local_cluster",
     r"state\.hashing\.": "replica_hash",

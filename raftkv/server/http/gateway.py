@@ -221,6 +221,7 @@ def _metadata(route: GatewayRoute, headers: Mapping[str, str]) -> dict[str, str]
         {name: headers[name] for name in ("authorization", "grpc-timeout", "traceparent") if name in headers}
     )
     metadata[":path"] = route.grpc_path
+    metadata["user-agent"] = "raftkv-gateway"  # without one, Snapshot would take the caller for the SDK
     return metadata
 
 

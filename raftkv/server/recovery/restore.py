@@ -24,6 +24,7 @@ from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
 from raftkv.server.settings.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
+from raftkv.server.snapshots.portable import open_any_backup
 from raftkv.state.etcd_buckets import Converted as Converted
 from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
 from raftkv.state.keys import StateHeader
@@ -37,12 +38,12 @@ from raftkv.state.restoring import (
 )
 from raftkv.state.store import StateDamaged
 from raftkv.storage.errors import NodeFatal, SnapshotFailed, StoreUnusable
-from raftkv.storage.etcd.bolt import BoltWriter, is_etcd_snapshot, open_etcd_snapshot
+from raftkv.storage.etcd.bolt import BoltReader, BoltWriter
 from raftkv.storage.leveldb.engine import error_text
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.restoring import copy_owner, create_log, new_data_dir, restore_data_dir
-from raftkv.storage.snapshots.backup import ShowProgress, open_backup
+from raftkv.storage.snapshots.backup import ShowProgress
 from raftkv.storage.state_store import StateStore
 
 
@@ -196,34 +197,34 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
-    with _as_restore_failed(file, config.data_dir):
-        if is_etcd_snapshot(file):
-            return _restore_from_etcd(file, config, show_progress)
     headers: list[StateHeader] = []  # `convert_state` stores the old and the new header here
 
     def convert_state(state: StateStore) -> tuple[Index, Term]:
         """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
         old_header = read_state_header(state)
-        if old_header.applied_index != backup.meta.index:
+        if old_header.applied_index != index:
             raise SnapshotFailed(
-                f"{file}: claims to be at index {backup.meta.index}, but its state is at {old_header.applied_index}"
+                f"{file}: claims to be at index {index}, but its state is at {old_header.applied_index}"
             )
         # The conversion adds `bump_revision` to the revision, index and term.
         new_header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
         headers.extend((old_header, new_header))
         return new_header.applied_index, new_header.applied_term
 
-    with _as_restore_failed(file, config.data_dir), open_backup(file, show_progress) as backup:
+    with (
+        _as_restore_failed(file, config.data_dir),
+        open_any_backup(file, config.skip_hash_check, show_progress) as backup,
+    ):
+        if isinstance(backup, BoltReader):
+            return _restore_from_etcd(backup, config)
+        index = backup.meta.index
         restore_data_dir(config.data_dir, backup, config.identity, config.conf, convert_state)
     old_header, new_header = headers
     return Restored(config.identity.cluster_id, config.identity.node_id, new_header.revision, old_header.revision)
 
 
-def _restore_from_etcd(file: Path, config: RestoreConfig, show_progress: ShowProgress | None) -> Restored:
-    with (
-        new_data_dir(config.data_dir) as staging_dir,
-        open_etcd_snapshot(file, config.skip_hash_check, show_progress) as snapshot,
-    ):
+def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
+    with new_data_dir(config.data_dir) as staging_dir:
         with contextlib.closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
             imported = import_etcd(snapshot.entries, state, snapshot.digest)
             bump = config.bump_revision
@@ -303,14 +304,12 @@ def inspect(file: Path, show_progress: ShowProgress | None = None, *, skip_hash_
     Raises:
         RestoreFailed: the file is unreadable, damaged or not a backup.
     """
-    with _as_restore_failed(file, file):
-        if is_etcd_snapshot(file):
-            with open_etcd_snapshot(file, skip_hash_check, show_progress) as snapshot:
-                found = summarize_etcd(snapshot.entries)
-            return BackupStatus(int.from_bytes(snapshot.digest[:4]), found.revision, found.keys, snapshot.size)
-        with open_backup(file, show_progress) as backup:
-            summary = summarize(chain.from_iterable(backup))
-            return BackupStatus(int.from_bytes(backup.digest[:4]), summary.head.revision, summary.keys, backup.size)
+    with _as_restore_failed(file, file), open_any_backup(file, skip_hash_check, show_progress) as backup:
+        if isinstance(backup, BoltReader):
+            found = summarize_etcd(backup.entries)
+            return BackupStatus(int.from_bytes(backup.digest[:4]), found.revision, found.keys, backup.size)
+        summary = summarize(chain.from_iterable(backup))
+        return BackupStatus(int.from_bytes(backup.digest[:4]), summary.head.revision, summary.keys, backup.size)
 
 
 def export(
@@ -325,9 +324,12 @@ def export(
         OSError: the snapshot cannot be written.
     """
     try:
-        if is_etcd_snapshot(file):
-            raise RestoreFailed(f"{file}: is a snapshot of etcd already")
-        with open_backup(file, show_progress) as backup, tempfile.TemporaryFile(dir=scratch_dir) as scratch:
+        with (
+            open_any_backup(file, show_progress=show_progress) as backup,
+            tempfile.TemporaryFile(dir=scratch_dir) as scratch,
+        ):
+            if isinstance(backup, BoltReader):
+                raise RestoreFailed(f"{file}: is a snapshot of etcd already")
             writer = BoltWriter(scratch)
             exported = export_etcd(chain.from_iterable(backup), writer.add_bucket)
             writer.finish(write)

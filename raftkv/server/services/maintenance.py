@@ -39,7 +39,7 @@ from raftkv.server.errors import InvalidField, NotLeader, NotSupported
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
-from raftkv.server.snapshots.sender import SpooledBackup
+from raftkv.server.snapshots.sender import PortableFile, SpooledBackup
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import alarm_matches
 from raftkv.state.results import Refusal, Refused
@@ -199,7 +199,7 @@ class MaintenanceService:
         SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
-        snapshot_file = await node.spool_snapshot()  # copies the current state into a file
+        snapshot_file = await node.spool_snapshot(portable=_expects_etcd_format(context))  # writes a file
         try:
             caller.check_root()  # the permission may have been revoked since the call began
             digest = hashlib.sha256()
@@ -235,7 +235,16 @@ class MaintenanceService:
         raise NotSupported("Downgrade: there is no earlier version of raftkv to go back to")
 
 
-def _read_blob(snapshot_file: SpooledBackup, offset: int, padded_size: int) -> bytes:
+def _expects_etcd_format(context: Context) -> bool:
+    """Return False if the caller may be raftkv's SDK, whose released versions restore only their own format in full.
+
+    The SDK sends no user agent, or that of `grpc.aio`.
+    """
+    agent = context.header("user-agent")
+    return agent is not None and "grpc-python-asyncio/" not in agent
+
+
+def _read_blob(snapshot_file: SpooledBackup | PortableFile, offset: int, padded_size: int) -> bytes:
     """Return the blob at `offset`, treating the file as zero-padded to `padded_size` bytes."""
     length = min(BLOB_BYTES, padded_size - offset)
     blob = snapshot_file.read(offset, min(length, snapshot_file.size_bytes - offset))

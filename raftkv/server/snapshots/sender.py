@@ -10,6 +10,9 @@ interrupted transfer therefore resumes where it stopped, even after a restart or
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import os
+import tempfile
 from typing import Protocol
 
 import structlog
@@ -20,6 +23,7 @@ from raftkv.rpc.call import CallStatus
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoBackup
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
+from raftkv.server.snapshots.portable import write_portable
 from raftkv.server.snapshots.transfer import OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import Clock, Spawn, in_stoppable_thread, to_thread_uncancellable
@@ -27,6 +31,8 @@ from raftkv.state.keys import STATE_KEY
 from raftkv.storage.data_dir import COPY_NAME
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
+from raftkv.storage.snapshots.large_files import close_gradually
+from raftkv.storage.snapshots.received_file import check_space
 from raftkv.storage.snapshots.state_copy import StateCopy
 
 
@@ -52,6 +58,31 @@ class SpooledBackup:
 
     def close(self) -> None:
         """Do nothing: the spool decides how long the file is kept."""
+
+
+class PortableFile:
+    """Like `SpooledBackup`, in etcd's format. The file has no name, so not even a crash leaves it behind."""
+
+    def __init__(self, descriptor: int, size: int, digest: str) -> None:
+        self._descriptor = descriptor
+        self._expected_digest = digest
+        self._digest = hashlib.sha256()
+        self.size_bytes = size
+
+    def read(self, offset: int, length: int) -> bytes:
+        """Return the next `length` bytes, which start at `offset`."""
+        try:
+            data = os.pread(self._descriptor, length, offset)
+        except OSError as error:
+            raise NoBackup(f"this node cannot read its snapshot file: {error}") from error
+        self._digest.update(data)
+        if offset + length == self.size_bytes and self._digest.hexdigest() != self._expected_digest:
+            raise NoBackup("this node's snapshot file is damaged; save the backup again")
+        return data
+
+    def close(self) -> None:
+        """Free the file's space."""
+        close_gradually(self._descriptor)
 
 
 APPLY_POLL_S = 0.005
@@ -85,6 +116,7 @@ class SnapshotSender:
         still needs the entries after that index."""
         self._spool = self._open_spool()
         self._spool_lock = asyncio.Lock()
+        self._conversion_lock = asyncio.Lock()  # one worker at a time, which also keeps the check of space valid
 
     def _open_spool(self) -> SnapshotSpool:
         return SnapshotSpool(self._storage.directory / "snapshots")
@@ -116,11 +148,34 @@ class SnapshotSender:
                 del self._catch_up_indexes[peer]
         return min(self._catch_up_indexes.values(), default=None)
 
-    async def backup(self) -> SpooledBackup:
-        """Return a snapshot of the current state, for a client's backup."""
+    async def backup(self, *, portable: bool = False) -> SpooledBackup | PortableFile:
+        """Return a snapshot of the current state, for a client's backup. A `portable` one is in etcd's format."""
         if not self._storage.machine.applied_index:
             raise NoBackup("this node has no data yet; save the backup from another node")
-        return SpooledBackup(await self._snapshot_file(self._storage.machine.applied_index))
+        file = await self._snapshot_file(self._storage.machine.applied_index)
+        if not portable:
+            return SpooledBackup(file)
+        try:
+            async with self._conversion_lock:
+                return await self._convert(file)
+        except (SnapshotFailed, OSError) as error:
+            raise NoBackup(f"this node cannot write a backup in etcd's format: {error}") from error
+
+    async def _convert(self, file: SnapshotFile) -> PortableFile:
+        check_space(self._storage.directory, file.size, received_bytes=0)  # for twice the snapshot's size
+        with tempfile.TemporaryFile(dir=self._storage.directory) as unnamed:
+            target = os.dup(unnamed.fileno())
+        try:
+            worker = WorkerProcess()
+            try:
+                written = await in_stoppable_thread(worker.cancel, worker.write_portable, file.fileno(), target)
+            except WorkerFailed as error:
+                structlog.get_logger().warning("snapshot_written_here", reason=str(error))
+                written = await to_thread_uncancellable(write_portable, file.fileno(), target)
+            return PortableFile(target, **written)
+        except BaseException:
+            close_gradually(target)
+            raise
 
     async def _snapshot_file(self, index: Index) -> SnapshotFile:
         """Return a snapshot file at `index` or later. Reuse the spooled file if it is recent enough and intact."""

@@ -24,6 +24,7 @@ from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import StateCopy
 
 _MODULE: Final = "raftkv.storage.snapshot_worker"
+_PORTABLE_MODULE: Final = "raftkv.server.snapshots.portable"  # storage does not know the layout of the state
 _ERROR_TYPES_BY_NAME: Final = {
     error_type.__name__: error_type for error_type in (SnapshotFailed, SyncFailed, WriteFailed, OSError)
 }
@@ -35,7 +36,7 @@ class WorkerFailed(Exception):
 
 
 class WorkerProcess:
-    """One job in a worker process. `write` and `build` block, but another thread may call `cancel`."""
+    """One job in a worker process. Its methods block, but another thread may call `cancel`."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -93,21 +94,28 @@ class WorkerProcess:
             return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
+    def write_portable(self, source: int, target: int) -> dict[str, Any]:
+        """Run `portable.write_portable` on two file descriptors. Raises the same errors as `write`."""
+        return self._run("portable", _PORTABLE_MODULE, (source, target), source=source, target=target)
+
     def cancel(self) -> None:
         """Cancel the job by killing the worker process."""
         self._is_cancelled = True
         if self._process is not None:
             self._process.kill()
 
-    def _run(self, task: str, **arguments: object) -> dict[str, Any]:
-        """Run `task` ("write" or "build") in a new worker, and return its result. Both directions use JSON."""
+    def _run(
+        self, task: str, module: str = _MODULE, descriptors: tuple[int, ...] = (), /, **arguments: object
+    ) -> dict[str, Any]:
+        """Run `task` in a new worker that inherits `descriptors`, and return its result. Both directions use JSON."""
         # Give the worker our import path. `-P` stops Python from adding the working directory to that path.
         import_path = os.pathsep.join(path or str(Path.cwd()) for path in sys.path)
         try:
             process = subprocess.Popen(
-                (sys.executable, "-P", "-m", _MODULE, task),
+                (sys.executable, "-P", "-m", module, task),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
+                pass_fds=descriptors,
                 env={**os.environ, "PYTHONPATH": import_path},
             )
         except (OSError, ValueError) as error:

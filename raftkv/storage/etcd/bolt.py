@@ -20,6 +20,7 @@ from typing import IO
 
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.backup import ShowProgress
+from raftkv.storage.snapshots.files import SequentialReader
 from raftkv.storage.snapshots.format import ALIGNMENT_BYTES, DIGEST_BYTES
 
 Entry = tuple[bytes, bytes]
@@ -37,7 +38,8 @@ _BRANCH_ELEMENT = struct.Struct("<IIQ")  # key's offset from this element, key l
 _ELEMENT_BYTES = 16
 _IS_BUCKET = 1
 _BUCKET = struct.Struct("<QQ")  # root page, sequence; if the root is 0, a leaf follows inline
-_PAGE_BYTES = 4096  # of the files that we write
+PAGE_BYTES = 4096  # of the files that we write
+_TRANSACTIONS = (2, 3)  # in the meta pages that we write; bbolt expects an even number in page 0
 _CHUNK_BYTES = 1 << 20
 _DECOMPRESSORS = {b"\x1f\x8b": "zcat", b"PK\3\4": "funzip", b"\x28\xb5\x2f\xfd": "zstdcat", b"\xfd7zXZ": "xzcat"}
 _HASH_SHARE = 8  # verifying the hash counts as an eighth of the progress
@@ -98,7 +100,9 @@ class BoltReader:
             raise SnapshotFailed("is in use by a running etcd; take a snapshot with `etcdctl snapshot save`") from None
         except OSError:
             pass  # a file system without locks
-        self._page_bytes, root, page_count = self._read_meta()
+        self._page_bytes, root, page_count, transaction = self._read_meta()
+        self.is_as_written = transaction == _TRANSACTIONS[-1]
+        """False if bbolt has changed the database since `BoltWriter` wrote it."""
         if self.size < (expected := page_count * self._page_bytes):
             raise SnapshotFailed(f"is truncated: it has {self.size} bytes, but its database needs {expected}")
         if not self.has_hash and self.size % self._page_bytes:
@@ -126,8 +130,12 @@ class BoltReader:
                 raise _damaged(f"the bucket {bucket.decode()} contains a bucket")
             yield key, data
 
-    def _read_meta(self) -> tuple[int, int, int]:
-        """Return the page size, root page and page count from the newer valid meta page."""
+    def after_end(self, offset: int, length: int) -> SequentialReader:
+        """Return a reader of a part of the file. `offset` counts from the end of the database's last page."""
+        return SequentialReader(self._descriptor, len(self._is_visited) * self._page_bytes + offset, length)
+
+    def _read_meta(self) -> tuple[int, int, int, int]:
+        """Return the page size, root page, page count and transaction from the newer valid meta page."""
         head = os.pread(self._descriptor, _META_END, 0)
         if len(head) < _META_END:
             raise SnapshotFailed(f"is truncated: it has {self.size} bytes")
@@ -142,10 +150,10 @@ class BoltReader:
         ]
         if not valid or page_bytes < ALIGNMENT_BYTES:
             raise _damaged("both meta pages are invalid")
-        _, version, _, _, root, _, _, page_count, _ = max(valid, key=lambda meta: meta[-1])
+        _, version, _, _, root, _, _, page_count, transaction = max(valid, key=lambda meta: meta[-1])
         if version != _FORMAT:
             raise SnapshotFailed(f"is in bbolt format {version}; this version of raftkv reads format {_FORMAT}")
-        return page_bytes, root, page_count
+        return page_bytes, root, page_count, transaction
 
     def _hash(self) -> bytes:
         digest = hashlib.sha256()
@@ -200,7 +208,7 @@ class BoltWriter:
 
     def __init__(self, scratch: IO[bytes]) -> None:
         self._file = scratch
-        self._file.seek(2 * _PAGE_BYTES)  # the meta pages are written last
+        self._file.seek(2 * PAGE_BYTES)  # the meta pages are written last
         self._page_count = 2
         self._buckets: dict[bytes, bytes] = {}
 
@@ -208,13 +216,17 @@ class BoltWriter:
         """Write a bucket. Its entries must be in key order."""
         self._buckets[name] = _BUCKET.pack(self._write_tree(entries, flags=0), 0)
 
-    def finish(self, write: Callable[[bytes], None]) -> None:
-        """Pass the whole snapshot to `write`."""
+    def complete(self) -> None:
+        """Complete the database in the scratch file."""
         root = self._write_tree(sorted(self._buckets.items()), _IS_BUCKET)
         self._file.seek(0)
-        for page in (0, 1):  # bbolt expects an even transaction number in page 0
-            meta = _META.pack(_MAGIC, _FORMAT, _PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, self._page_count, 2 + page)
-            self._file.write((_PAGE.pack(page, _META_KIND, 0, 0) + meta + _checksum(meta)).ljust(_PAGE_BYTES, b"\0"))
+        for page, transaction in enumerate(_TRANSACTIONS):
+            meta = _META.pack(_MAGIC, _FORMAT, PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, self._page_count, transaction)
+            self._file.write((_PAGE.pack(page, _META_KIND, 0, 0) + meta + _checksum(meta)).ljust(PAGE_BYTES, b"\0"))
+
+    def finish(self, write: Callable[[bytes], None]) -> None:
+        """Complete the database, and pass the whole snapshot to `write`."""
+        self.complete()
         self._file.seek(0)
         digest = hashlib.sha256()
         while chunk := self._file.read(_CHUNK_BYTES):
@@ -242,8 +254,8 @@ class BoltWriter:
                 data.append(key)
             offset += len(data[-1]) - _ELEMENT_BYTES
         body = b"".join(elements + data)
-        page, pages = self._page_count, -(-(_PAGE.size + len(body)) // _PAGE_BYTES)
-        self._file.write((_PAGE.pack(page, kind, len(entries), pages - 1) + body).ljust(pages * _PAGE_BYTES, b"\0"))
+        page, pages = self._page_count, -(-(_PAGE.size + len(body)) // PAGE_BYTES)
+        self._file.write((_PAGE.pack(page, kind, len(entries), pages - 1) + body).ljust(pages * PAGE_BYTES, b"\0"))
         self._page_count += pages
         return entries[0][0] if entries else b"", page.to_bytes(8, "little")
 
@@ -255,7 +267,7 @@ def _nodes(entries: Iterable[Entry]) -> Iterator[list[Entry]]:
     size = _PAGE.size
     for entry in entries:
         entry_bytes = _ELEMENT_BYTES + len(entry[0]) + len(entry[1])
-        if len(node) >= 2 and entry_bytes > -size % _PAGE_BYTES:
+        if len(node) >= 2 and entry_bytes > -size % PAGE_BYTES:
             if previous:
                 yield previous
             previous, node, size = node, [], _PAGE.size

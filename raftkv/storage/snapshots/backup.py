@@ -1,7 +1,7 @@
 """Reads backup files. A backup is a snapshot of a raftkv cluster, followed by the SHA-256 of that snapshot.
 
-Both `raftkv snapshot save` and `etcdctl snapshot save` can back up a raftkv cluster. Snapshots of an etcd cluster have
-a different format; see `raftkv.storage.etcd.bolt`.
+This is what `raftkv snapshot save` writes. For what `etcdctl snapshot save` gets from raftkv, see
+`raftkv.server.snapshots.portable`; for snapshots of an etcd cluster, `raftkv.storage.etcd.bolt`.
 
 `Backup` streams the file once, in bounded memory. It checks two digests: the one in the snapshot's trailer, and the
 SHA-256 that follows the snapshot. Both are at the end of the file. The content must therefore not be trusted until the

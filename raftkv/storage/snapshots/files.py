@@ -118,6 +118,10 @@ class SnapshotFile:
             raise SnapshotFailed(f"{self.path}: ends at {offset + len(data)}, not at {self.size}")
         return Chunk(offset, data, crc32c(data))
 
+    def fileno(self) -> int:
+        """Return the descriptor, which stays open as long as this object exists."""
+        return self._descriptor
+
     def read_verified(self) -> Callable[[int], bytes]:
         """Return a function that reads the next so many bytes of the snapshot, from its start.
 
@@ -152,7 +156,7 @@ class SnapshotFile:
         """
         if not self._blocks:
             try:
-                self._blocks = list_blocks(_SequentialReader(self._descriptor))
+                self._blocks = list_blocks(SequentialReader(self._descriptor))
             except OSError as error:
                 raise SnapshotFailed(f"{self.path}: {error}") from error
         return self._blocks
@@ -177,15 +181,16 @@ class SnapshotFile:
         self._close()
 
 
-class _SequentialReader:
-    """Reads a file from its start, independently of other readers of the same descriptor."""
+class SequentialReader:
+    """Reads a file, or `length` bytes of it from `offset` on, independently of other readers of the same descriptor."""
 
-    def __init__(self, descriptor: int) -> None:
+    def __init__(self, descriptor: int, offset: int = 0, length: int = 1 << 62) -> None:
         self._descriptor = descriptor
-        self._offset = 0
+        self._offset = offset
+        self._end = offset + length
 
     def read(self, length: int, /) -> bytes:
-        data = os.pread(self._descriptor, length, self._offset)
+        data = os.pread(self._descriptor, min(length, self._end - self._offset), self._offset)
         self._offset += len(data)
         return data
 

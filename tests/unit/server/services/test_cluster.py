@@ -174,6 +174,12 @@ async def test_a_snapshot_has_the_size_and_checksum_that_etcdctl_expects(served:
     assert close.called
 
 
+async def test_a_snapshot_for_grpc_aio_is_in_the_format_that_released_sdks_restore(served: Served) -> None:
+    back_up(served, b"state")
+    assert [part async for part in served.maintenance.Snapshot(pb.SnapshotRequest())]
+    served.node.spool_snapshot.assert_awaited_once_with(portable=False)
+
+
 async def test_a_cancelled_snapshot_is_closed(served: Served) -> None:
     close = back_up(served, bytes(50_000_000))
     stream = served.maintenance.Snapshot(pb.SnapshotRequest())

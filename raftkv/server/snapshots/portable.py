@@ -1,0 +1,105 @@
+"""Writes and reads *portable* backups: snapshots of etcd that raftkv restores without loss.
+
+    etcd's database | "rkvETCD1" | length of the appendix (8) | appendix | zeros up to a whole page | SHA-256
+
+The *appendix* is a raftkv snapshot of the whole state, except that its records lack their keys and values: the
+database's bucket `key` has those, in the same order. The appendix lies after the database's last page, so etcd never
+reads it, does not count it toward its quota, and leaves it out of its own snapshots.
+
+Run as a program, this module is the worker process that writes the database and the appendix.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import struct
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import Final
+
+from raftkv.state.etcd_buckets import Entry, export_etcd, restore_records, strip_records
+from raftkv.storage import snapshot_worker
+from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.etcd.bolt import PAGE_BYTES, BoltReader, BoltWriter, is_etcd_snapshot, open_etcd_snapshot
+from raftkv.storage.snapshots.backup import Backup, ShowProgress, open_backup
+from raftkv.storage.snapshots.files import SequentialReader
+from raftkv.storage.snapshots.format import SnapshotParser, write_snapshot
+from raftkv.storage.snapshots.large_files import WritebackFile
+
+MAGIC = b"rkvETCD1"
+_HEADER: Final = struct.Struct(">8sQ")
+
+
+class _Stripped:
+    def __init__(self, state: Iterable[Entry]) -> None:
+        self._state = state
+
+    def iterate(self, start: bytes, stop: bytes | None) -> Iterator[Entry]:
+        return strip_records(self._state)
+
+
+def write_portable(source: int, target: int) -> dict[str, object]:
+    """Convert a snapshot file into a portable backup that lacks only its SHA-256. Return its size and that digest.
+
+    Args:
+        source, target: the descriptors of the snapshot and of an empty file.
+    """
+    with io.BufferedRandom(WritebackFile(target, "r+", closefd=False), buffer_size=512 << 10) as file:
+        file.truncate(0)  # a failed worker may have begun
+        writer = BoltWriter(file)
+        export_etcd(chain.from_iterable(SnapshotParser(SequentialReader(source))), writer.add_bucket)
+        writer.complete()
+        start = file.seek(0, io.SEEK_END)
+        file.write(bytes(_HEADER.size))
+        snapshot = SnapshotParser(SequentialReader(source))
+        write_snapshot(file, _Stripped(chain.from_iterable(snapshot)), snapshot.meta)
+        end = file.tell()
+        file.write(bytes(-end % PAGE_BYTES))
+        file.seek(start)
+        file.write(_HEADER.pack(MAGIC, end - start - _HEADER.size))
+        file.seek(0)
+        digest = hashlib.file_digest(file, "sha256")
+        return {"size": file.tell(), "digest": digest.hexdigest()}
+
+
+class PortableBackup:
+    """An open portable backup, with the interface of `Backup`."""
+
+    def __init__(self, database: BoltReader, appendix: SnapshotParser) -> None:
+        self.meta, self.size, self.digest = appendix.meta, database.size, database.digest
+        self._database = database
+        self._appendix = appendix
+
+    def __iter__(self) -> Iterator[list[Entry]]:
+        return restore_records(self._appendix, self._database.entries)
+
+
+@contextlib.contextmanager
+def open_any_backup(
+    path: Path, skip_hash_check: bool = False, show_progress: ShowProgress | None = None
+) -> Iterator[Backup | PortableBackup | BoltReader]:
+    """Open a backup of either format. A file that etcd has written, or has written to, gives a `BoltReader`.
+
+    Raises:
+        SnapshotFailed: the file cannot be read, or is damaged.
+    """
+    if not is_etcd_snapshot(path):
+        with open_backup(path, show_progress) as backup:
+            yield backup
+        return
+    with open_etcd_snapshot(path, skip_hash_check, show_progress) as database:
+        magic, length = _HEADER.unpack(database.after_end(0, _HEADER.size).read(_HEADER.size).ljust(_HEADER.size))
+        # etcd's data directory keeps the appendix of a restored file until it needs the space. By then it is stale.
+        if not database.is_as_written or not magic.startswith(MAGIC[:-1]):
+            yield database
+        elif magic != MAGIC:
+            raise SnapshotFailed("is a backup in a format that this version of raftkv does not know")
+        else:
+            yield PortableBackup(database, SnapshotParser(database.after_end(_HEADER.size, length)))
+
+
+if __name__ == "__main__":
+    snapshot_worker.main({"portable": write_portable})
