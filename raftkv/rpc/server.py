@@ -112,6 +112,7 @@ class Server:
         self._all_closed = asyncio.Event()  # set when the last connection is closed
         self._sockets: list[socket.socket] = []  # bound to this server's addresses
         self._plaintext_sockets: set[socket.socket] = set()  # those of `_sockets` to which `tls` does not apply
+        self._http_sockets: set[socket.socket] = set()  # those that serve no gRPC; if any, the others serve only gRPC
         self._acceptors: list[SocketAcceptor] = []
         self._is_closed = False
         self.tls: ServerTls | None = None
@@ -144,11 +145,12 @@ class Server:
         """Serve calls of `path` with `handler`."""
         self._handlers[path] = handler
 
-    async def bind(self, address: str, *, is_plaintext: bool = False) -> int:
+    async def bind(self, address: str, *, is_plaintext: bool = False, is_http_only: bool = False) -> int:
         """Bind `host:port`. If the host resolves to several IP addresses, bind all that belong to this machine.
 
         If the port is 0, bind a free port, which is the same on all addresses. With `is_plaintext`, this address
-        does not use TLS even if the server's other addresses do.
+        does not use TLS even if the server's other addresses do. With `is_http_only`, it serves no gRPC, and the
+        addresses without this option serve nothing else.
 
         Returns:
             The port.
@@ -171,6 +173,7 @@ class Server:
             else:
                 self._sockets += sockets
                 self._plaintext_sockets.update(sockets if is_plaintext else ())
+                self._http_sockets.update(sockets if is_http_only else ())
                 bound_port: int = sockets[0].getsockname()[1]
                 return bound_port
 
@@ -178,7 +181,9 @@ class Server:
         """Listen, and serve calls."""
         assert self._sockets, "bind() must be called before start()"
         for sock in self._sockets:
-            on_accepted = partial(self._on_accepted, is_plaintext=sock in self._plaintext_sockets)
+            on_accepted = partial(
+                self._on_accepted, is_plaintext=sock in self._plaintext_sockets, is_http_only=sock in self._http_sockets
+            )
             self._acceptors.append(SocketAcceptor(sock, BACKLOG, on_accepted))
 
     def close(self) -> None:
@@ -212,7 +217,7 @@ class Server:
             sock.close()
         self._sockets.clear()
 
-    def _on_accepted(self, accepted: socket.socket, *, is_plaintext: bool = False) -> None:
+    def _on_accepted(self, accepted: socket.socket, *, is_plaintext: bool = False, is_http_only: bool = False) -> None:
         """Serve a new connection."""
         count = len(self._connections)
         if count >= self.connections_max:
@@ -223,20 +228,29 @@ class Server:
         is_excess = count >= self.connections_max
         pending = _PendingConnection(accepted)
         self._connections[pending] = None
-        pending.task = self._spawn(self._open(accepted, pending, is_excess, None if is_plaintext else self.tls))
+        tls = None if is_plaintext else self.tls
+        pending.task = self._spawn(self._open(accepted, pending, is_excess, tls, is_http_only))
         pending.task.add_done_callback(lambda _: self._on_connection_lost(pending))
         if is_excess:
             asyncio.get_running_loop().call_later(EXCESS_LIFETIME_S, pending.abort, self._excess_reason)
 
     async def _open(
-        self, accepted: socket.socket, pending: _PendingConnection, is_excess: bool, tls: ServerTls | None
+        self,
+        accepted: socket.socket,
+        pending: _PendingConnection,
+        is_excess: bool,
+        tls: ServerTls | None,
+        is_http_only: bool,
     ) -> None:
         """Set up the connection for an accepted socket. The new connection replaces the placeholder `pending`."""
+        serves_http = is_http_only or not self._http_sockets
 
         def create_protocol(is_http2: bool = True) -> Any:
             connection: ServedConnection
-            if is_http2 or self.http1_factory is None:
-                connection = self._create_http2_connection(is_excess)
+            if is_http2 or self.http1_factory is None or not serves_http:
+                connection = self._create_http2_connection(
+                    is_excess, serves_grpc=not is_http_only, serves_http=serves_http
+                )
             else:
                 connection = self.http1_factory(self._on_connection_lost, self._excess_reason if is_excess else "")
             connection.before_read = self.before_read
@@ -265,7 +279,9 @@ class Server:
             if self._is_closed:
                 pending.abort("this node is shutting down")
 
-    def _create_http2_connection(self, is_excess: bool) -> Connection:
+    def _create_http2_connection(
+        self, is_excess: bool, *, serves_grpc: bool = True, serves_http: bool = True
+    ) -> Connection:
         # A new call waits in this list until the connection has handled the whole chunk of received data. A small
         # request is usually complete by then. `_serve_unless_overloaded` can only reject a complete request.
         new_calls: list[Call] = []
@@ -273,7 +289,9 @@ class Server:
         def on_call(call: Call) -> None:
             if call.headers.get(":path") not in self.overload_checks:
                 self._call_budgets.shared.overdraw(UNCHECKED_CALL_UNITS)
-            if is_excess:
+            if not serves_grpc:
+                call.close(CallStatus(grpc.StatusCode.UNIMPLEMENTED, "raftkv: this port serves HTTP, but not gRPC"))
+            elif is_excess:
                 self._serve_excess(connection, call)
             elif call.headers.get("grpc-encoding", "identity") != "identity":
                 self.serve(call)  # at once, so that the call can be rejected before a compressed message arrives
@@ -287,7 +305,7 @@ class Server:
 
         connection = Connection(self._limits, on_call=on_call, on_lost=self._on_connection_lost)
         connection.after_read = serve_new_calls
-        if self.plain_handler is not None:
+        if self.plain_handler is not None and serves_http:
             connection.on_plain_call = partial(self._serve_plain, rejection=self._excess_reason if is_excess else "")
         connection.traffic = self.traffic
         connection.buffers = self.buffers

@@ -149,6 +149,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
     if join_info is None and must_join(config):  # configured to join a running cluster, and not a member yet
         listeners.check(config.listen_peer, "listen_peer")
         listeners.check(config.listen_client, "listen_client")  # fail before the cluster adds this node as a member
+        if config.listen_client_http_urls:
+            listeners.check(config.listen_client_http_urls, "listen_client_http_urls")
         join_info = await _join_unless_stopped(stop, config, environment)
         if join_info is None:
             log.info("node_stopped", reason=stop.result())

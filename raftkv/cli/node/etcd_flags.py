@@ -45,7 +45,8 @@ CORRUPTION_CHECK_S: Final = 20.0
 RULES: Final = (
     Rule(
         Treatment.SETTING,
-        "name data-dir listen-client-urls listen-peer-urls listen-metrics-urls advertise-client-urls "
+        "name data-dir listen-client-urls listen-client-http-urls listen-peer-urls listen-metrics-urls "
+        "advertise-client-urls "
         "initial-advertise-peer-urls initial-cluster initial-cluster-state initial-cluster-token heartbeat-interval "
         "election-timeout snapshot-count snapshot-catchup-entries quota-backend-bytes max-request-bytes max-txn-ops "
         "max-concurrent-streams grpc-keepalive-min-time auto-compaction-mode auto-compaction-retention "
@@ -150,11 +151,6 @@ RULES: Final = (
     ),
     Rule(
         Treatment.REFUSED,
-        "listen-client-http-urls",
-        "every client address serves both gRPC and HTTP; add these URLs to --listen-client-urls",
-    ),
-    Rule(
-        Treatment.REFUSED,
         "enable-grpc-gateway",
         "the JSON gateway cannot be turned off, and checks the same permissions as gRPC; remove the setting",
         harmless=("true",),
@@ -190,6 +186,11 @@ BOOLEANS: Final = FEATURE_GATES | _names(
 CHECK_INTERVALS: Final = _names("corrupt-check-time compact-hash-check-time")
 DURATIONS: Final = CHECK_INTERVALS | _names("grpc-keepalive-min-time watch-progress-notify-interval")
 """The durations whose values matter. In the YAML file, a plain number counts nanoseconds."""
+NUMBERS: Final = DURATIONS | _names(
+    "heartbeat-interval election-timeout snapshot-count snapshot-catchup-entries quota-backend-bytes max-request-bytes "
+    "max-txn-ops max-concurrent-streams auth-token-ttl bcrypt-cost"
+)
+"""The numbers whose values matter. In the YAML file, other settings stay text even if they look like numbers."""
 
 
 def _unless_zero(value: str) -> str | None:

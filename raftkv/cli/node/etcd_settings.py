@@ -5,12 +5,13 @@ The command line overrides the file, which overrides the variables.
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import click
 
@@ -19,6 +20,9 @@ from raftkv.cli.node import etcd_flags
 from raftkv.cli.node.etcd_flags import Treatment
 from raftkv.durations import parse_seconds
 from raftkv.user_text import read_text, split_list, unquoted
+
+if TYPE_CHECKING:
+    from raftkv.cli.node.etcd_yaml import Entry
 
 _DEFAULT_NAME: Final = "default"
 _DEFAULT_CLUSTER: Final = "default=http://localhost:2380"
@@ -145,9 +149,9 @@ def _judge(flag: str, given: Given, rule: etcd_flags.Rule) -> list[str]:
 
 
 def _boolean(given: Given) -> str:
-    if given.value.lower() in ("1", "t", "true", "yes", "on"):
+    if given.value.lower() in ("1", "t", "true", "y", "yes", "on"):
         return "true"
-    if given.value.lower() in ("0", "f", "false", "no", "off"):
+    if given.value.lower() in ("0", "f", "false", "n", "no", "off"):
         return "false"
     raise click.UsageError(f"{given.origin}: {given.value!r} must be true or false")
 
@@ -195,7 +199,7 @@ def _with_gates(given: dict[str, Given]) -> dict[str, Given]:
 
 
 def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
-    for keys, value in _leaves(_load_yaml(path), ()):
+    for keys, value, line in _leaves(_load_yaml(path), ()):
         origin = f"{'.'.join(keys)} in {path}"
         section = _SECTIONS.get(keys[0], {})
         flag = etcd_flags.flag_named(keys[0]) if len(keys) == 1 else section.get(".".join(keys[1:]))
@@ -206,39 +210,64 @@ def _read_file(path: Path) -> Iterator[tuple[str, Given]]:
                 keys[-1 if section else 0], section or [*etcd_flags.FLAGS, *_SECTIONS], 1
             )
             raise click.UsageError(
-                f"{origin} is not a setting of etcd" + "".join(f"; did you mean {m!r}?" for m in matches)
+                f"{origin} is not a setting of etcd"
+                + "".join(f"; did you mean {m!r}?" for m in matches)
+                + f" (line {line})"
             )
         if re.search("[\0\ud800-\udfff]", value):  # no path can contain these
             raise click.UsageError(f"{origin}: {value!r} has an invalid escape; put backslashes in single quotes")
         if re.fullmatch(r"\d(\.\d+)?e\+\d\d?", value):  # templates write large numbers this way
             value = str(int(float(value)))
+        if flag in etcd_flags.NUMBERS:
+            value = _whole_number(value)
         if flag in etcd_flags.DURATIONS and re.fullmatch(r"[0-9]{1,19}", value):
             value = f"{int(value) / 1e9:f}s"
         yield flag, Given(value, origin)
 
 
-def _load_yaml(path: Path) -> object:
+def _whole_number(text: str) -> str:
+    """Convert YAML's spellings of a whole number, such as 0x10, 010, 1_000 or 1e3. Return other text unchanged."""
+    digits = text.replace("_", "")
+    with contextlib.suppress(ValueError):
+        return str(int(digits, 8 if re.fullmatch(r"[-+]?0[0-7]+", digits) else 0))
+    with contextlib.suppress(ValueError):
+        if float(digits).is_integer():
+            return str(int(float(digits)))
+    return text
+
+
+def _load_yaml(path: Path) -> dict[str, Entry]:
     with explain_missing_package("reading --config-file"):
-        import yaml
+        from raftkv.cli.node import etcd_yaml
     try:
-        content = yaml.load(read_text(path), yaml.BaseLoader)  # this loader leaves all values as text
-    except (OSError, ValueError, RecursionError, yaml.YAMLError) as error:
+        content = etcd_yaml.load(read_text(path))
+    except (OSError, ValueError) as error:
         raise click.UsageError(f"--config-file: {path} cannot be read: {error}") from None
     if not isinstance(content, dict):
         raise click.UsageError(
             f"--config-file: {path} must be etcd's YAML, with lines such as `name: n1`; for TOML, use --config"
         )
-    return content
+    return {key: entry for key, entry in content.items() if not _is_template(key, entry)}
 
 
-def _leaves(content: object, keys: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str]]:
-    """Yield each value that is not empty, with the keys that lead to it. A list becomes comma-separated text."""
-    if isinstance(content, dict) and len(keys) < 2:
-        for key, value in content.items():
-            yield from _leaves(value, (*keys, key))
-        return
-    items = content if isinstance(content, list) else [content]
-    if not all(isinstance(item, str) for item in items):
-        raise click.UsageError(f"--config-file: {'.'.join(keys)} must be a value or a list of values")
-    if text := ",".join(str(item) for item in items if item not in ("", "~", "null", "Null", "NULL")):
-        yield keys, text
+def _is_template(key: str, entry: Entry) -> bool:
+    """Return whether a top-level key only holds values for aliases, and is neither a setting nor a misspelt one."""
+    if key.startswith(("x-", ".", "_")):
+        return True
+    if not entry.has_anchor or etcd_flags.flag_named(key):
+        return False
+    return not difflib.get_close_matches(key, [*etcd_flags.FLAGS, *_SECTIONS, "discovery-config"], 1, cutoff=0.9)
+
+
+def _leaves(entries: dict[str, Entry], parents: tuple[str, ...]) -> Iterator[tuple[tuple[str, ...], str, int]]:
+    """Yield each value that is not empty, with its keys and its line. A list becomes comma-separated text."""
+    for key, (value, line, _) in entries.items():
+        keys = (*parents, key)
+        if isinstance(value, dict) and not parents:
+            yield from _leaves(value, keys)
+            continue
+        items = value if isinstance(value, list) else [value]
+        if not all(isinstance(item, str) for item in items):
+            raise click.UsageError(f"--config-file: {'.'.join(keys)} must be a value or a list of values (line {line})")
+        if text := ",".join(str(item) for item in items if item):
+            yield keys, text, line

@@ -25,11 +25,13 @@ METRICS_REQUESTS_MAX: Final = 16
 class HttpPorts:
     """Serves HTTP on the client port and on the metrics addresses, if there are any.
 
-    With `--listen-metrics`, the client port does not serve the health checks and /metrics.
+    With `--listen-metrics`, the client port does not serve the health checks and /metrics. With
+    `--listen-client-http-urls`, the client port's HTTP moves to those addresses, under the same limits.
     """
 
     def __init__(self, node: NodeApi, metrics: Metrics, client_server: Server, tls: NodeTls) -> None:
         config = self._config = node.config
+        self._client_server = client_server
         limits, cors_origins = listeners.client_limits(config), split_list(config.cors)
         self._gateway = Gateway(
             client_server.serve,
@@ -57,7 +59,9 @@ class HttpPorts:
         HttpRouter(pages, gateway=None, origins=cors_origins).attach(self._metrics_server)
 
     async def start(self) -> None:
-        """Start listening on the metrics port, if one is configured. Raise `BindError` on failure."""
+        """Bind the HTTP and metrics addresses, before the client server starts. Raise `BindError` on failure."""
+        if addresses := self._config.listen_client_http_urls:
+            await listeners.bind(self._client_server, addresses, "listen_client_http_urls", is_http_only=True)
         settings = [name for name in ("listen_metrics", "listen_metrics_urls") if getattr(self._config, name)]
         for setting in settings:
             await listeners.bind(self._metrics_server, getattr(self._config, setting), setting, default_scheme="http")

@@ -82,7 +82,9 @@ def check(address: str, field: str) -> None:
             raise BindError(single_address, field, reason)
 
 
-async def bind(server: Server, address: str, field: str, default_scheme: str = "https") -> int:
+async def bind(
+    server: Server, address: str, field: str, default_scheme: str = "https", *, is_http_only: bool = False
+) -> int:
     """Bind `server` to one or more addresses.
 
     Args:
@@ -90,6 +92,7 @@ async def bind(server: Server, address: str, field: str, default_scheme: str = "
         address: one or more comma-separated addresses.
         field: the name of the setting that the address came from.
         default_scheme: applies to an address that has no scheme. The server's TLS, if any, is used unless it is "http".
+        is_http_only: as in `Server.bind`.
     Returns:
         The port of the first address.
     Raises:
@@ -100,7 +103,8 @@ async def bind(server: Server, address: str, field: str, default_scheme: str = "
     for url in address.split(","):
         scheme, _, single_address = url.rpartition("://")
         try:
-            ports.append(await server.bind(single_address, is_plaintext=(scheme or default_scheme) == "http"))
+            is_plaintext = (scheme or default_scheme) == "http"
+            ports.append(await server.bind(single_address, is_plaintext=is_plaintext, is_http_only=is_http_only))
         except OSError as error:
             raise BindError(single_address, field, error.strerror or str(error)) from error
     return ports[0]

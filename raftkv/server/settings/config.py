@@ -71,7 +71,7 @@ _TLS_DEPENDENCIES: Final = (
 )
 # Maps each address setting to the certificate setting that enables TLS for those addresses.
 _CERTIFICATE_SETTINGS: Final = {
-    **dict.fromkeys(("listen_client", "advertise_client", "join"), "cert_file"),
+    **dict.fromkeys(("listen_client", "listen_client_http_urls", "advertise_client", "join"), "cert_file"),
     **dict.fromkeys(("listen_peer", "advertise_peer"), "peer_cert_file"),
 }
 
@@ -92,6 +92,11 @@ class NodeConfig:
         "127.0.0.1:2379",
         "Comma-separated host:port addresses on which to listen for clients.",
         etcd="listen-client-urls",
+    )
+    listen_client_http_urls: str = _option(
+        "",
+        "Serve HTTP (the JSON gateway, /version, /metrics and the health checks) on these comma-separated addresses, "
+        "and only gRPC on --listen-client. They use the client port's TLS settings, unless they begin with http://.",
     )
     listen_peer: str = _option(
         "127.0.0.1:2380",
@@ -376,6 +381,7 @@ class NodeConfig:
         set_field(self, "listen_client", parse_addresses("listen_client", self.listen_client, plaintext))
         set_field(self, "listen_peer", parse_addresses("listen_peer", self.listen_peer))
         for name, kept_scheme in (
+            ("listen_client_http_urls", plaintext),
             ("listen_metrics", "https"),
             ("listen_metrics_urls", "https"),
             ("advertise_client", plaintext),
@@ -444,7 +450,8 @@ class NodeConfig:
     def exposure(self, auth_enabled: bool) -> str:
         """Describe the ports that other machines can reach without TLS or authentication. Return "" if none."""
         exposures = []
-        plaintext_first = sorted(self.listen_client.split(","), key=lambda address: "://" not in address)
+        client_addresses = split_list(f"{self.listen_client},{self.listen_client_http_urls}")
+        plaintext_first = sorted(client_addresses, key=lambda address: "://" not in address)
         if not _LOOPBACK.match(address := _most_public_address(",".join(plaintext_first))):
             missing_protections = (
                 [] if self.cert_file and not self.allow_plaintext and "://" not in address else ["TLS"]
@@ -615,6 +622,8 @@ def _check_tls(config: NodeConfig) -> None:
         is_plaintext = [part.lower().startswith("http://") for part in split_list(text)]
         if not any(is_plaintext) or not getattr(config, certificate) or config.allow_plaintext:
             continue
+        if name == "listen_client_http_urls":  # these are beside the addresses of `listen_client`
+            continue
         # Clients may have a plaintext address beside one with TLS. Nodes use TLS for all their connections or for none.
         if all(is_plaintext) or name not in ("listen_client", "advertise_client"):
             raise ConfigError(name, f"{text!r}: with {_flag(certificate)} this port requires TLS; use https://")
@@ -628,7 +637,7 @@ def _check_tls(config: NodeConfig) -> None:
 
 def _check_ports_differ(config: NodeConfig) -> None:
     users: dict[str, str] = {}
-    for name in ("listen_client", "listen_peer", "listen_metrics", "listen_metrics_urls"):
+    for name in ("listen_client", "listen_client_http_urls", "listen_peer", "listen_metrics", "listen_metrics_urls"):
         for address in map(address_of, split_list(getattr(config, name))):
             if address in users:
                 advice = "use another port" if "metrics" in name else "the ports must differ"

@@ -172,6 +172,54 @@ def test_the_sections_and_numbers_of_the_file(start):
     assert (config.data_dir, config.peer_crl_file) == (Path("n1.etcd"), "")
 
 
+def test_anchors_and_merge_keys(start):
+    config = start(
+        NODE,
+        """
+        tls: &tls {cert-file: c, key-file: k, trusted-ca-file: &ca a}
+        x-limits: &limits {max-txn-ops: 7}
+        <<: *limits
+        client-transport-security: *tls
+        peer-transport-security:
+          <<: *tls
+          cert-file: pc
+          crl-file: *ca
+        """,
+    )
+    assert (config.cert_file, config.peer_cert_file, config.peer_key_file) == ("c", "pc", "k")
+    assert (config.peer_crl_file, config.max_txn_ops) == ("a", 7)
+
+
+@pytest.mark.parametrize(
+    ("yaml", "expected"),
+    [  # as etcd 3.5.30 reads them
+        *[(f"max-txn-ops: {text}", 16) for text in ("0x10", "020", "0o20", "0b10000", "1_6", "1.6e1", "16.0")],
+        ("max-txn-ops: 019", 19),
+        ("Max-Txn-Ops:\t5", 5),
+        ("max-txn-ops: 5\nmax-txn-ops: 6", 6),
+        ("max-txn-ops: 5\nmax-txn-ops:", 128),
+        ("max-txn-ops: 5\n<<: {max-txn-ops: 6}", 6),
+        ("<<: [{max-txn-ops: 5}, {max-txn-ops: 6}]", 5),
+        ("a: &n 5\nb: &n 6\nmax-txn-ops: *n", 6),
+    ],
+)
+def test_numbers_duplicates_and_null(start, yaml, expected):
+    assert start(NODE, yaml).max_txn_ops == expected
+
+
+def test_text_stays_text(start):
+    config = start("", "name: 'null'\ninitial-cluster-token: 010\ndebug: y\nauto-tls: N")
+    assert (config.name, config.initial_cluster_token, config.log_level) == ("null", "010", "debug")
+
+
+def test_http_urls_follow_the_rules_of_client_addresses(start):
+    flag = "--listen-client-http-urls"
+    assert "ports must differ" in start.refusal(f"{NODE} {flag}=http://127.0.0.1:2379")
+    assert "--cert-file" in start.refusal(f"{NODE} {flag}=https://127.0.0.1:1")
+    assert "0.0.0.0:1 without TLS" in start(f"{NODE} {TLS} {flag}=http://0.0.0.0:1").exposure(auth_enabled=True)
+    assert not start(f"{NODE} {TLS} {flag}=https://0.0.0.0:1").exposure(auth_enabled=True)
+
+
 def test_precedence(start):
     Path("node.toml").write_text("max_txn_ops = 3")
     line, keywords = NODE, {}
@@ -276,6 +324,12 @@ def test_a_refusal_is_the_same_by_flag_variable_and_file(start, flag, value, adv
         ("cors: [[a]]", "must be a value or a list"),
         (r'client-crl-file: "certs\01.crl"', "invalid escape"),
         ("name: [", "cannot be read"),
+        ("name: a\nclient-transport-securty: &tls {cert-file: c}", "'client-transport-security'? (line 2)"),
+        ("name: a\nx: &x {<<: *x}", "line 2: the alias *x must come after"),
+        ("<<: 5", "line 1: << must be given a mapping"),
+        ("name: a\n---\nname: b", "line 3: a second document"),
+        pytest.param("a: &a [x]\n" + "a: &a [*a, *a, *a, *a]\n" * 30, "more than 1000000 characters", id="aliases"),
+        pytest.param("a: " + "[" * 200 + "]" * 200, "more than 100 deep", id="nesting"),
         ('name = "n1"', "for TOML, use --config"),
     ],
 )
