@@ -236,12 +236,12 @@ class MaintenanceService:
 
 
 def _expects_etcd_format(context: Context) -> bool:
-    """Return False if the caller may be raftkv's SDK, whose released versions restore only their own format in full.
+    """Return False if the caller may be raftkv's SDK or CLI, whose released versions need their own format.
 
-    The SDK sends no user agent, or that of `grpc.aio`.
+    They send no user agent, or one of grpcio's: `grpc-python-asyncio/…`, or `grpc-python/…` from the CLI of 0.1.0.
     """
     agent = context.header("user-agent")
-    return agent is not None and "grpc-python-asyncio/" not in agent
+    return agent is not None and "grpc-python" not in agent
 
 
 def _read_blob(snapshot_file: SpooledBackup | PortableFile, offset: int, padded_size: int) -> bytes:
