@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from typing import Any
 
+from raftkv.client import status_errors
 from raftkv.client.cluster import version_text
 from raftkv.dashboard.node_feed import NodeFeed
-
-_ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")  # as in the errors of a node's status
 
 
 def details_of(feed: NodeFeed) -> dict[str, Any]:
@@ -28,5 +26,4 @@ def details_of(feed: NodeFeed) -> dict[str, Any]:
 def alarms_in(feeds: Iterable[NodeFeed]) -> list[tuple[int, str]]:
     """Return (member id, kind) for each alarm. Alarms are replicated, so the node that has applied most knows best."""
     newest = max(feeds, key=lambda feed: feed.status.raftAppliedIndex, default=None)
-    matches = (_ALARM.match(error) for error in (newest.status.errors if newest else ()))
-    return [(int(match[1] or 0), match[2]) for match in matches if match]
+    return status_errors.alarms_in(newest.status.errors if newest else ())

@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftkv.client.status_errors import alarms_in
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.process import NodeProcess
 
@@ -76,6 +77,8 @@ class NodeRow:
     lag: int | None = None
     """The number of committed entries that this node has not applied yet. None if there is no leader."""
     rss_bytes: int | None = None
+    alarms: list[str] = dataclasses.field(default_factory=list, hash=False)
+    """The kinds of the cluster's active alarms, as far as this node knows."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the fields as a JSON-serializable dict."""
@@ -250,6 +253,7 @@ def make_rows(
                 commit=status.raftIndex,
                 applied=status.raftAppliedIndex,
                 lag=None if leader_status is None else max(0, leader_status.raftIndex - status.raftAppliedIndex),
+                alarms=sorted({kind for _, kind in alarms_in(status.errors)}),
             )
         rows.append(row)
     return rows

@@ -7,7 +7,6 @@ its exit code. Slow imports are inside the functions, so that `--help` is fast.
 from __future__ import annotations
 
 import copy
-import time
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -78,33 +77,16 @@ def status(settings: Settings, all_members: bool) -> int:
 @_cluster_option
 @client_command
 def health(settings: Settings, all_members: bool) -> int:
-    """Check the health of each endpoint with a linearizable read."""
-    from raftkv._pb import cluster_pb2, kv_pb2
-    from raftkv.cli.common.calls import NodeClient, query_endpoints
-    from raftkv.client.errors import AuthError, RaftkvError
-    from raftkv.client.methods import MEMBER_LIST, RANGE
+    """Check the health of each endpoint with a linearizable read, and name the active alarms."""
+    from raftkv.cli.admin.node_health import Health, alarms_text, check_health
+    from raftkv.cli.common.calls import query_endpoints
 
-    async def measure_read_latency_s(node: NodeClient) -> float:
-        started_at = time.perf_counter()
-        try:
-            await node.call(RANGE, kv_pb2.RangeRequest(key=b"health"))
-        except AuthError as error:
-            if error.code == "AUTH_FAILED":  # the user name or password is wrong
-                raise
-            # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
-            # linearizable MemberList call, which needs a quorum but no permissions.
-            started_at = time.perf_counter()
-            await node.call(MEMBER_LIST, cluster_pb2.MemberListRequest(linearizable=True))
-        return time.perf_counter() - started_at
-
-    results = query_endpoints(settings, _target_endpoints(settings, all_members), measure_read_latency_s)
     entries = []
-    for endpoint, latency_or_error in results:
-        entry: dict[str, Any] = {"endpoint": endpoint}
-        if isinstance(latency_or_error, RaftkvError):
-            entry |= {"health": False, "took": "", "error": latency_or_error.message}
-        else:
-            entry |= {"health": True, "took": f"{latency_or_error * 1000:.6f}ms"}
+    for endpoint, result in query_endpoints(settings, _target_endpoints(settings, all_members), check_health):
+        checked = result if isinstance(result, Health) else Health(result.message)
+        took = "" if checked.took_s is None else f"{checked.took_s * 1000:.6f}ms"
+        entry: dict[str, Any] = {"endpoint": endpoint, "health": not checked.error, "took": took}
+        entry |= {name: value for name, value in (("error", checked.error), ("alarms", checked.alarms)) if value}
         entries.append(entry)
 
     def print_simple() -> None:
@@ -114,6 +96,9 @@ def health(settings: Settings, all_members: bool) -> int:
             else:
                 click.echo(f"{entry['endpoint']} is unhealthy: {entry['error']}", err=True)
 
+    for entry in entries:
+        if entry["health"] and "alarms" in entry:
+            click.echo(f"Warning: {entry['endpoint']}: {alarms_text(entry['alarms'])}", err=True)
     rows = [(each["endpoint"], str(each["health"]).lower(), each["took"], each.get("error", "")) for each in entries]
     print_answer(
         settings.output,

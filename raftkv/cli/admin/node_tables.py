@@ -1,4 +1,4 @@
-"""The tables that `status` and `member list` print for a person at a terminal."""
+"""The tables that `status`, `member list` and `doctor` print for a person at a terminal."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.client.connections.addresses import parse_endpoint
 from raftkv.client.errors import ConfigError, RaftkvError
 from raftkv.client.methods import MEMBER_LIST, STATUS
 
-_NO_ANSWER = "no answer"
+NO_ANSWER = "no answer"
 
 
 def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:
@@ -27,24 +27,24 @@ def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[s
     # The endpoints may belong to different clusters, so each node is asked for its own name.
     members = [member for _, answer in answers if not isinstance(answer, RaftkvError) for member in answer.members]
     name_by_id = {member.ID: member.name for member in members}
-    name_by_address = {address: member.name for member in members for address in _client_addresses(member)}
+    name_by_address = {address: member.name for member in members for address in client_addresses(member)}
     rows = []
     for address in addresses:
         if (status := responses.get(address)) is None:
-            rows.append([name_by_address.get(address, "-"), address, _NO_ANSWER, *["-"] * 5, ""])
+            rows.append([name_by_address.get(address, "-"), address, NO_ANSWER, *["-"] * 5, ""])
             continue
         name = name_by_id.get(status.header.member_id) or f"{status.header.member_id:x}"
         numbers = map(str, (status.raftTerm, status.raftIndex, status.raftAppliedIndex))
         size, errors = output.format_size(status.dbSize), ", ".join(status.errors)
-        rows.append([name, address, _role(status), version_text(status), size, *numbers, errors])
+        rows.append([name, address, role_of(status), version_text(status), size, *numbers, errors])
     columns = ("NAME", "ENDPOINT", "ROLE", "VERSION", "DB SIZE", "TERM", "COMMIT", "APPLIED", "ERRORS")
-    return _table(columns, rows, right_aligned=(4, 5, 6, 7))
+    return role_table(columns, rows, right_aligned=(4, 5, 6, 7))
 
 
 def member_lines(settings: Settings, members: Sequence[Member], standings: Sequence[str]) -> list[str]:
     """Return a table of the members, with the role and version that each reports."""
     # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
-    addresses = {*endpoint_addresses(settings), *(each for member in members for each in _client_addresses(member)[:1])}
+    addresses = {*endpoint_addresses(settings), *(each for member in members for each in client_addresses(member)[:1])}
 
     async def fetch_status(node: NodeClient) -> StatusResponse:
         return await node.call(STATUS, StatusRequest())
@@ -54,13 +54,13 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
     rows = []
     for member, standing in zip(members, standings, strict=True):
         if (status := statuses.get(member.ID)) is not None:
-            role, version = _role(status), version_text(status)
+            role, version = role_of(status), version_text(status)
         else:
-            role, version = _NO_ANSWER if member.clientURLs else "unstarted", "-"
+            role, version = NO_ANSWER if member.clientURLs else "unstarted", "-"
             standing = standing or ("learner" if member.isLearner else "")
         urls = (",".join(member.peerURLs), ",".join(member.clientURLs) or "-")
         rows.append([member.name or "-", f"{member.ID:x}", role, version, *urls, standing])
-    return _table(("NAME", "ID", "ROLE", "VERSION", "PEER ADDRS", "CLIENT ADDRS", "STANDING"), sorted(rows))
+    return role_table(("NAME", "ID", "ROLE", "VERSION", "PEER ADDRS", "CLIENT ADDRS", "STANDING"), sorted(rows))
 
 
 def _impatient(settings: Settings) -> Settings:
@@ -68,13 +68,15 @@ def _impatient(settings: Settings) -> Settings:
     return dataclasses.replace(settings, timeout_s=settings.timeout_s / 3)
 
 
-def _client_addresses(member: Member) -> list[str]:
+def client_addresses(member: Member) -> list[str]:
+    """Return the `host:port` addresses that a member advertises to clients."""
     with contextlib.suppress(ConfigError):  # etcd may advertise a Unix socket
         return [parse_endpoint(url.rpartition("://")[2]) for url in member.clientURLs]
     return []
 
 
-def _role(status: StatusResponse) -> str:
+def role_of(status: StatusResponse) -> str:
+    """Return the role that a node claims."""
     if status.isLearner:
         return "learner"
     if not status.leader:
@@ -82,11 +84,11 @@ def _role(status: StatusResponse) -> str:
     return "leader" if status.leader == status.header.member_id else "follower"
 
 
-def _table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:
+def role_table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:
     """Format rows whose third cell is a role. The last column is left out if it is empty."""
     width = len(columns) if any(row[-1] for row in rows) else len(columns) - 1
     cells = [[output.escaped(cell.encode()) for cell in row[:width]] for row in rows]
     for row in cells:
-        row[2] = output.style(row[2], fg="red" if row[2] == _NO_ANSWER else output.COLOURS.get(row[2]))
+        row[2] = output.style(row[2], fg="red" if row[2] == NO_ANSWER else output.COLOURS.get(row[2]))
     titles = [output.style(title, bold=True) for title in columns[:width]]
     return output.plain_table(titles, cells, right_aligned=right_aligned)

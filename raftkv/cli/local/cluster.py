@@ -311,6 +311,9 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
         json=[row.as_dict() for row in rows],
         table=(COLUMN_NAMES, ([click.unstyle(cell) for cell in _cells(row)] for row in rows)),
     )
+    if output_format == "table":
+        for line in _alarm_lines(rows):
+            click.echo(line, err=True)
 
 
 @cluster.command("logs")
@@ -587,7 +590,13 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 def status_table_lines(rows: Sequence[NodeRow]) -> list[str]:
     """Format the node status table as lines of text."""
     names = [output.style(name, bold=True) for name in COLUMN_NAMES]
-    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
+    table = output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
+    return table + _alarm_lines(rows)
+
+
+def _alarm_lines(rows: Sequence[NodeRow]) -> list[str]:
+    kinds = sorted({kind for row in rows for kind in row.alarms})
+    return [output.style(f"alarm {kind}", fg="red") + ": `raftkv doctor` says what to do" for kind in kinds]
 
 
 def _cells(row: NodeRow) -> list[str]:
@@ -661,5 +670,5 @@ async def _show_live_table(
         rows = await local_cluster.status()
         faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        live_text.show(status_table_lines(rows) + faults, change_key=node_states + faults)
+        live_text.show(status_table_lines(rows) + faults, change_key=node_states + _alarm_lines(rows) + faults)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

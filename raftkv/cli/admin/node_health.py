@@ -1,0 +1,72 @@
+"""Checks the health of one node, for `health` and `doctor`: a linearizable read, and the active alarms."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+
+from raftkv._pb.cluster_pb2 import MemberListRequest
+from raftkv._pb.kv_pb2 import RangeRequest
+from raftkv._pb.maintenance_pb2 import AlarmRequest, AlarmType, StatusRequest
+from raftkv.cli.common.calls import NodeClient
+from raftkv.client.errors import AuthError, RaftkvError
+from raftkv.client.methods import ALARM, MEMBER_LIST, RANGE, STATUS
+from raftkv.client.status_errors import alarms_in
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Health:
+    """The result of a check."""
+
+    error: str = ""  # empty if the node is healthy
+    took_s: float | None = None  # None if the read failed
+    alarms: tuple[str, ...] = ()
+
+
+async def check_health(node: NodeClient) -> Health:
+    """Check a node. An alarm makes it unhealthy where it also fails the node's /health."""
+    member, alarms = 0, None
+    with contextlib.suppress(AuthError):  # unlike the alarm list, the status needs no quorum, but it may need root
+        status = await node.call(STATUS, StatusRequest())
+        member, alarms = status.header.member_id, alarms_in(status.errors)
+    errors, took_s, was_key_read = [], None, False
+    try:
+        took_s, was_key_read = await timed_read(node)
+        if alarms is None:
+            response = await node.call(ALARM, AlarmRequest(all_types=True))
+            names = {number: name for name, number in AlarmType.items()}
+            member = response.header.member_id
+            alarms = [(each.memberID, names.get(each.alarm, str(each.alarm))) for each in response.alarms]
+    except RaftkvError as error:
+        errors.append(error.message)
+    kinds = tuple(sorted({kind for _, kind in alarms or ()}))
+    # LOST_WRITES is about the past. A replica that differs from the majority stops only its own node.
+    is_stopped = any(
+        kind != "LOST_WRITES" and not (kind == "CORRUPT" and owner != member and was_key_read)
+        for owner, kind in alarms or ()
+    )
+    if is_stopped or (errors and kinds):
+        errors.append(alarms_text(kinds))
+    return Health("; ".join(errors), took_s, kinds)
+
+
+def alarms_text(kinds: tuple[str, ...]) -> str:
+    """Name alarms in the words of etcdctl 3.5, which scripts look for."""
+    return f"Active Alarm(s): {' '.join(kinds)}"
+
+
+async def timed_read(node: NodeClient) -> tuple[float, bool]:
+    """Make a linearizable read. Return its seconds, and whether the caller was allowed to read a key."""
+    started_at = time.perf_counter()
+    try:
+        await node.call(RANGE, RangeRequest(key=b"health"))
+    except AuthError as error:
+        if error.code == "AUTH_FAILED":  # the user name or password is wrong
+            raise
+        # A node can deny access without having a quorum, so the error says nothing about its health. Fall back to a
+        # linearizable MemberList call, which needs a quorum but no permissions.
+        started_at = time.perf_counter()
+        await node.call(MEMBER_LIST, MemberListRequest(linearizable=True))
+        return time.perf_counter() - started_at, False
+    return time.perf_counter() - started_at, True
