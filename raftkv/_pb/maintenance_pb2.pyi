@@ -223,6 +223,7 @@ class StatusResponse(_message.Message):
     DOWNGRADEINFO_FIELD_NUMBER: _builtins.int
     EXPOSURE_FIELD_NUMBER: _builtins.int
     RAFTKV_VERSION_FIELD_NUMBER: _builtins.int
+    CONDITIONS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Plain X.Y.Z: clients parse it."""
     dbSize: _builtins.int
@@ -245,6 +246,10 @@ class StatusResponse(_message.Message):
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
     def downgradeInfo(self) -> Global___DowngradeInfo: ...
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActiveCondition]:
+        """The states that need a person, as this node sees them; not of etcd."""
+
     def __init__(
         self,
         *,
@@ -263,14 +268,45 @@ class StatusResponse(_message.Message):
         downgradeInfo: Global___DowngradeInfo | None = ...,
         exposure: _builtins.str = ...,
         raftkv_version: _builtins.str = ...,
+        conditions: _abc.Iterable[Global___ActiveCondition] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class ActiveCondition(_message.Message):
+    """A name recurs if the condition holds for several members or certificates."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Such as "nospace". A newer node may report names that the client does not know."""
+    detail: _builtins.str
+    """The particulars, for a person to read; may be empty."""
+    member: _builtins.int
+    """The member concerned; 0 if that is the node that answers, or the whole cluster."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        member: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "member", b"member", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ActiveCondition: _TypeAlias = ActiveCondition  # noqa: Y015
 
 @_typing.final
 class DowngradeInfo(_message.Message):

@@ -53,6 +53,7 @@ from raftkv.server.peers.links import SNAPSHOT_PATH, STREAM_PATH, Peers
 from raftkv.server.pending_requests import PendingRequests, Waiter
 from raftkv.server.process import listeners
 from raftkv.server.process.tls import NodeTls
+from raftkv.server.runtime.conditions import NodeConditions
 from raftkv.server.runtime.corruption_host import NodeCorruptionHost
 from raftkv.server.runtime.health import NodeHealth
 from raftkv.server.runtime.lease_host import NodeLeaseHost, is_waiter_done
@@ -249,6 +250,7 @@ class Node:
         self.client_server = server = listeners.client_server(config)
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
+        api.conditions = NodeConditions(api, self.raft, self.gate, server, tls).active
         self.services = Services(
             server,
             api,

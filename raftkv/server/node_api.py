@@ -61,6 +61,15 @@ class NodeStatus:
     state_bytes_in_use: int  # the estimated size after a defragmentation
 
 
+@dataclass(frozen=True, slots=True)
+class ActiveCondition:
+    """A row of `raftkv.conditions` that holds now."""
+
+    name: str
+    detail: str = ""
+    member: int = 0  # the member concerned; 0 for this node or the whole cluster
+
+
 class MembersApi(Protocol):
     """The cluster's members. `members.Members` implements this, and itself uses `NodeApi`."""
 
@@ -133,6 +142,8 @@ class NodeApi:
         """Why this node must serve no data, such as "not a member". Normally "", and it may become "" again."""
         self.on_out_of_service: Callable[[str], None] = lambda reason: None
         """Called with the reason when `out_of_service` is set, to end the calls that are open."""
+        self.conditions: Callable[[], Sequence[ActiveCondition]] = tuple
+        """Works out the states that need a person."""
         self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
         self.read_barrier, self.submit_read = consensus.read_barrier, consensus.submit_read
         self.submit_read_with_waiter, self.abandon = consensus.submit_read_with_waiter, consensus.abandon

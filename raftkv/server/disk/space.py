@@ -51,6 +51,8 @@ estimate includes the files in which LevelDB keeps its recent writes."""
 RESERVE_BYTES: Final = 128 << 20
 """The node rejects writes if free disk space falls below this amount or a quarter of the disk, whichever is smaller.
 LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
+LOW_BYTES: Final = 1 << 30
+"""Free disk space counts as low below this amount or a third of the disk, whichever is smaller."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
 CHANGES_PER_SWEEP_STEP: Final = 100
@@ -109,6 +111,8 @@ class SpaceManager:
         self._deleted_keys = 0  # the state machine's count at the last `work`
         self.disk_is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
+        self.disk_is_low = False
+        self.disk_free_bytes = 0
 
     def close(self) -> None:
         """Wait for the thread that measures the state, because LevelDB must not be closed while that thread reads.
@@ -282,7 +286,8 @@ class SpaceManager:
                 detail="this node is rejecting writes",
                 way_out="free some space on this disk, then run `raftkv alarm disarm`",
             )
-        self.disk_is_full = is_full
+        self.disk_is_full, self.disk_free_bytes = is_full, free_bytes
+        self.disk_is_low = free_bytes < min(LOW_BYTES, total_bytes // 3)
 
     def _check_tables(self) -> None:
         """Start rewriting the tables if they contain enough dead space."""

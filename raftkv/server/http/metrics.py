@@ -29,6 +29,7 @@ from prometheus_client.exposition import choose_encoder
 
 import raftkv
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmType
+from raftkv.conditions import CONDITIONS
 from raftkv.raft.core import Raft
 from raftkv.raft.ready import EVENT_KINDS
 from raftkv.raft.types import Role
@@ -311,6 +312,9 @@ class Metrics:
             "version",
         )
         yield _gauge("raftkv_serving", "1 while the gRPC health status is SERVING.", not node.not_serving_reasons)
+        active = {condition.name for condition in node.conditions()}
+        conditions = {name: name in active for name in CONDITIONS}
+        yield _gauge("raftkv_condition", "1 while a state that needs a person holds.", conditions, "condition")
         yield _histogram(
             "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", node.measures.loop_lag
         )

@@ -157,6 +157,8 @@ class MaintenanceService:
             f"memberID:{member} alarm:{AlarmType.Name(AlarmType.ValueType(kind))}"
             for member, kind in sorted(node.machine.alarms)
         )
+        for condition in node.conditions():
+            response.conditions.add(name=condition.name, detail=condition.detail, member=condition.member)
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()

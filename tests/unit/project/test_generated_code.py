@@ -134,6 +134,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "ResponseHeader.steps": 101,
         "AlarmRequest.lost_writes": 101,
         "StatusResponse.raftkv_version": 101,
+        "StatusResponse.conditions": 102,
     }
 
 

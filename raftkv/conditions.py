@@ -1,0 +1,194 @@
+"""The states of a node or a cluster that need a person, each with its remedy.
+
+A node decides which of them hold (`raftkv.server.runtime.conditions`), and reports them in its status and in the metric
+`raftkv_condition`. The alert rules, the commands and the dashboard all describe them from this table.
+"""
+
+from __future__ import annotations
+
+from typing import Final, Literal, NamedTuple
+
+MANUAL_PAGE: Final = "operate/troubleshooting"
+"""The page of the manual that has each condition's anchor."""
+
+
+class Condition(NamedTuple):
+    """A row of `CONDITIONS`."""
+
+    name: str
+    severity: Literal["critical", "warning"]
+    """Critical if requests fail or data is at risk now."""
+    summary: str
+    remedy: str
+    """Commands are in backticks. NAME stands for the name of the member concerned."""
+    anchor: str
+    patience_s: int = 0
+    """How long the condition may last in normal operation, as during a restart. Its alert waits that long."""
+    reason: str = ""
+    """The reason for not serving that this row stands for, if any."""
+    alarm: str = ""
+    """The alarm that this row stands for, if any."""
+
+    @property
+    def manual(self) -> str:
+        """Where the manual explains the remedy, relative to the root of the source tree."""
+        return f"docs/{MANUAL_PAGE}.md#{self.anchor}"
+
+
+# fmt: off
+_ROWS: Final = (
+    # Alarms. Every member reports them.
+    Condition(
+        "nospace", "critical", "The NOSPACE alarm is active, so the cluster refuses writes that need space.",
+        "Delete keys, free disk space or raise --quota-backend-bytes, then run `raftkv alarm disarm`.",
+        "out-of-space", alarm="NOSPACE",
+    ),
+    Condition(
+        "corrupt", "critical", "The CORRUPT alarm is active, because the members' data differs.",
+        "Run `raftkv alarm list` to see the members, and compare them with `raftkv endpoint hashkv --cluster`.",
+        "replicas-differ", alarm="CORRUPT",
+    ),
+    Condition(
+        "lost_writes", "critical", "The cluster lacks writes that a member had committed.",
+        "Run `raftkv alarm list`, export the writes with `raftkv lost-writes`, then run `raftkv alarm disarm`.",
+        "lost-writes", alarm="LOST_WRITES",
+    ),
+    # Reasons for not serving.
+    Condition(
+        "starting", "warning", "The node has not finished starting.",
+        "Wait. If it lasts, read the node's log.",
+        "a-node-is-not-ready", 300, reason="starting",
+    ),
+    Condition(
+        "stopping", "warning", "The node is stopping.",
+        "Wait. If it lasts, read the node's log, then kill the process and start it again.",
+        "a-node-is-not-ready", 300, reason="stopping",
+    ),
+    Condition(
+        "restoring", "warning", "The node is installing a snapshot, or has many entries left to apply.",
+        "Wait. If it lasts, look for apply_slow in the node's log, and check its disk and processor.",
+        "a-node-is-not-ready", 300, reason="restoring",
+    ),
+    Condition(
+        "no_state_yet", "warning", "The node is empty and has not received the cluster's data.",
+        "Wait. If it lasts, look for peer_unreachable and snapshot_failed in the leader's log.",
+        "a-node-is-not-ready", 300, reason="no state yet",
+    ),
+    Condition(
+        "no_leader", "critical", "The node knows no leader, so it takes no writes.",
+        "Run `raftkv status`, and start or reconnect the members that are away.",
+        "no-leader", 10, reason="no leader",
+    ),
+    Condition(
+        "no_quorum", "critical", "The leader hears from too few followers to commit writes.",
+        "Run `raftkv status`, and start or reconnect the members that are away.",
+        "no-leader", 60, reason="no quorum",
+    ),
+    Condition(
+        "leader_unreachable", "warning", "The node hears the leader, but gets no replies from it.",
+        "Check the firewalls and routes from this node to the leader's peer address in `raftkv member list`.",
+        "a-member-is-away", 60, reason="leader unreachable",
+    ),
+    Condition(
+        "not_catching_up", "warning", "The entries that the node lacks arrive too slowly or not at all.",
+        "Look for snapshot_failed and apply_slow in its log and the leader's, and check its disk and network.",
+        "a-follower-is-behind", 300, reason="not catching up",
+    ),
+    Condition(
+        "disk_stalled", "critical", "A write to the node's log does not finish.",
+        "Check the disk. If it is failing, give the node a new one and run `raftkv member replace NAME`.",
+        "a-disk-is-slow", 60, reason="disk stalled",
+    ),
+    Condition(
+        "store_not_on_record", "warning", "The data directory is new, copied or rolled back, so it has no vote.",
+        "Run `raftkv member replace NAME`.",
+        "a-member-has-no-vote", 60, reason="store not on record",
+    ),
+    Condition(
+        "replica_differs", "critical", "The node's data differs from that of the majority.",
+        "If the node does not repair itself, empty its data directory and run `raftkv member replace NAME`.",
+        "replicas-differ", reason="replica differs",
+    ),
+    Condition(
+        "another_history", "critical", "The node's data stems from another bootstrap, restore or recovery.",
+        "To give up its data, run `raftkv member replace NAME` against the running cluster.",
+        "a-node-has-other-data", 60, reason="another history",
+    ),
+    Condition(
+        "ahead_of_cluster", "critical", "The node has committed writes that the cluster lacks.",
+        "The node preserves its data and joins again. Then export the writes with `raftkv lost-writes`.",
+        "lost-writes", reason="has writes that the cluster lacks",
+    ),
+    Condition(
+        "not_a_member", "warning", "The node was removed from the cluster, or was never added.",
+        "Stop the node. To reuse the machine, empty its data directory and run `raftkv node` with --join.",
+        "a-node-has-other-data", 300, reason="not a member",
+    ),
+    # The node may still serve.
+    Condition(
+        "election_withheld", "critical", "The node elects no leader, because a member has committed entries it lacks.",
+        "Start the members that are down. If their data is lost, stop all nodes and run `raftkv recover`.",
+        "no-leader", 60,
+    ),
+    Condition(
+        "disk_full", "critical", "The node's disk is full, so the node refuses writes that need space.",
+        "Free space on the disk, then run `raftkv alarm disarm`.",
+        "out-of-space",
+    ),
+    Condition(
+        "disk_low", "warning", "The node's disk is running out of space.",
+        "Free space on the disk or enlarge it. `raftkv defrag` returns the space of deleted data.",
+        "out-of-space", 300,
+    ),
+    Condition(
+        "database_full", "critical", "The data has almost reached the storage quota.",
+        "Delete keys and run `raftkv compact`, or raise --quota-backend-bytes.",
+        "out-of-space", 60,
+    ),
+    Condition(
+        "learner", "warning", "The node is a learner, which has no vote.",
+        "Once it has caught up, run `raftkv member promote NAME`.",
+        "a-member-has-no-vote", 3600,
+    ),
+    Condition(
+        "member_unreachable", "warning", "The leader gets no replies from a member.",
+        "Start or reconnect the member. If it is gone for good, run `raftkv member remove NAME`.",
+        "a-member-is-away", 60,
+    ),
+    Condition(
+        "follower_behind", "warning", "A follower is far behind the leader.",
+        "Look for snapshot_failed and disk_slow in its log and the leader's, and check its disk and network.",
+        "a-follower-is-behind", 300,
+    ),
+    Condition(
+        "mixed_versions", "warning", "The members run different versions, so the newer features are unavailable.",
+        "Finish the upgrade or roll it back. `raftkv endpoint status --cluster` shows each member's version.",
+        "an-upgrade-is-unfinished", 3600,
+    ),
+    Condition(
+        "certificate_expiring", "warning", "A certificate expires within 30 days.",
+        "Replace the file with a renewed certificate; the node reloads it.",
+        "a-certificate-needs-replacing",
+    ),
+    Condition(
+        "certificate_expired", "critical", "A certificate has expired, so new connections fail.",
+        "Replace the file with a renewed certificate; the node reloads it.",
+        "a-certificate-needs-replacing",
+    ),
+    Condition(
+        "certificate_unusable", "warning", "The node cannot load its changed TLS files, and may not start with them.",
+        "Correct the file that certificate_unusable names in the node's log.",
+        "a-certificate-needs-replacing", 300,
+    ),
+    Condition(
+        "connections_full", "warning", "The node has as many clients as its open-file limit allows, and refuses more.",
+        "Raise the hard limit with `ulimit -Hn` or systemd's LimitNOFILE=, and restart the node.",
+        "clients-cannot-connect", 60,
+    ),
+)
+# fmt: on
+
+CONDITIONS: Final = {row.name: row for row in _ROWS}
+"""All conditions by name. A newer node may report a name that is not here."""
+BY_REASON: Final = {row.reason: row for row in _ROWS if row.reason}
+BY_ALARM: Final = {row.alarm: row for row in _ROWS if row.alarm}

@@ -1,0 +1,87 @@
+"""Works out, only when asked, which of `raftkv.conditions` hold, from what the node has already decided."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final
+
+from raftkv._pb.maintenance_pb2 import AlarmType
+from raftkv.conditions import BY_ALARM, BY_REASON
+from raftkv.raft.core import Raft
+from raftkv.replica.admission import standing
+from raftkv.replica.admission.gate import Gate
+from raftkv.replica.levels import FEATURE_LEVEL
+from raftkv.rpc.server import Server
+from raftkv.server.node_api import ActiveCondition, NodeApi
+from raftkv.server.process.tls import EXPIRY_WARNING_PERIOD, NodeTls
+
+DATABASE_FULL: Final = 0.95
+"""A fraction of the quota. It lies above `space.NEAR_QUOTA`, at which a healthy node drops old history."""
+
+
+class NodeConditions:
+    """The conditions of one node. Anyone may ask for them, so a detail holds neither keys nor paths."""
+
+    def __init__(self, node: NodeApi, raft: Raft, gate: Gate, client_server: Server, tls: NodeTls) -> None:
+        self._node, self._raft, self._gate, self._server, self._tls = node, raft, gate, client_server, tls
+
+    def active(self) -> list[ActiveCondition]:
+        """Return the conditions that hold now. A name recurs if it holds for several members or certificates."""
+        return [*self._alarms(), *self._health(), *self._resources(), *self._members(), *self._certificates()]
+
+    def _about(self, name: str, member: int, text: str) -> ActiveCondition:
+        attributes = self._node.machine.members.get(member)
+        return ActiveCondition(name, f"{attributes.name if attributes else f'member {member:x}'} {text}", member)
+
+    def _alarms(self) -> Iterator[ActiveCondition]:
+        for member, kind in sorted(self._node.machine.alarms):
+            alarm = AlarmType.Name(AlarmType.ValueType(kind))
+            if member:
+                yield self._about(BY_ALARM[alarm].name, member, f"has the alarm {alarm}")
+            else:
+                yield ActiveCondition(BY_ALARM[alarm].name)
+
+    def _health(self) -> Iterator[ActiveCondition]:
+        own = self._gate.standing
+        for reason in sorted({*self._node.not_serving_reasons, own.reason} - {""}):
+            yield ActiveCondition(BY_REASON[reason].name, own.detail if reason == own.reason else "")
+        if own == standing.WITHHOLDS_VOTE:
+            yield ActiveCondition("election_withheld")
+
+    def _resources(self) -> Iterator[ActiveCondition]:
+        space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server
+        if space.disk_is_full or space.disk_is_low:
+            name = "disk_full" if space.disk_is_full else "disk_low"
+            yield ActiveCondition(name, f"{space.disk_free_bytes >> 20} MiB are free")
+        if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
+            yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")
+        if server.connection_count >= server.connections_max:
+            yield ActiveCondition("connections_full", f"the limit is {server.connections_max} connections")
+
+    def _members(self) -> Iterator[ActiveCondition]:
+        node, status = self._node, self._raft.status()
+        if node.node_id in status.conf.members() and not status.conf.is_voter(node.node_id):
+            yield ActiveCondition("learner")
+        for peer, progress in sorted(status.progress.items()):
+            lag = status.commit - progress.match
+            if not progress.active:
+                yield self._about("member_unreachable", peer, "does not reply")
+            elif progress.pending_snapshot or lag > node.config.apply_lag_max:
+                yield self._about("follower_behind", peer, f"lacks {lag} entries")
+        for peer, level in sorted({caller.node: caller.greeting.level for caller in self._gate.callers}.items()):
+            if level != FEATURE_LEVEL:
+                age = "an older" if level < FEATURE_LEVEL else "a newer"
+                yield self._about("mixed_versions", peer, f"runs {age} version than {node.config.name}")
+
+    def _certificates(self) -> Iterator[ActiveCondition]:
+        now = datetime.fromtimestamp(self._node.environment.wall_clock(), UTC)
+        for port in self._tls.ports:
+            for setting, end in port.expiries.items():
+                if end - now < EXPIRY_WARNING_PERIOD:
+                    name = "certificate_expired" if end < now else "certificate_expiring"
+                    yield ActiveCondition(
+                        name, f"--{setting.replace('_', '-')} is valid until {end:%Y-%m-%d %H:%M} UTC"
+                    )
+        if any(port._logged_errors for port in self._tls.ports):
+            yield ActiveCondition("certificate_unusable")
