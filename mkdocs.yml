@@ -82,6 +82,7 @@ nav:
       - operate/compatibility.md
       - operate/migrating.md
       - operate/etcd-flags.md
+      - operate/doctor.md
       - operate/monitoring.md
       - operate/troubleshooting.md
   - Internals:

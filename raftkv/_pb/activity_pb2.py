@@ -26,7 +26,7 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftkv/v1/activity.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\x1d\n\rFollowRequest\x12\x0c\n\x04slow\x18\x01 \x01(\x08\"\xf5\x03\n\x0e\x41\x63tivityReport\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02\x61t\x18\x02 \x01(\x01\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x14\n\x0cleader_since\x18\x06 \x01(\x01\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\t \x01(\x04\x12\x11\n\tlog_terms\x18\n \x03(\x04\x12\x12\n\nwritten_at\x18\x0b \x01(\x01\x12-\n\x08received\x18\x0c \x03(\x0b\x32\x1b.raftkv.v1.ReceivedMessages\x12(\n\x06\x65vents\x18\r \x03(\x0b\x32\x18.raftkv.v1.ActivityEvent\x12(\n\x06writes\x18\x0e \x03(\x0b\x32\x18.raftkv.v1.LatencyBucket\x12\'\n\x05reads\x18\x0f \x03(\x0b\x32\x18.raftkv.v1.LatencyBucket\x12\x0e\n\x06\x66\x61iled\x18\x10 \x01(\x04\x12\x13\n\x0bnot_serving\x18\x11 \x03(\t\x12\x11\n\tconnected\x18\x12 \x03(\x04\x12#\n\x05\x66\x61\x63ts\x18\x13 \x01(\x0b\x32\x14.raftkv.v1.NodeFacts\"\xc1\x01\n\tNodeFacts\x12\x16\n\x0eresident_bytes\x18\x01 \x01(\x04\x12K\n\x14\x63\x65rtificate_expiries\x18\x02 \x03(\x0b\x32-.raftkv.v1.NodeFacts.CertificateExpiriesEntry\x12\x13\n\x0b\x65lection_ms\x18\x03 \x01(\r\x1a:\n\x18\x43\x65rtificateExpiriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"?\n\x10ReceivedMessages\x12\x0e\n\x06sender\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"9\n\rLatencyBucket\x12\x0b\n\x03low\x18\x01 \x01(\x01\x12\x0c\n\x04high\x18\x02 \x01(\x01\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\x87\x01\n\rActivityEvent\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\n\n\x02\x61t\x18\x02 \x01(\x01\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x0c\n\x04peer\x18\x06 \x01(\x04\x12\x0e\n\x06\x64\x65tail\x18\x07 \x01(\t\x12\x10\n\x08revision\x18\x08 \x01(\x03\x32K\n\x08\x41\x63tivity\x12?\n\x06\x46ollow\x12\x18.raftkv.v1.FollowRequest\x1a\x19.raftkv.v1.ActivityReport0\x01P\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftkv/v1/activity.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\x1d\n\rFollowRequest\x12\x0c\n\x04slow\x18\x01 \x01(\x08\"\xf5\x03\n\x0e\x41\x63tivityReport\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02\x61t\x18\x02 \x01(\x01\x12\x13\n\x0bincarnation\x18\x03 \x01(\x04\x12\x0c\n\x04role\x18\x04 \x01(\t\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x14\n\x0cleader_since\x18\x06 \x01(\x01\x12\x12\n\nlast_index\x18\x07 \x01(\x04\x12\x0e\n\x06\x63ommit\x18\x08 \x01(\x04\x12\x0f\n\x07\x61pplied\x18\t \x01(\x04\x12\x11\n\tlog_terms\x18\n \x03(\x04\x12\x12\n\nwritten_at\x18\x0b \x01(\x01\x12-\n\x08received\x18\x0c \x03(\x0b\x32\x1b.raftkv.v1.ReceivedMessages\x12(\n\x06\x65vents\x18\r \x03(\x0b\x32\x18.raftkv.v1.ActivityEvent\x12(\n\x06writes\x18\x0e \x03(\x0b\x32\x18.raftkv.v1.LatencyBucket\x12\'\n\x05reads\x18\x0f \x03(\x0b\x32\x18.raftkv.v1.LatencyBucket\x12\x0e\n\x06\x66\x61iled\x18\x10 \x01(\x04\x12\x13\n\x0bnot_serving\x18\x11 \x03(\t\x12\x11\n\tconnected\x18\x12 \x03(\x04\x12#\n\x05\x66\x61\x63ts\x18\x13 \x01(\x0b\x32\x14.raftkv.v1.NodeFacts\"\x93\x03\n\tNodeFacts\x12\x16\n\x0eresident_bytes\x18\x01 \x01(\x04\x12K\n\x14\x63\x65rtificate_expiries\x18\x02 \x03(\x0b\x32-.raftkv.v1.NodeFacts.CertificateExpiriesEntry\x12\x13\n\x0b\x65lection_ms\x18\x03 \x01(\r\x12\x12\n\nwall_clock\x18\x04 \x01(\x01\x12\x41\n\x0fshared_settings\x18\x05 \x03(\x0b\x32(.raftkv.v1.NodeFacts.SharedSettingsEntry\x12+\n\tlog_syncs\x18\x06 \x03(\x0b\x32\x18.raftkv.v1.LatencyBucket\x12\x15\n\rmay_bootstrap\x18\x07 \x01(\x08\x1a:\n\x18\x43\x65rtificateExpiriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\x1a\x35\n\x13SharedSettingsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"?\n\x10ReceivedMessages\x12\x0e\n\x06sender\x18\x01 \x01(\x04\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"9\n\rLatencyBucket\x12\x0b\n\x03low\x18\x01 \x01(\x01\x12\x0c\n\x04high\x18\x02 \x01(\x01\x12\r\n\x05\x63ount\x18\x03 \x01(\x04\"\x87\x01\n\rActivityEvent\x12\x0e\n\x06number\x18\x01 \x01(\x04\x12\n\n\x02\x61t\x18\x02 \x01(\x01\x12\x0c\n\x04kind\x18\x03 \x01(\t\x12\x0c\n\x04term\x18\x04 \x01(\x04\x12\x0e\n\x06leader\x18\x05 \x01(\x04\x12\x0c\n\x04peer\x18\x06 \x01(\x04\x12\x0e\n\x06\x64\x65tail\x18\x07 \x01(\t\x12\x10\n\x08revision\x18\x08 \x01(\x03\x32K\n\x08\x41\x63tivity\x12?\n\x06\x46ollow\x12\x18.raftkv.v1.FollowRequest\x1a\x19.raftkv.v1.ActivityReport0\x01P\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -35,20 +35,24 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._loaded_options = None
   _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._serialized_options = b'8\001'
+  _globals['_NODEFACTS_SHAREDSETTINGSENTRY']._loaded_options = None
+  _globals['_NODEFACTS_SHAREDSETTINGSENTRY']._serialized_options = b'8\001'
   _globals['_FOLLOWREQUEST']._serialized_start=63
   _globals['_FOLLOWREQUEST']._serialized_end=92
   _globals['_ACTIVITYREPORT']._serialized_start=95
   _globals['_ACTIVITYREPORT']._serialized_end=596
   _globals['_NODEFACTS']._serialized_start=599
-  _globals['_NODEFACTS']._serialized_end=792
-  _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._serialized_start=734
-  _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._serialized_end=792
-  _globals['_RECEIVEDMESSAGES']._serialized_start=794
-  _globals['_RECEIVEDMESSAGES']._serialized_end=857
-  _globals['_LATENCYBUCKET']._serialized_start=859
-  _globals['_LATENCYBUCKET']._serialized_end=916
-  _globals['_ACTIVITYEVENT']._serialized_start=919
-  _globals['_ACTIVITYEVENT']._serialized_end=1054
-  _globals['_ACTIVITY']._serialized_start=1056
-  _globals['_ACTIVITY']._serialized_end=1131
+  _globals['_NODEFACTS']._serialized_end=1002
+  _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._serialized_start=889
+  _globals['_NODEFACTS_CERTIFICATEEXPIRIESENTRY']._serialized_end=947
+  _globals['_NODEFACTS_SHAREDSETTINGSENTRY']._serialized_start=949
+  _globals['_NODEFACTS_SHAREDSETTINGSENTRY']._serialized_end=1002
+  _globals['_RECEIVEDMESSAGES']._serialized_start=1004
+  _globals['_RECEIVEDMESSAGES']._serialized_end=1067
+  _globals['_LATENCYBUCKET']._serialized_start=1069
+  _globals['_LATENCYBUCKET']._serialized_end=1126
+  _globals['_ACTIVITYEVENT']._serialized_start=1129
+  _globals['_ACTIVITYEVENT']._serialized_end=1264
+  _globals['_ACTIVITY']._serialized_start=1266
+  _globals['_ACTIVITY']._serialized_end=1341
 # @@protoc_insertion_point(module_scope)

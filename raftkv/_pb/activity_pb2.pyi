@@ -172,14 +172,50 @@ class NodeFacts(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class SharedSettingsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     RESIDENT_BYTES_FIELD_NUMBER: _builtins.int
     CERTIFICATE_EXPIRIES_FIELD_NUMBER: _builtins.int
     ELECTION_MS_FIELD_NUMBER: _builtins.int
+    WALL_CLOCK_FIELD_NUMBER: _builtins.int
+    SHARED_SETTINGS_FIELD_NUMBER: _builtins.int
+    LOG_SYNCS_FIELD_NUMBER: _builtins.int
+    MAY_BOOTSTRAP_FIELD_NUMBER: _builtins.int
     resident_bytes: _builtins.int
     election_ms: _builtins.int
+    wall_clock: _builtins.float
+    """Seconds since 1970 on the node's wall clock."""
+    may_bootstrap: _builtins.bool
+    """Whether the node's settings would let it form a new cluster if it lost its data."""
     @_builtins.property
     def certificate_expiries(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """When each certificate expires, in seconds since 1970, by the name of the setting that names its file."""
+
+    @_builtins.property
+    def shared_settings(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The settings that should be equal on all members, by name."""
+
+    @_builtins.property
+    def log_syncs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyBucket]:
+        """The syncs of the log since the node's start, by the time that they took."""
 
     def __init__(
         self,
@@ -187,10 +223,14 @@ class NodeFacts(_message.Message):
         resident_bytes: _builtins.int = ...,
         certificate_expiries: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
         election_ms: _builtins.int = ...,
+        wall_clock: _builtins.float = ...,
+        shared_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        log_syncs: _abc.Iterable[Global___LatencyBucket] | None = ...,
+        may_bootstrap: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "resident_bytes", b"resident_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -14,7 +14,7 @@ from raftkv.client import Member
 from raftkv.dashboard import failover
 from raftkv.dashboard.call_statistics import CallStatistics
 from raftkv.dashboard.event_descriptions import NodeEvent, describe_event, timeline_step
-from raftkv.dashboard.member_details import alarms_in, details_of
+from raftkv.dashboard.member_details import conditions_of, details_of
 from raftkv.dashboard.node_feed import NodeFeed, dashboard_time
 from raftkv.dashboard.rates import RateMeter
 from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, RecordedStep, set_lags
@@ -160,7 +160,7 @@ class ClusterView:
             "details": {
                 self.name_of(member): details_of(self.feeds[member]) for member in members if member in self.feeds
             },
-            "alarms": [(self.name_of(member), kind) for member, kind in alarms_in(self._responding_feeds())],
+            "conditions": conditions_of(self._responding_feeds(), self.name_of),
         }
 
     @property

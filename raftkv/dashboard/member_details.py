@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.client import status_errors
 from raftkv.client.cluster import version_text
+from raftkv.client.status_errors import conditions_in
 from raftkv.dashboard.node_feed import NodeFeed
 
 
@@ -23,7 +23,19 @@ def details_of(feed: NodeFeed) -> dict[str, Any]:
     }
 
 
-def alarms_in(feeds: Iterable[NodeFeed]) -> list[tuple[int, str]]:
-    """Return (member id, kind) for each alarm. Alarms are replicated, so the node that has applied most knows best."""
-    newest = max(feeds, key=lambda feed: feed.status.raftAppliedIndex, default=None)
-    return status_errors.alarms_in(newest.status.errors if newest else ())
+def conditions_of(feeds: Iterable[NodeFeed], name_of: Callable[[int], str]) -> list[dict[str, str]]:
+    """Describe the conditions that these nodes report, once each. Alarms come from the node that has applied most."""
+    described = {}
+    for rank, feed in enumerate(sorted(feeds, key=lambda feed: -feed.status.raftAppliedIndex)):
+        for row, member, detail in conditions_in(feed.status):
+            if not (row.alarm and rank):
+                name = name_of(member)
+                described[row.name, name, detail] = {
+                    "node": name,
+                    "name": row.name,
+                    "alarm": row.alarm,
+                    "summary": row.summary,
+                    "detail": detail,
+                    "remedy": row.remedy.replace("NAME", name or "NAME"),
+                }
+    return [described[key] for key in sorted(described)]

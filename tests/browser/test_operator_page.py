@@ -22,6 +22,7 @@ from playwright.sync_api import Locator, Page, expect
 
 import raftkv
 from raftkv import Client, RaftkvError, recipes
+from raftkv.conditions import CONDITIONS
 from raftkv.local import LocalCluster
 from raftkv.local.control import ask_cluster
 from raftkv.local.faults.kinds import INJECTED_FAULTS
@@ -241,10 +242,11 @@ def test_a_full_disk_shows_its_alarm(page: Page, cluster: Cluster) -> None:
         return bool(cluster.client.maintenance.alarms())
 
     until(write_until_alarm)
-    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"Alarm NOSPACE on n\d\. Writes that need space"))
+    expect(page.get_by_role("alert")).to_contain_text(re.compile(r"Alarm NOSPACE on n\d.*refuses writes.*alarm disarm"))
     page.get_by_role("link", name="Members").click()
     alarms = page.locator("dt:text-is('Alarms') + dd")
     expect(alarms.filter(has_text="NOSPACE").first).to_be_visible()
+    expect(page.locator("dt:text-is('Problems') + dd").first).to_contain_text(CONDITIONS["disk_full"].summary)
     cluster.heal()
     expect(alarms).to_have_text(["none"] * 3)
 

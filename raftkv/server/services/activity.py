@@ -1,4 +1,4 @@
-"""The Activity service, which streams reports on this node's Raft activity to the dashboard.
+"""The Activity service, which streams reports on this node's Raft activity to the dashboard and to `raftkv doctor`.
 
 An `Activity` object records the node's events, such as elections. Each stream has a `Subscription`, which collects the
 events and message counts since its last report. `Measures` holds the node's metrics.
@@ -26,6 +26,11 @@ of reporting from slowing an election."""
 FACTS_INTERVAL_S = 2.0
 LOG_TERMS_REPORTED = 16
 """A report lists the Raft terms of this many entries at the end of the log."""
+SHARED_SETTINGS = (
+    *("max_request_bytes", "max_txn_ops", "max_key_bytes", "max_response_bytes", "heartbeat_ms", "election_ms"),
+    *("auto_compaction_mode", "auto_compaction_retention", "auth_token_ttl", "strict_auth", "client_cert_auth"),
+)
+"""Settings that should be equal on all members, or else the outcome of a request depends on the node that gets it."""
 
 
 def seconds_to_next_multiple(interval_s: float, now: float) -> float:
@@ -49,10 +54,14 @@ class _HistogramDelta:
         if self._previous_counts == self._histogram.buckets:
             return []
         before, self._previous_counts = self._previous_counts, self._histogram.buckets.copy()
-        bounds = self._histogram.bounds
-        # The last bucket counts durations above all bounds. It is reported with the last bound as both low and high.
-        buckets = zip((0.0, *bounds), (*bounds, bounds[-1]), before, self._previous_counts, strict=True)
-        return [LatencyBucket(low=low, high=high, count=new - old) for low, high, old, new in buckets if new > old]
+        return _latency_buckets([new - old for old, new in zip(before, self._previous_counts, strict=True)])
+
+
+def _latency_buckets(counts: list[int]) -> list[LatencyBucket]:
+    # The last bucket counts durations above all bounds. It is reported with the last bound as both low and high.
+    bounds = Histogram.bounds
+    buckets = zip((0.0, *bounds), (*bounds, bounds[-1]), counts, strict=True)
+    return [LatencyBucket(low=low, high=high, count=count) for low, high, count in buckets if count]
 
 
 class ActivityService:
@@ -110,12 +119,19 @@ class ActivityService:
     def _facts(self) -> NodeFacts:
         import psutil  # imported lazily to save startup time and memory on nodes that nobody watches
 
+        config = self._node.config
+        settings = {name: str(getattr(config, name)).lower() for name in SHARED_SETTINGS}
+        settings["auth_token"] = config.auth_token.partition(",")[0].strip()  # the rest names key files
         return NodeFacts(
             resident_bytes=psutil.Process().memory_info().rss,
             certificate_expiries={
                 setting: int(end.timestamp()) for port in self._tls.ports for setting, end in port.expiries.items()
             },
-            election_ms=self._node.config.election_ms,
+            election_ms=config.election_ms,
+            wall_clock=self._node.environment.wall_clock(),
+            shared_settings=settings,
+            log_syncs=_latency_buckets(self._measures.fsyncs.buckets),
+            may_bootstrap=config.initial_cluster_state == "new" and not config.join,
         )
 
     def _report(self, subscription: Subscription) -> ActivityReport:

@@ -2,10 +2,6 @@
 import { clock, duration } from "./format.js";
 
 const list = new Intl.ListFormat("en-GB");
-const ALARM_EFFECTS = {
-  NOSPACE: "Writes that need space are refused.",
-  CORRUPT: "The nodes' data differs, so requests are refused.",
-};
 
 /** Why a node takes no part: the predicates for one node and for several, or nothing. */
 function absence(node, hasLeader) {
@@ -40,5 +36,12 @@ export function headline({ nodes, members, leader, at, error }) {
   return { title: `${leader.name} leads term ${leader.term}`, detail: [...since, contact, ...others].join(" ") };
 }
 
-export const alarmText = ([name, kind]) =>
-  `Alarm ${kind}${name ? ` on ${name}` : ""}. ${ALARM_EFFECTS[kind] ?? ""}`.trim();
+/** Each kind of alarm with its members, effect and remedy. */
+export function alarmsText(conditions) {
+  const alarms = conditions.filter(({ alarm }) => alarm);
+  const texts = [...Map.groupBy(alarms, ({ alarm }) => alarm)].map(([kind, group]) => {
+    const names = list.format(group.map(({ node }) => node).filter(Boolean));
+    return `Alarm ${kind}${names && ` on ${names}`}. ${group[0].summary} ${group[0].remedy}`;
+  });
+  return texts.join(" ");
+}

@@ -1,7 +1,7 @@
 // The first view: the cluster at a glance, and the buttons that break it.
 import { post } from "../lib/api.js";
 import { clock, exactClock, milliseconds, moment, number, termClass } from "../lib/format.js";
-import { alarmText, headline } from "../lib/headline.js";
+import { alarmsText, headline } from "../lib/headline.js";
 import { html, prefersReducedMotion, useState } from "../lib/ui.js";
 import { Charts } from "../parts/charts.js";
 import { FaultList, NodeFaults, QuickFaults } from "../parts/faults.js";
@@ -100,7 +100,7 @@ export function Cluster({ cluster, mayChange }) {
       ${mayInjectFaults && html`<${QuickFaults} ...${{ nodes, faults, act }} leader=${cluster.leader?.name ?? null} />`}
     <//>
     <${Problem} text=${problem} />
-    <${Problem} text=${cluster.alarms.map(alarmText).join(" ")} />
+    <${Problem} text=${alarmsText(cluster.conditions)} />
     <div class="columns">
       <${Card} title="Who hears whom" kind="stage" aside=${motion}>
         <${Ring} ...${{ nodes, links, faults, selected }} onSelect=${mayInjectFaults && setSelected}>

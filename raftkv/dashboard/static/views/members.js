@@ -3,8 +3,6 @@ import { bytes, duration, number, percent, standing } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 import { Card, Heading } from "../parts/shell.js";
 
-const NEARLY_FULL = 7 / 8; // where a node starts to compact early
-const EXPIRY_WARNING_S = 30 * 86_400;
 const CERTIFICATES = {
   cert_file: "client port",
   trusted_ca_file: "client CA",
@@ -13,13 +11,15 @@ const CERTIFICATES = {
 };
 
 const warning = (text) => text && html`<span class="warning">${text}</span>`;
+const problem = ({ summary, detail, remedy }) =>
+  html`<div>${warning(summary)} ${detail && `(${detail}) `}<span class="muted">${remedy}</span></div>`;
 
-function database({ size, sizeInUse, quota }) {
+function database({ size, sizeInUse, quota }, isFull) {
   if (size == null) return null;
   const used = quota ? `${bytes(sizeInUse)} of ${bytes(quota)}` : bytes(sizeInUse);
   return html`
     ${used} <span class="muted">in use, <span class="unbroken">${bytes(size)} on disk</span></span>
-    ${quota && html`<div class="meter ${sizeInUse > NEARLY_FULL * quota ? "low" : ""}"><i style=${{ width: percent(sizeInUse, 0, quota) }}></i></div>`}
+    ${quota && html`<div class="meter ${isFull ? "low" : ""}"><i style=${{ width: percent(sizeInUse, 0, quota) }}></i></div>`}
   `;
 }
 
@@ -28,7 +28,7 @@ function certificates(expiries, now) {
   const line = ([setting, end]) => {
     const date = new Date(end * 1000).toISOString().slice(0, 10);
     const text = `${CERTIFICATES[setting] ?? setting} ${end > now ? `expires in ${duration(end - now)}` : "has expired"}`;
-    return html`<div>${end - now < EXPIRY_WARNING_S ? warning(text) : text} <time class="muted">${date}</time></div>`;
+    return html`<div>${text} <time class="muted">${date}</time></div>`;
   };
   return Object.keys(expiries).length ? Object.entries(expiries).map(line) : "none: no TLS";
 }
@@ -42,17 +42,20 @@ const Facts = ({ facts }) =>
     )}
   </dl>`;
 
-function Member({ member, node, cluster: { links, details, alarms, at } }) {
+function Member({ member, node, cluster: { links, details, conditions, at } }) {
   const own = details[node.name] ?? {};
   const isUp = node.process === "up";
   const heard = links.filter(([, receiver, state]) => receiver === node.name && state === "heard");
-  const ownAlarms = alarms.filter(([name]) => !name || name === node.name).map(([, kind]) => kind);
+  const ownConditions = conditions.filter((each) => !each.node || each.node === node.name);
+  const ownAlarms = ownConditions.map(({ alarm }) => alarm).filter(Boolean);
+  const problems = ownConditions.filter(({ alarm }) => !alarm).map(problem);
+  const isFull = ownConditions.some(({ name }) => name === "database_full");
   const health = {
     Version: own.version,
-    Database: database(own),
+    Database: database(own, isFull),
     Memory: node.process !== "down" && own.memory && bytes(own.memory),
     Alarms: warning(ownAlarms.join(", ")) || (isUp && own.version && "none"),
-    Problems: warning(node.notes?.join("; ")) || (isUp && "none"),
+    Problems: problems.length ? problems : isUp && "none",
     Certificates: certificates(own.certificates, at),
   };
   const consensus = {

@@ -1,0 +1,118 @@
+"""The `doctor` command, which prints what `doctor_findings` makes of the answers that `doctor_survey` collects."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.printing import output
+from raftkv.cli.printing.answers import print_answer
+
+if TYPE_CHECKING:
+    from raftkv.cli.admin.doctor_findings import Finding, Survey
+
+_COLOURS = {"critical": "red", "warning": "yellow", "note": "cyan"}
+_MEMBER_COLUMNS = ("name", "endpoint", "role", "version")
+
+
+@click.command(cls=ClientCommand)
+@client_command
+def doctor(settings: Settings) -> int:
+    """Ask every member for problems and risks, and say how to mend each.
+
+    One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
+    user root. The exit code is 1 if anything but a note was found.
+    """
+    from raftkv.cli.admin.doctor_findings import diagnose
+    from raftkv.cli.admin.doctor_survey import survey_cluster
+
+    survey = survey_cluster(settings)
+    members, findings = _member_rows(survey), diagnose(survey)
+    problem_count = sum(finding.severity != "note" for finding in findings)
+    rows = (
+        [
+            _printable(cell)
+            for cell in (
+                each.severity,
+                each.name,
+                ", ".join(each.members),
+                " ".join((each.summary, *each.details)),
+                each.remedy,
+            )
+        ]
+        for each in findings
+    )
+    print_answer(
+        settings.output,
+        simple=_lines(members, findings, problem_count),
+        json={
+            "healthy": not problem_count,
+            "members": [dict(zip(_MEMBER_COLUMNS, row, strict=True)) for row in members],
+            "findings": [dataclasses.asdict(finding) for finding in findings],
+        },
+        table=(("SEVERITY", "FINDING", "MEMBERS", "SUMMARY", "REMEDY"), rows),
+    )
+    return 1 if problem_count else 0
+
+
+def _member_rows(survey: Survey) -> list[list[str]]:
+    from raftkv.cli.admin.doctor_findings import name_of
+    from raftkv.cli.admin.node_tables import NO_ANSWER, client_addresses, role_of
+    from raftkv.client.cluster import version_text
+
+    rows = [[name, answer.address, role_of(status), version_text(status)] for name, status, answer in survey.nodes]
+    for member in survey.members:
+        if survey.answer_of(member) is None:
+            role = NO_ANSWER if member.clientURLs else "unstarted"
+            rows.append([name_of(member), next(iter(client_addresses(member)), ""), role, ""])
+    return sorted(rows)
+
+
+def _lines(members: list[list[str]], findings: Sequence[Finding], problem_count: int) -> Iterator[str]:
+    from raftkv.cli.admin.node_tables import role_table
+
+    if members:
+        titles = [column.upper() for column in _MEMBER_COLUMNS]
+        yield from role_table(titles, [[cell or "-" for cell in row] for row in members])
+        yield ""
+    for finding in findings:
+        severity = output.style(finding.severity.upper().ljust(8), fg=_COLOURS[finding.severity], bold=True)
+        where = _printable(f" on {', '.join(finding.members)}") if finding.members else ""
+        yield f"{severity}  {output.style(_printable(finding.name), bold=True)}{where}"
+        yield from _paragraph("", finding.summary)
+        for detail in finding.details:
+            yield from _paragraph("- ", detail)
+        yield from _paragraph("Fix: ", finding.remedy)
+        yield from (output.style(line, dim=True) for line in _paragraph("See: ", finding.manual))
+        yield ""
+    if problem_count:
+        yield output.style(f"{problem_count} problem{'s' * (problem_count > 1)} found.", fg="red", bold=True)
+    else:
+        yield output.style("No problems found.", fg="green", bold=True)
+
+
+def _paragraph(label: str, text: str) -> Iterator[str]:
+    """Indent text, and wrap it for a terminal. A `command` stays on one line, so that it can be copied."""
+    indent = " " * 10
+    lines = textwrap.wrap(
+        re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), _printable(text)),
+        min(shutil.get_terminal_size().columns, 110) if sys.stdout.isatty() else sys.maxsize,
+        initial_indent=indent + label,
+        subsequent_indent=indent + " " * len(label),
+        break_long_words=False,
+        break_on_hyphens=False,
+    )
+    for line in lines:
+        yield re.sub("`[^`]+`", lambda command: output.style(command[0], bold=True), line.replace("\0", " "))
+
+
+def _printable(text: str) -> str:
+    return output.escaped(text.encode())

@@ -1,0 +1,377 @@
+"""Decides what `doctor` reports about a survey of the cluster. This module does no I/O.
+
+Each node decides its own conditions (`raftkv.conditions`). The checks here are those that need the view from outside,
+or a comparison of the members.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import ipaddress
+import shlex
+from collections.abc import Iterable, Iterator
+
+from raftkv._pb.activity_pb2 import NodeFacts
+from raftkv._pb.cluster_pb2 import Member
+from raftkv._pb.maintenance_pb2 import StatusResponse
+from raftkv.cli.admin.node_tables import client_addresses
+from raftkv.client.cluster import version_text
+from raftkv.client.status_errors import conditions_in
+from raftkv.conditions import CONDITIONS, Condition
+from raftkv.host_port import split_host_port
+
+SEVERITIES = ("critical", "warning", "note")
+CLOCK_OFFSET_MAX_S = 1.0  # etcd warns from the same offset
+SLOW_SYNC_S = 0.1
+SLOW_SYNCS_MIN = 10  # fewer say little about a disk
+_PAGE = "docs/operate/doctor.md#findings"
+_AS_ROOT = "Run `raftkv doctor --user root`, or pass root's certificate with --cert and --key."
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Answer:
+    """What one address has told."""
+
+    address: str
+    status: StatusResponse | None = None
+    members: tuple[Member, ...] = ()
+    error: str = ""  # why there is no status, or else why the test read failed
+    is_refused: bool = False  # whether `error` is about credentials
+    facts: NodeFacts | None = None
+    are_facts_refused: bool = False
+    clock_offset_s: tuple[float, float] | None = None  # the least and the most that its clock is ahead of ours
+    lacks_authentication: bool = False  # only for nodes that do not report their `exposure`
+    has_client_certificate: bool = False
+
+
+@dataclasses.dataclass(frozen=True)
+class Survey:
+    """The answers of all addresses, beginning with the given endpoints."""
+
+    answers: tuple[Answer, ...]
+
+    @functools.cached_property
+    def cluster_id(self) -> int:
+        """The cluster of the first endpoint that answered, or 0."""
+        return next((each.status.header.cluster_id for each in self.answers if each.status), 0)
+
+    @functools.cached_property
+    def nodes(self) -> list[tuple[str, StatusResponse, Answer]]:
+        """The name, status and answer of each node of the cluster that answered, once each, by name."""
+        names = {member.ID: name_of(member) for member in self.members}
+        by_id = {
+            status.header.member_id: (names.get(status.header.member_id, answer.address), status, answer)
+            for answer in reversed(self.answers)
+            if (status := answer.status) and status.header.cluster_id == self.cluster_id
+        }
+        return sorted(by_id.values(), key=lambda node: node[0])
+
+    @functools.cached_property
+    def members(self) -> list[Member]:
+        """The member list of the node that is furthest ahead, by name."""
+        lists = [
+            (status.raftTerm if status.leader else 0, status.raftAppliedIndex, answer.members)
+            for answer in self.answers
+            if answer.members and (status := answer.status) and status.header.cluster_id == self.cluster_id
+        ]
+        return sorted(max(lists, key=lambda each: each[:2])[2], key=name_of) if lists else []
+
+    @property
+    def voters(self) -> list[Member]:
+        """The members that are not learners."""
+        return [member for member in self.members if not member.isLearner]
+
+    def answer_of(self, member: Member) -> Answer | None:
+        """Return the answer that has a member's status."""
+        return next((answer for _, status, answer in self.nodes if status.header.member_id == member.ID), None)
+
+    def attempts_at(self, member: Member) -> list[Answer]:
+        """Return the answers of the addresses that a member advertises."""
+        return [answer for answer in self.answers if answer.address in client_addresses(member)]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Finding:
+    """Something that a person should know. Every finding but a note is a problem."""
+
+    name: str
+    severity: str  # one of SEVERITIES
+    summary: str
+    remedy: str
+    members: tuple[str, ...] = ()  # names or addresses; empty for the whole cluster
+    manual: str = _PAGE
+    details: tuple[str, ...] = ()  # the particulars, which may differ between the members
+
+
+def name_of(member: Member) -> str:
+    """Return a member's name, or its id if it has none yet."""
+    return member.name or f"{member.ID:x}"
+
+
+def diagnose(survey: Survey) -> list[Finding]:
+    """Return the findings, the most severe first. Equal findings about several members become one."""
+    checks = (_quorum, _silent, _strangers, _conditions, _voters, _exposure, _versions, _settings, _disks, _clocks)
+    groups: dict[Finding, list[Finding]] = {}
+    for check in (*checks, _unchecked):
+        for finding in check(survey):
+            groups.setdefault(dataclasses.replace(finding, members=(), details=()), []).append(finding)
+    findings = (
+        dataclasses.replace(
+            common,
+            members=tuple(sorted({name for each in group for name in each.members})),
+            details=tuple(sorted({detail for each in group for detail in each.details})),
+        )
+        for common, group in groups.items()
+    )
+    return sorted(findings, key=lambda finding: SEVERITIES.index(finding.severity))
+
+
+# ---- what is wrong now ----
+
+
+def _quorum(survey: Survey) -> Iterator[Finding]:
+    # A voter that refuses our credentials runs, and one that only we cannot reach may still follow a leader.
+    voters = survey.voters
+    running = [
+        each for each in voters if survey.answer_of(each) or any(one.is_refused for one in survey.attempts_at(each))
+    ]
+    needed = len(voters) // 2 + 1
+    if voters and len(running) < needed and not any(status.leader and not a.error for _, status, a in survey.nodes):
+        yield Finding(
+            "quorum_lost",
+            "critical",
+            f"Only {len(running)} of {len(voters)} voters answered, and a write needs {needed}.",
+            "Start the other nodes. Only if their data is lost for good, stop the rest and run `raftkv recover`.",
+            manual="docs/operate/backups.md#recover-from-quorum-loss",
+        )
+
+
+def _silent(survey: Survey) -> Iterator[Finding]:
+    for answer in survey.answers:
+        if answer.is_refused:
+            summary = "The node runs, but doctor needs root's credentials to examine it."
+            yield Finding("needs_root", "critical", summary, _AS_ROOT, (answer.address,), details=(answer.error,))
+    explained = {answer.address for answer in survey.answers if answer.is_refused or answer.status}
+    for member in survey.members:
+        name, attempts = name_of(member), survey.attempts_at(member)
+        if survey.answer_of(member) or any(answer.is_refused for answer in attempts):
+            continue
+        explained.update(answer.address for answer in attempts)
+        remove = f"If it is gone for good, run `raftkv member remove {shlex.quote(name)}`."
+        if not member.clientURLs:
+            yield Finding(
+                "member_unstarted", "warning", "The member has never started.", f"Start its node. {remove}", (name,)
+            )
+            continue
+        reasons = [
+            f"{each.address}: {each.error if each.status is None else 'another node answers'}" for each in attempts
+        ]
+        row = CONDITIONS["member_unreachable"]._replace(summary="The member does not answer.")
+        yield _from_table(row, name, "; ".join(reasons) or "it advertises no TCP address")
+    for answer in survey.answers:
+        if answer.address not in explained:
+            summary = f"The endpoint does not answer ({answer.error})."
+            remedy = "Start its node, or correct --endpoints and the TLS options."
+            yield Finding(
+                "endpoint_unreachable", "warning" if survey.nodes else "critical", summary, remedy, (answer.address,)
+            )
+
+
+def _strangers(survey: Survey) -> Iterator[Finding]:
+    for answer in survey.answers:
+        if answer.status and (cluster := answer.status.header.cluster_id) != survey.cluster_id:
+            yield Finding(
+                "other_cluster",
+                "critical",
+                f"The node belongs to cluster {cluster:x}, not to {survey.cluster_id:x}.",
+                "Correct --endpoints, or examine that cluster with `raftkv doctor --endpoints ADDRESS`.",
+                (answer.address,),
+            )
+
+
+def _from_table(row: Condition, name: str, detail: str) -> Finding:
+    remedy = row.remedy.replace("NAME", shlex.quote(name)) if name else row.remedy
+    if detail and name and not detail.startswith(f"{name} "):
+        detail = f"{name}: {detail}"
+    names, details = (name,) if name else (), (detail,) if detail else ()
+    return Finding(row.name, row.severity, row.summary, remedy, names, row.manual, details)
+
+
+def _conditions(survey: Survey) -> Iterator[Finding]:
+    names = {member.ID: name_of(member) for member in survey.members}
+    silent = {
+        member.ID
+        for member in survey.members
+        if not survey.answer_of(member) and not any(each.is_refused for each in survey.attempts_at(member))
+    }
+    for name, status, answer in survey.nodes:
+        reported = conditions_in(status)
+        conditions = [each.condition for each in reported]
+        for row, member, detail in reported:
+            if row.name == "member_unreachable" and member in silent:
+                continue  # `_silent` says more
+            subject = name if member == status.header.member_id else names.get(member, f"{member:x}")
+            if row.name == "mixed_versions":  # each side reports the other
+                yield _from_table(row, "", detail)
+            else:
+                yield _from_table(row, subject if member else "", "" if row.alarm else detail)
+        if answer.error and not answer.is_refused and not any(each.severity == "critical" for each in conditions):
+            yield Finding(
+                "read_failed",
+                "critical",
+                f"A linearizable read failed: {answer.error}.",
+                "Repeat it with `raftkv health --cluster`, and look for peer_unreachable in the node's log.",
+                (name,),
+            )
+
+
+# ---- risks ----
+
+
+def _voters(survey: Survey) -> Iterator[Finding]:
+    count = len(survey.voters)
+    add = "`raftkv member add NAME --peer HOST:PORT`"
+    if count == 1:
+        severity = "note" if _is_local(survey) else "warning"
+        yield Finding("single_voter", severity, "One voter tolerates no failure.", f"Add two members with {add}.")
+    elif count and count % 2 == 0:
+        summary = f"{count} voters tolerate no more failures than {count - 1}."
+        remedy = f"Add a member with {add}" + (", or run `raftkv member remove NAME`." if count > 2 else ".")
+        yield Finding("even_voters", "warning", summary, remedy)
+    hosts = ((name_of(each), _host(url)) for each in survey.voters for url in each.peerURLs[:1])
+    for host, names in _grouped(hosts).items():
+        if len(names) > 1 and count - len(names) <= count // 2 and not _is_loopback(host):
+            summary = f"These voters share the host {host}, and its failure would stop the cluster."
+            remedy = f"Add members on other machines with {add}, then run `raftkv member remove NAME`."
+            yield Finding("shared_host", "warning", summary, remedy, tuple(names))
+
+
+def _exposure(survey: Survey) -> Iterator[Finding]:
+    members = {member.ID: member for member in survey.members}
+    for name, status, answer in survey.nodes:
+        text = status.exposure
+        if not status.raftkv_version and not text and (member := members.get(status.header.member_id)):
+            text = _advertised_exposure(member, answer)
+        if text:
+            remedies = []
+            if "TLS" in text:
+                remedies.append("Restart the nodes with --cert-file, --peer-cert-file and their keys and CA.")
+            if "authentication" in text:
+                remedies.append("Run `raftkv user add root`, `raftkv user grant-role root root`, `raftkv auth enable`.")
+            summary, page = "Other machines can reach an unprotected port.", "docs/operate/security.md"
+            yield Finding("exposed", "warning", summary, " ".join(remedies), (name,), page, (f"{name}: {text}",))
+
+
+def _advertised_exposure(member: Member, answer: Answer) -> str:
+    """Describe what other machines reach unprotected, for etcd and for older nodes, which do not say so themselves."""
+    parts = []
+    for who, urls in (("clients", member.clientURLs), ("peers", member.peerURLs)):
+        for url in urls:
+            missing = ["TLS"] if url.startswith("http://") else []
+            if who == "clients" and answer.lacks_authentication and (missing or not answer.has_client_certificate):
+                missing.append("authentication")
+            if missing and url.startswith("http") and not _is_loopback(_host(url)):
+                parts.append(f"{who} reach {url.partition('://')[2]} without {' and '.join(missing)}")
+    return "; ".join(parts)
+
+
+def _versions(survey: Survey) -> Iterator[Finding]:
+    if len(versions := _grouped((name, version_text(status)) for name, status, _ in survey.nodes)) > 1:
+        yield _from_table(CONDITIONS["mixed_versions"], "", _listed(versions))
+
+
+def _settings(survey: Survey) -> Iterator[Finding]:
+    values: dict[str, list[tuple[str, str]]] = {}
+    for name, status, answer in survey.nodes:
+        own = dict(answer.facts.shared_settings) if answer.facts else {}
+        if status.dbSizeQuota:
+            own["quota_backend_bytes"] = str(status.dbSizeQuota)
+        for setting, value in own.items():
+            values.setdefault(setting, []).append((name, value or "unset"))
+        if answer.facts and answer.facts.may_bootstrap and len(survey.members) > 1 and not _is_local(survey):
+            summary = "If it loses its disk together with other initial members, they may bootstrap an empty cluster."
+            remedy = "Set --initial-cluster-state existing, and restart the node."
+            yield Finding("may_bootstrap", "warning", summary, remedy, (name,))
+    for setting, pairs in sorted(values.items()):
+        if len(groups := _grouped(pairs)) > 1:
+            flag = "--" + setting.replace("_", "-")
+            remedy = f"Restart the nodes that differ, one at a time, with the same {flag}."
+            yield Finding("settings_differ", "warning", f"{flag} differs: {_listed(groups)}.", remedy)
+
+
+def _disks(survey: Survey) -> Iterator[Finding]:
+    for name, _, answer in survey.nodes:
+        buckets = answer.facts.log_syncs if answer.facts else ()
+        total = sum(bucket.count for bucket in buckets)
+        slow = sum(bucket.count for bucket in buckets if bucket.low >= SLOW_SYNC_S)
+        if slow >= SLOW_SYNCS_MIN and slow > total / 100:
+            yield Finding(
+                "slow_disk",
+                "warning",
+                f"{slow:,} of {total:,} log syncs since the node started took over {SLOW_SYNC_S * 1000:.0f} ms.",
+                "Find competing I/O with `iostat -x 1`, or move --data-dir to a faster disk.",
+                (name,),
+            )
+
+
+def _clocks(survey: Survey) -> Iterator[Finding]:
+    offsets = [(name, answer.clock_offset_s) for name, _, answer in survey.nodes if answer.clock_offset_s]
+    if len(offsets) < 2:
+        return
+    # The reference is the median clock. Of two in the middle, it is the one that is closer to this machine's.
+    ranked = sorted(offsets, key=lambda each: sum(each[1]))
+    middle = ranked[(len(ranked) - 1) // 2 : len(ranked) // 2 + 1]
+    reference, (reference_least, reference_most) = min(middle, key=lambda each: abs(sum(each[1])))
+    for name, (least, most) in offsets:
+        # Only the part of an offset counts that the delay of the answers cannot explain.
+        for offset_s, direction in ((least - reference_most, "ahead of"), (reference_least - most, "behind")):
+            if offset_s > CLOCK_OFFSET_MAX_S:
+                summary = (
+                    f"Its clock is {offset_s:,.1f} s {direction} that of {reference}. Tokens expire by this clock."
+                )
+                remedy = "Synchronize the machine's clock, for example with `timedatectl set-ntp true`."
+                yield Finding("clock_offset", "warning", summary, remedy, (name,))
+
+
+def _unchecked(survey: Survey) -> Iterator[Finding]:
+    if survey.nodes and not survey.members:
+        summary = "No endpoint has listed the members, so only the endpoints were checked."
+        yield Finding("members_unknown", "warning", summary, "Add a voter to --endpoints.")
+    for name, _, answer in survey.nodes:
+        if answer.facts is None:
+            summary = "Limits, disk latency and clocks were not checked"
+            if answer.are_facts_refused:
+                yield Finding("not_checked", "note", f"{summary}: that needs root's credentials.", _AS_ROOT, (name,))
+            else:
+                remedy = "Compare them by hand. etcd, and raftkv before 0.4.0, never report them."
+                yield Finding("not_checked", "note", f"{summary}: the node did not report them.", remedy, (name,))
+
+
+def _grouped(pairs: Iterable[tuple[str, str]]) -> dict[str, list[str]]:
+    """Turn (name, value) pairs into the names by value."""
+    groups: dict[str, list[str]] = {}
+    for name, value in pairs:
+        groups.setdefault(value, []).append(name)
+    return groups
+
+
+def _listed(groups: dict[str, list[str]]) -> str:
+    return "; ".join(f"{value} on {', '.join(names)}" for value, names in groups.items())
+
+
+def _is_local(survey: Survey) -> bool:
+    """Return whether the cluster is confined to one machine, as for development."""
+    urls = [url for member in survey.members for url in (*member.peerURLs, *member.clientURLs)]
+    return all(_is_loopback(_host(url)) for url in urls)
+
+
+def _host(url: str) -> str:
+    return split_host_port(url.rpartition("://")[2])[0]
+
+
+def _is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"

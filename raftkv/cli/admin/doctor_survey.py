@@ -1,0 +1,101 @@
+"""Collects what `doctor` judges: the answers of the given endpoints, and of every member that they name."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import time
+
+from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
+from raftkv._pb.auth_pb2 import AuthStatusRequest
+from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv._pb.maintenance_pb2 import StatusRequest
+from raftkv.cli.admin.doctor_findings import Answer, Survey
+from raftkv.cli.admin.node_health import timed_read
+from raftkv.cli.admin.node_tables import client_addresses
+from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
+from raftkv.cli.common.options import Settings
+from raftkv.client.calls.one_node import prepare_stream
+from raftkv.client.errors import AuthError, RaftkvError
+from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, STATUS, Method
+from raftkv.client.status_errors import other_errors
+from raftkv.rpc.grpc_library import grpc
+
+_FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
+
+
+def survey_cluster(settings: Settings) -> Survey:
+    """Ask the endpoints, and then the remaining members. No call needs a leader, except the test read."""
+    answers: dict[str, Answer] = {}
+    addresses = list(endpoint_addresses(settings))
+    while addresses:
+        for address, answer in query_endpoints(settings, addresses, functools.partial(_ask, settings)):
+            answers[address] = _failure(address, answer) if isinstance(answer, RaftkvError) else answer
+        survey = Survey(tuple(answers.values()))
+        # Behind a port mapping, a member answers at a given endpoint but not at the address that it advertises.
+        silent = (member for member in survey.members if survey.answer_of(member) is None)
+        addresses = sorted({address for member in silent for address in client_addresses(member)} - answers.keys())
+    return Survey(tuple(answers.values()))
+
+
+def _failure(address: str, error: RaftkvError) -> Answer:
+    return Answer(address, error=error.message, is_refused=isinstance(error, AuthError))
+
+
+async def _ask(settings: Settings, node: NodeClient) -> Answer:
+    status = await node.call(STATUS, StatusRequest())
+    answer = Answer(node.endpoint.address, status, has_client_certificate=bool(settings.tls and settings.tls.cert))
+    # A login may need a quorum, so the list is first requested without one.
+    for needs_login in (False, True):
+        with contextlib.suppress(RaftkvError):  # etcd's learners do not list the members
+            call = (
+                node.call(MEMBER_LIST, MemberListRequest()) if needs_login else _members_without_login(node, settings)
+            )
+            answer = dataclasses.replace(answer, members=tuple((await call).members))
+            break
+    if status.raftkv_version:
+        answer = await _with_facts(answer, node, settings.timeout_s)
+    if other_errors(status.errors) or not status.leader or status.isLearner:
+        return answer  # the status has the reason; a read would only wait for its timeout
+    try:
+        _, was_key_read = await timed_read(node)
+    except AuthError as error:
+        return dataclasses.replace(answer, error=error.message, is_refused=True)
+    except RaftkvError as error:
+        return dataclasses.replace(answer, error=error.message)
+    if not status.raftkv_version:
+        # etcd 3.4 has no AuthStatus, but there an anonymous read succeeds only without authentication.
+        is_open = was_key_read and settings.credentials is None and not answer.has_client_certificate
+        if not is_open:
+            with contextlib.suppress(RaftkvError):
+                is_open = not (await node.call(AUTH_STATUS, AuthStatusRequest())).enabled
+        answer = dataclasses.replace(answer, lacks_authentication=is_open)
+    return answer
+
+
+async def _members_without_login(node: NodeClient, settings: Settings) -> MemberListResponse:
+    try:
+        return await node.endpoint.unary(MEMBER_LIST)(MemberListRequest(), timeout=settings.timeout_s, metadata=())
+    except grpc.aio.AioRpcError as error:
+        raise RaftkvError(error.details() or "") from error
+
+
+async def _with_facts(answer: Answer, node: NodeClient, timeout_s: float) -> Answer:
+    """Add the facts of the node's first activity report, which only root may read while authentication is enabled."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            call = await prepare_stream(node._client._context, node.endpoint, timeout_s)
+            asked_at = time.time()
+            async with contextlib.aclosing(call.responses(_FOLLOW, FollowRequest(slow=True))) as reports:
+                async for report in reports:
+                    if not (clock := report.facts.wall_clock):  # an older node
+                        break
+                    offset_s = (clock - time.time(), clock - asked_at)
+                    return dataclasses.replace(answer, facts=report.facts, clock_offset_s=offset_s)
+    except AuthError:
+        return dataclasses.replace(answer, are_facts_refused=True)
+    except (RaftkvError, TimeoutError):
+        pass  # `doctor` says which nodes it could not check
+    return answer

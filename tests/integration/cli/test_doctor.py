@@ -1,0 +1,162 @@
+"""`raftkv doctor` and the health commands, on real nodes in real trouble."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv import Client, RaftkvError
+from raftkv.local.supervisor import NODE_COMMAND
+from tests.support.clusters import running_cluster
+from tests.support.commands import Terminal, ask_raftkv, run_raftkv
+from tests.support.nodes import Nodes, http
+from tests.support.pseudo_terminal import run_on_terminal
+from tests.support.released import Release
+from tests.support.users import PASSWORD, add_user, cluster_with_auth
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+ETCD = pytest.param("etcd", marks=[pytest.mark.full, pytest.mark.system])
+
+
+def finds(endpoint: str, *names: str, among: bool = False, words: tuple[str, ...] = ()) -> dict[str, Any]:
+    """Wait until doctor has just these findings, or with `among` at least these. One look may meet an election."""
+    found: dict[str, Any] = {}
+
+    def look() -> bool:
+        code, out, _ = ask_raftkv(endpoint, "doctor", "-o", "json", "--timeout", "3s", *words)
+        report = json.loads(out)
+        assert code == (not report["healthy"]) == any(each["severity"] != "note" for each in report["findings"])
+        found.clear()
+        found.update({each["name"]: each for each in report["findings"]})
+        return set(names) <= set(found) if among else set(names) == set(found)
+
+    try:
+        until(look)
+    except AssertionError as error:
+        raise AssertionError(f"expected {names}, found {found}") from error
+    return found
+
+
+def fill(endpoint: str) -> None:
+    """Write new keys until the cluster raises NOSPACE."""
+    with Client(endpoint, timeout=30) as client:
+        for number in range(200):
+            with contextlib.suppress(RaftkvError):
+                client.put(f"big/{number}", b"x" * 200_000)
+            if client.maintenance.alarms():
+                return
+    pytest.fail("no alarm")
+
+
+def test_a_healthy_cluster_then_a_stopped_member_then_no_quorum(tmp_path: Path) -> None:
+    with running_cluster("raftkv", tmp_path) as cluster:
+        first = cluster.endpoints[0]
+        finds(first)
+        shown = until(lambda: (done := ask_raftkv(first, "doctor"))[0] == 0 and done[1])
+        assert [line.split()[0] for line in shown.splitlines()[:4]] == ["NAME", "n1", "n2", "n3"]
+        assert shown.endswith("No problems found.\n")
+
+        cluster.local.kill("n3")
+        finding = finds(first, "member_unreachable", among=True)["member_unreachable"]
+        assert finding["members"] == ["n3"]
+        assert "`raftkv member remove n3`" in finding["remedy"]
+
+        cluster.local.kill("n2")
+        found = finds(first, "quorum_lost", "member_unreachable", "no_leader", among=True)
+        assert "Only 1 of 3 voters" in found["quorum_lost"]["summary"]
+        assert found["no_leader"]["members"] == ["n1"]
+
+        cluster.local.kill("n1")
+        finds(first, "endpoint_unreachable")
+
+
+@pytest.mark.parametrize("kind", ["raftkv", ETCD])
+def test_every_health_command_names_nospace(kind: str, tmp_path: Path) -> None:
+    with running_cluster(kind, tmp_path, 1, arguments=("--quota-backend-bytes", str(2 << 20))) as cluster:
+        (endpoint,) = cluster.endpoints
+        until(lambda: ask_raftkv(endpoint, "doctor")[0] == 0)
+        assert "is healthy" in ask_raftkv(endpoint, "endpoint", "health")[1]
+        fill(endpoint)
+        assert finds(endpoint, "nospace", among=True)["nospace"]["severity"] == "critical"
+        assert ask_raftkv(endpoint, "endpoint", "health") == (
+            1,
+            "",
+            f"{endpoint} is unhealthy: Active Alarm(s): NOSPACE\n",
+        )
+        (entry,) = json.loads(ask_raftkv(endpoint, "health", "-o", "json")[1])
+        assert (entry["health"], entry["alarms"]) == (False, ["NOSPACE"])
+        assert http(endpoint, "/health")[0] == 503
+        assert "NOSPACE" in ask_raftkv(endpoint, "endpoint", "status")[1]
+
+
+@pytest.mark.full
+def test_a_local_cluster_on_a_terminal(terminal: Terminal) -> None:
+    terminal.run("cluster", "up", "--detach", "--nodes", "3", "--tls")
+    until(lambda: "No problems" in terminal.run("doctor"))
+    terminal.run("cluster", "full-disk", "all")
+    until(lambda: "space exceeded" in run_raftkv("put", "k", "v", env=terminal.environment).stderr)
+    until(lambda: "alarm NOSPACE" in terminal.run("cluster", "status"))
+    shown = run_on_terminal("doctor", code=1, RAFTKV_CLUSTER_DIR=str(terminal.directory), COLUMNS="80")
+    assert "CRITICAL  nospace" in shown
+    assert "`raftkv alarm disarm`" in shown
+
+
+@pytest.mark.full
+def test_a_wrong_clock_and_a_slow_disk(tmp_path: Path) -> None:
+    with running_cluster("raftkv", tmp_path) as cluster:
+        first = cluster.endpoints[0]
+        cluster.local.inject("clock", "n2", "+1m")
+        finding = finds(first, "clock_offset")["clock_offset"]
+        assert finding["members"] == ["n2"]
+        assert "ahead of" in finding["summary"]
+        cluster.local.heal()
+        finds(first)
+
+        cluster.local.inject("slow-disk", "all", "140ms")
+        with Client(cluster.endpoints, timeout=30) as client:
+            for _ in range(15):
+                client.put("k", "v")
+        finds(first, "slow_disk", among=True)
+
+
+@pytest.mark.full
+def test_two_voters_with_different_limits_and_an_endpoint_of_another_cluster(tmp_path: Path) -> None:
+    with Nodes(tmp_path, 2) as nodes, running_cluster("raftkv", tmp_path / "other", 1) as other:
+        nodes.start("n1", "--max-txn-ops=64")
+        nodes.start("n2")
+        found = finds(nodes.client["n1"], "even_voters", "settings_differ")
+        assert found["settings_differ"]["summary"] == "--max-txn-ops differs: 64 on n1; 128 on n2."
+        found = finds(f"{nodes.client['n1']},{other.endpoints[0]}", "other_cluster", among=True)
+        assert found["other_cluster"]["members"] == list(other.endpoints)
+
+
+@pytest.mark.full
+def test_older_nodes(tmp_path: Path, last_release: Release, first_release: Release) -> None:
+    with running_cluster("raftkv", tmp_path / "first", 1, command=first_release.command) as cluster:
+        finds(cluster.endpoints[0], "single_voter", "not_checked")
+    with running_cluster("raftkv", tmp_path / "last", command=last_release.command) as cluster:
+        finds(cluster.endpoints[0], "not_checked")
+        cluster.local.restart("n1", command=NODE_COMMAND)
+        found = finds(cluster.endpoints[0], "mixed_versions", "not_checked", among=True)
+        assert found["not_checked"]["members"] == ["n2", "n3"]
+        cluster.local.kill("n1,n2")
+        assert finds(cluster.endpoints[2], "quorum_lost", "no_leader", among=True)
+
+
+@pytest.mark.full
+def test_only_root_sees_everything_even_without_a_quorum(tmp_path: Path) -> None:
+    with cluster_with_auth("raftkv", tmp_path, 3) as cluster:
+        first, root = cluster.endpoints[0], ("--user", f"root:{PASSWORD}")
+        add_user(cluster, "web", "web/")
+        for words in ((), ("--user", f"web:{PASSWORD}")):
+            assert "root's credentials" in finds(first, "not_checked", words=words)["not_checked"]["summary"]
+        finds(first, words=root)
+        finds(first, "needs_root", among=True, words=("--user", "root:wrong"))
+        cluster.local.kill("n2,n3")
+        for words in ((), root):
+            finds(first, "quorum_lost", "member_unreachable", among=True, words=words)

@@ -1,0 +1,149 @@
+"""What `doctor` makes of clusters that a test cannot run on loopback."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+
+import pytest
+
+from raftkv._pb.activity_pb2 import LatencyBucket, NodeFacts
+from raftkv._pb.cluster_pb2 import Member
+from raftkv._pb.common_pb2 import ResponseHeader
+from raftkv._pb.maintenance_pb2 import StatusResponse
+from raftkv.cli.admin.doctor_findings import Answer, Finding, Survey, diagnose
+from raftkv.conditions import CONDITIONS
+from tests.support import ROOT
+
+
+def cluster(hosts: tuple[int, ...] = (1, 2, 3), scheme: str = "https") -> list[Answer]:
+    members = tuple(
+        Member(
+            ID=number,
+            name=f"n{number}",
+            clientURLs=[f"{scheme}://192.0.2.{host}:{2379 + 10 * number}"],
+            peerURLs=[f"{scheme}://192.0.2.{host}:{2380 + 10 * number}"],
+        )
+        for number, host in enumerate(hosts, 1)
+    )
+    return [
+        Answer(
+            member.clientURLs[0].partition("://")[2],
+            StatusResponse(header=ResponseHeader(cluster_id=7, member_id=member.ID), leader=1, raftkv_version="0.4.0"),
+            members,
+            facts=NodeFacts(),
+        )
+        for member in members
+    ]
+
+
+def found(answers: list[Answer]) -> dict[str, Finding]:
+    return {finding.name: finding for finding in diagnose(Survey(tuple(answers)))}
+
+
+@pytest.mark.parametrize(
+    ("hosts", "names"),
+    [
+        ((1,), {"single_voter"}),
+        ((1, 2), {"even_voters"}),
+        ((1, 2, 3), set()),
+        ((1, 1, 2), {"shared_host"}),
+        ((1, 1, 2, 2, 3), set()),
+    ],
+)
+def test_voters(hosts: tuple[int, ...], names: set[str]) -> None:
+    findings = found(cluster(hosts))
+    assert set(findings) == names
+    assert all(finding.severity == "warning" for finding in findings.values())
+
+
+def test_a_learner_is_no_fourth_voter() -> None:
+    answers = cluster((1, 2, 3, 4))
+    answers[0].members[3].isLearner = True
+    assert not found(answers)
+
+
+def test_exposure_is_the_nodes_own_word_or_else_read_from_its_urls() -> None:
+    answers = cluster()
+    answers[1].status.exposure = "clients reach 0.0.0.0:2379 without authentication"
+    finding = found(answers)["exposed"]
+    assert finding.members == ("n2",)
+    assert "raftkv auth enable" in finding.remedy
+    assert "--cert-file" not in finding.remedy
+
+    (etcd,) = cluster((1,), "http")
+    etcd.status.raftkv_version = ""
+    (detail,) = found([dataclasses.replace(etcd, lacks_authentication=True)])["exposed"].details
+    assert "clients reach 192.0.2.1:2389 without TLS and authentication; peers reach" in detail
+
+
+def test_a_node_that_may_bootstrap_again() -> None:
+    answers = cluster()
+    answers[2].facts.may_bootstrap = True
+    assert found(answers)["may_bootstrap"].members == ("n3",)
+
+
+@pytest.mark.parametrize(
+    ("offsets", "names"),
+    [
+        ([(0, 0.1), (0, 0.1), (-5, -4.9)], ("n3",)),
+        ([(60, 60.1)] * 3, None),  # only this machine's clock is wrong
+        ([(0, 0.1), (0, 0.1), (-4, 5)], None),  # a slow answer
+    ],
+)
+def test_clocks(offsets: list[tuple[float, float]], names: tuple[str, ...] | None) -> None:
+    answers = [dataclasses.replace(each, clock_offset_s=one) for each, one in zip(cluster(), offsets, strict=True)]
+    finding = found(answers).get("clock_offset")
+    assert (finding and finding.members) == names
+
+
+def test_every_condition_is_reported_as_the_table_describes_it() -> None:
+    for row in CONDITIONS.values():
+        answers = cluster()
+        answers[1].status.conditions.add(name=row.name)
+        (finding,) = found(answers).values()
+        assert (finding.name, finding.severity, finding.summary) == (row.name, row.severity, row.summary)
+        assert finding.remedy == row.remedy.replace("NAME", "n2")
+
+
+def test_conditions_of_newer_and_errors_of_older_nodes() -> None:
+    answers = cluster()
+    answers[0].status.conditions.add(name="from_the_future", member=3)
+    answers[1].status.errors.extend(["raftkv: store not on record", "memberID:1 alarm:NOSPACE ", "something else"])
+    members = {name: finding.members for name, finding in found(answers).items()}
+    assert members == {
+        "from_the_future": ("n3",),
+        "store_not_on_record": ("n2",),
+        "nospace": ("n1",),
+        "node_error": ("n2",),
+    }
+
+
+@pytest.mark.parametrize(("quick", "slow", "is_slow"), [(10, 9, False), (1000, 20, True), (10_000, 20, False)])
+def test_a_few_slow_syncs_are_no_slow_disk(quick: int, slow: int, is_slow: bool) -> None:
+    answers = cluster()
+    answers[0].facts.log_syncs.extend([LatencyBucket(low=0.001, count=quick), LatencyBucket(low=0.128, count=slow)])
+    assert ("slow_disk" in found(answers)) == is_slow
+
+
+def test_a_refusal_is_no_outage() -> None:
+    answers = [Answer(each.address, error="permission denied", is_refused=True) for each in cluster()]
+    assert set(found(answers)) == {"needs_root"}
+    assert set(found([cluster()[0], *answers[1:]])) == {"needs_root"}
+
+
+def test_voters_that_only_we_cannot_reach_are_no_lost_quorum() -> None:
+    first, *others = cluster()
+    assert set(found([first, *(Answer(each.address, error="no route") for each in others)])) == {"member_unreachable"}
+
+
+def test_a_failed_read_is_a_problem_although_the_status_is_fine() -> None:
+    first, *others = cluster()
+    assert found([dataclasses.replace(first, error="timed out"), *others])["read_failed"].members == ("n1",)
+
+
+def test_the_manual_lists_every_finding() -> None:
+    source = (ROOT / "raftkv/cli/admin/doctor_findings.py").read_text()
+    names = set(re.findall(r'Finding\(\s*"(\w+)"', source))
+    assert len(names) > 10
+    assert not [name for name in names if f"`{name}`" not in (ROOT / "docs/operate/doctor.md").read_text()]
