@@ -38,6 +38,7 @@ class Answer:
     members: tuple[Member, ...] = ()
     error: str = ""  # why there is no status, or else why the test read failed
     is_refused: bool = False  # whether `error` is about credentials
+    is_login_stuck: bool = False  # whether the node accepts connections, but the login has timed out
     facts: NodeFacts | None = None
     are_facts_refused: bool = False
     clock_offset_s: tuple[float, float] | None = None  # the least and the most that its clock is ahead of ours
@@ -170,9 +171,13 @@ def _silent(survey: Survey) -> Iterator[Finding]:
         row = CONDITIONS["member_unreachable"]._replace(summary="The member does not answer.")
         yield _from_table(row, name, "; ".join(reasons) or "it advertises no TCP address")
     for answer in survey.answers:
-        if answer.address not in explained:
-            summary = f"The endpoint does not answer ({answer.error})."
-            remedy = "Start its node, or correct --endpoints and the TLS options."
+        if answer.is_login_stuck:
+            summary = "The node accepts connections, but the login timed out. etcd needs a quorum for a login."
+            remedy = "Start the members that are down, or run `raftkv doctor` with root's --cert and --key."
+            yield Finding("login_stuck", "critical", summary, remedy, (answer.address,), details=(answer.error,))
+        elif answer.address not in explained:
+            summary = f"The endpoint gives no status ({answer.error})."
+            remedy = "Start its node or read its log, or correct --endpoints and the TLS options."
             yield Finding(
                 "endpoint_unreachable", "warning" if survey.nodes else "critical", summary, remedy, (answer.address,)
             )

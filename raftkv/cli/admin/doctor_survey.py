@@ -18,7 +18,7 @@ from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
 from raftkv.cli.common.options import Settings
 from raftkv.client.calls.one_node import prepare_stream
-from raftkv.client.errors import AuthError, RaftkvError
+from raftkv.client.errors import AuthError, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import AUTH_STATUS, MEMBER_LIST, STATUS, Method
 from raftkv.client.status_errors import other_errors
 from raftkv.rpc.grpc_library import grpc
@@ -45,7 +45,10 @@ def _failure(address: str, error: RaftkvError) -> Answer:
 
 
 async def _ask(settings: Settings, node: NodeClient) -> Answer:
-    status = await node.call(STATUS, StatusRequest())
+    try:
+        status = await node.call(STATUS, StatusRequest())
+    except DeadlineExceeded as error:
+        return Answer(node.endpoint.address, error=error.message, is_login_stuck=node.pool.login.is_required)
     answer = Answer(node.endpoint.address, status, has_client_certificate=bool(settings.tls and settings.tls.cert))
     # A login may need a quorum, so the list is first requested without one.
     for needs_login in (False, True):

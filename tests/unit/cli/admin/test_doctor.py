@@ -130,6 +130,7 @@ def test_a_refusal_is_no_outage() -> None:
     answers = [Answer(each.address, error="permission denied", is_refused=True) for each in cluster()]
     assert set(found(answers)) == {"needs_root"}
     assert set(found([cluster()[0], *answers[1:]])) == {"needs_root"}
+    assert set(found([Answer(answers[0].address, error="timed out", is_login_stuck=True)])) == {"login_stuck"}
 
 
 def test_voters_that_only_we_cannot_reach_are_no_lost_quorum() -> None:
