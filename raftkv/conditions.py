@@ -106,7 +106,7 @@ _ROWS: Final = (
     ),
     Condition(
         "replica_differs", "critical", "The node's data differs from that of the majority.",
-        "If the node does not repair itself, empty its data directory and run `raftkv member replace NAME`.",
+        "A voter repairs itself. For a learner, run `raftkv member remove NAME`, and add it again without its data.",
         "replicas-differ", reason="replica differs",
     ),
     Condition(
@@ -129,6 +129,12 @@ _ROWS: Final = (
         "election_withheld", "critical", "The node elects no leader, because a member has committed entries it lacks.",
         "Start the members that are down. If their data is lost, stop all nodes and run `raftkv recover`.",
         "no-leader", 60,
+    ),
+    Condition(
+        "replicas_disagree", "critical", "The members' data differs, and no majority agrees on it.",
+        "Start the members that are down. If it lasts, compare them with `raftkv endpoint hashkv --cluster`, and run "
+        "`raftkv recover` on the correct one.",
+        "replicas-differ",
     ),
     Condition(
         "disk_full", "critical", "The node's disk is full, so the node refuses writes that need space.",

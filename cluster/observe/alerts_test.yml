@@ -1,4 +1,5 @@
 # Each alert fires when it should, not sooner, and not just below its threshold: promtool test rules alerts_test.yml
+# tests/compat/test_alerts.py tries the rules about conditions on the metrics of real nodes.
 rule_files: [alerts.yml]
 evaluation_interval: 5s
 
@@ -17,7 +18,9 @@ tests:
         eval_time: 30s
         exp_alerts: &no_leader
           - exp_labels: {job: raftkv, severity: critical}
-            exp_annotations: {summary: raftkv has no leader and takes no writes. Bring a majority of its nodes back.}
+            exp_annotations:
+              summary: raftkv has no leader and takes no writes. Bring a majority of its nodes back.
+              runbook: docs/operate/troubleshooting.md#no-leader
       - {alertname: RaftkvMemberAway, eval_time: 2m}
       - {alertname: RaftkvNoLeader, eval_time: 2m5s}
 
@@ -42,9 +45,13 @@ tests:
         eval_time: 2m
         exp_alerts:
           - exp_labels: {job: raftkv, instance: a, severity: warning}
-            exp_annotations: {summary: a is down or cut off from the leader. Run raftkv status.}
+            exp_annotations:
+              summary: a is down or cut off from the leader. Run raftkv status.
+              runbook: docs/operate/troubleshooting.md#a-member-is-away
           - exp_labels: {job: raftkv, instance: b, severity: warning}
-            exp_annotations: {summary: b is down or cut off from the leader. Run raftkv status.}
+            exp_annotations:
+              summary: b is down or cut off from the leader. Run raftkv status.
+              runbook: docs/operate/troubleshooting.md#a-member-is-away
 
   - name: 2 % of the syncs of a are slow, and 0.5 % of those of b
     interval: 1m
@@ -61,7 +68,9 @@ tests:
         eval_time: 11m
         exp_alerts:
           - exp_labels: {job: raftkv, instance: a, severity: warning}
-            exp_annotations: {summary: More than 1 % of the syncs of a take over 100 ms. Check its disk.}
+            exp_annotations:
+              summary: More than 1 % of the syncs of a take over 100 ms. Check its disk.
+              runbook: docs/operate/troubleshooting.md#a-disk-is-slow
 
   - name: the database fills
     interval: 1m
@@ -74,7 +83,9 @@ tests:
         eval_time: 4m
         exp_alerts:
           - exp_labels: {job: raftkv, instance: a, severity: critical}
-            exp_annotations: {summary: a uses 97% of its quota. Delete keys or raise it.}
+            exp_annotations:
+              summary: a uses 97% of its quota. Delete keys or raise it.
+              runbook: docs/operate/troubleshooting.md#out-of-space
 
   - name: lost writes are one alert for the cluster, until the alarm is cleared
     interval: 1m
@@ -88,7 +99,9 @@ tests:
         eval_time: 1m
         exp_alerts:
           - exp_labels: {job: raftkv, severity: critical}
-            exp_annotations: {summary: raftkv lacks writes that a member had committed. Run raftkv alarm list.}
+            exp_annotations:
+              summary: raftkv lacks writes that a member had committed. Run raftkv alarm list.
+              runbook: docs/operate/troubleshooting.md#lost-writes
       - {alertname: RaftkvLostWrites, eval_time: 2m}
 
   - name: the first errors come all at once, 11 in one cluster and 10 in the other
@@ -106,7 +119,9 @@ tests:
         eval_time: 12m
         exp_alerts:
           - exp_labels: {job: raftkv, severity: warning}
-            exp_annotations: {summary: More than 10 calls to raftkv failed in 5 minutes. Read the logs of its nodes.}
+            exp_annotations:
+              summary: More than 10 calls to raftkv failed in 5 minutes. Read the logs of its nodes.
+              runbook: docs/operate/troubleshooting.md#requests-time-out
       - {alertname: RaftkvManyErrors, eval_time: 16m}
 
   - name: errors from before the first scrape do not count
@@ -131,4 +146,21 @@ tests:
         eval_time: 3m
         exp_alerts:
           - exp_labels: {job: raftkv, severity: critical}
-            exp_annotations: {summary: 6% of the calls to raftkv fail. Run raftkv status.}
+            exp_annotations:
+              summary: 6% of the calls to raftkv fail. Run raftkv status.
+              runbook: docs/operate/troubleshooting.md#requests-time-out
+
+  - name: an upgrade between versions with the same features is left unfinished
+    interval: 1m
+    input_series:
+      - {series: 'raftkv_node_info{job="raftkv", instance="a", version="1.0.0"}', values: 1+0x60}
+      - {series: 'raftkv_node_info{job="raftkv", instance="b", version="1.0.1"}', values: 1+0x60}
+    alert_rule_test:
+      - {alertname: RaftkvMixedVersions, eval_time: 59m}
+      - alertname: RaftkvMixedVersions
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {job: raftkv, severity: warning}
+            exp_annotations:
+              summary: "raftkv: The members run different versions, so the newer features are unavailable."
+              runbook: docs/operate/troubleshooting.md#an-upgrade-is-unfinished

@@ -251,6 +251,8 @@ class CorruptionCheck:
         self._round_deadline = 0.0
         self._next_round_at = 0.0
         self._was_leading = False  # at the last call of `work`
+        self.lacks_majority = False
+        """Whether the replicas differed in this node's last round, with no majority for any hash."""
         self.pending_request: tuple[NodeId, StateHashRequest] | None = None
         """A request, with its sender, for an index that this node has not applied yet."""
 
@@ -328,8 +330,9 @@ class CorruptionCheck:
         voters_on_record = host.voters_on_record()
         finding = finished_round.judge(host.voters(), voters_on_record)
         alarms_supported = host.has_store_records()
+        self.lacks_majority = finding.majority_hash is None and not finding.all_equal
         if finding.majority_hash is None:
-            if not finding.all_equal:
+            if self.lacks_majority:
                 host.on_no_majority(finding)
             return
         alarmed_members = host.machine.diverged_members  # members with a CORRUPT alarm from an earlier round

@@ -182,7 +182,7 @@ class Node:
         corruption_host = NodeCorruptionHost(
             storage, raft, peers, consensus.submit_as_leader, turns.schedule, self._on_corrupt_state
         )
-        corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
+        self._corruption_check = corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
         self._gate_host = gate_host = NodeGateHost(
             config,
             environment,
@@ -250,7 +250,7 @@ class Node:
         self.client_server = server = listeners.client_server(config)
         server.before_read = self.runtime.send_overdue_heartbeat  # so that busy clients cannot delay heartbeats
         server.tls = tls.client_port
-        api.conditions = NodeConditions(api, self.raft, self.gate, server, tls).active
+        api.conditions = NodeConditions(api, self.raft, self.gate, self._corruption_check, server, tls).active
         self.services = Services(
             server,
             api,

@@ -11,6 +11,7 @@ from raftkv.conditions import BY_ALARM, BY_REASON
 from raftkv.raft.core import Raft
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.gate import Gate
+from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.rpc.server import Server
 from raftkv.server.node_api import ActiveCondition, NodeApi
@@ -23,8 +24,17 @@ DATABASE_FULL: Final = 0.95
 class NodeConditions:
     """The conditions of one node. Anyone may ask for them, so a detail holds neither keys nor paths."""
 
-    def __init__(self, node: NodeApi, raft: Raft, gate: Gate, client_server: Server, tls: NodeTls) -> None:
+    def __init__(
+        self,
+        node: NodeApi,
+        raft: Raft,
+        gate: Gate,
+        corruption_check: CorruptionCheck,
+        client_server: Server,
+        tls: NodeTls,
+    ) -> None:
         self._node, self._raft, self._gate, self._server, self._tls = node, raft, gate, client_server, tls
+        self._corruption_check = corruption_check
 
     def active(self) -> list[ActiveCondition]:
         """Return the conditions that hold now. A name recurs if it holds for several members or certificates."""
@@ -48,6 +58,8 @@ class NodeConditions:
             yield ActiveCondition(BY_REASON[reason].name, own.detail if reason == own.reason else "")
         if own == standing.WITHHOLDS_VOTE:
             yield ActiveCondition("election_withheld")
+        if self._corruption_check.lacks_majority and self._node.leader == self._node.node_id:
+            yield ActiveCondition("replicas_disagree")
 
     def _resources(self) -> Iterator[ActiveCondition]:
         space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server

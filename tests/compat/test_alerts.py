@@ -1,0 +1,434 @@
+"""Real nodes enter each condition, and promtool runs the shipped rules on their real /metrics.
+
+Most nodes run in virtual time, with disks in memory. Quotas, certificates and open files need processes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import socket
+import subprocess
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+import raftkv
+from raftkv.conditions import CONDITIONS
+from raftkv.replica.admission.gate import Gate
+from raftkv.storage.errors import SnapshotFailed
+from tests.support.alerts import ALERT_OF, RULES_FILE
+from tests.support.nodes import Nodes, http, metric
+from tests.support.virtual.disk import Sender
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.full, pytest.mark.system]
+
+TRIED = set()
+"""The conditions that the tests of this file bring about."""
+SHORT_LOG = {"snapshot_entries": 5, "snapshot_catchup_entries": 0}
+LONG_S = 100_000
+
+
+def tries(*names):
+    TRIED.update(names)
+    return pytest.mark.parametrize("name", names)
+
+
+def check_rules(folder, scrapes, interval_s, expression, expected):
+    """Each scrape is {instance: page}, with "" for a node that is down."""
+    series = {}
+    for number, scrape in enumerate(scrapes):
+        for instance, page in scrape.items():
+            for line in [f"up {int(bool(page))}", *page.splitlines()]:
+                if not line.startswith("#"):
+                    sample, value = line.rsplit(" ", 1)
+                    name, _, labels = sample.rstrip("}").partition("{")
+                    key = f'{name}{{job="raftkv",instance="{instance}",{labels}}}'
+                    series.setdefault(key, ["stale"] * len(scrapes))[number] = f"{float(value):f}"
+    test = {
+        "interval": f"{interval_s}s",
+        "input_series": [{"series": key, "values": " ".join(values)} for key, values in series.items()],
+        "promql_expr_test": [
+            {"expr": expression, "eval_time": f"{interval_s * (len(scrapes) - 1)}s", "exp_samples": expected}
+        ],
+    }
+    file = {"rule_files": [str(RULES_FILE)], "evaluation_interval": f"{interval_s}s", "tests": [test]}
+    (folder / "test.yml").write_text(json.dumps(file))
+    result = subprocess.run(
+        ["promtool", "test", "rules", folder / "test.yml"], capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def assert_fires(folder, name, scrape):
+    """The condition's alert fires if the nodes stay as they are for the condition's patience."""
+    assert any(f'raftkv_condition{{condition="{name}"}} 1' in page for page in scrape.values())
+    interval_s = max(5, CONDITIONS[name].patience_s // 2)
+    firing = f'group(ALERTS{{alertname="{ALERT_OF[name]}", alertstate="firing"}})'
+    check_rules(folder, [scrape] * 3, interval_s, firing, [{"labels": "{}", "value": 1}])
+
+
+async def page_of(member):
+    try:
+        reader, writer = await asyncio.open_connection(member.config.listen_client.split(":")[0], 2379)
+        writer.write(b"GET /metrics HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        answer = await reader.read()
+    except ConnectionError:
+        return ""
+    writer.close()
+    return answer.decode().partition("\r\n\r\n")[2]
+
+
+async def scrape_of(virtual):
+    return {member.name: await page_of(member) for member in virtual.members}
+
+
+@pytest.fixture
+def fires(virtual, tmp_path, name):
+    """Runs a coroutine, waits until a node reports the condition `name`, and expects the alert."""
+
+    async def reach(cause):
+        await cause
+        async with asyncio.timeout(120):
+            while True:
+                nodes = [member.node for member in virtual.members if member.is_up and hasattr(member, "node")]
+                if any(each.name == name for node in nodes for each in node.api.conditions()):
+                    return await scrape_of(virtual)
+                await asyncio.sleep(0.02)
+
+    return lambda cause: assert_fires(tmp_path, name, virtual.run(reach(cause)))
+
+
+async def start(virtual, count=3, **settings):
+    """Return the members of a new cluster, the leader first."""
+    members = await virtual.start(count, **settings)
+    await asyncio.sleep(1)
+    return sorted(members, key=lambda member: member not in virtual.leaders())
+
+
+async def write(virtual, *members, count=20):
+    async with virtual.client(*members) as client:
+        for number in range(count):
+            await client.put(f"k{number}", "v")
+
+
+def stall_disk(member):
+    member.node.log_writer.close = lambda: None  # in virtual time, this does the disk thread's work
+
+
+async def fall_behind(virtual):
+    """Return a follower that has just been started, and needs a snapshot."""
+    leader, _, follower = await start(virtual, **SHORT_LOG)
+    await follower.crash()
+    await write(virtual, leader)
+    await asyncio.sleep(90)  # until the leader no longer keeps its log for the follower
+    await write(virtual, leader)
+    await asyncio.sleep(5)
+    follower.start()
+    return follower
+
+
+@pytest.fixture
+def failing_snapshots(monkeypatch):
+    async def fail(*_):
+        await asyncio.sleep(5)
+        raise SnapshotFailed("the connection broke")
+
+    monkeypatch.setattr(Sender, "_transfer", fail)
+
+
+@pytest.mark.parametrize("ending", ["", "crash", "stop"])
+def test_no_alert_on_a_healthy_cluster_or_through_a_failover(virtual, tmp_path, ending):
+    async def record():
+        leader, *_ = await start(virtual)
+        scrapes = []
+        for step in range(40):
+            await write(virtual, count=2)
+            if ending and step == 3:
+                await getattr(leader, ending)()
+            if ending and step == 9:
+                leader.start()
+            scrapes.append(await scrape_of(virtual))
+            await asyncio.sleep(5)
+        return scrapes
+
+    scrapes = virtual.run(record())
+    assert all(scrapes[-1].values())
+    ever_fired = 'count_over_time(ALERTS{alertstate="firing"}[2h])'
+    check_rules(tmp_path, scrapes, 5, ever_fired, [])
+    check_rules(tmp_path, scrapes[-1:] * 31, 240, ever_fired, [])
+
+
+@tries("starting", "stopping")
+def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name):
+    async def cause():
+        *_, member = await start(virtual)
+        if name == "stopping":
+            member.node._hand_over_leadership = asyncio.Event().wait
+            member._request_stop("SIGTERM")
+        else:
+            await member.crash()
+            member.start()
+            member.node.runtime.start = lambda: None
+            virtual.network.cut(virtual.leaders()[0].name, member.name, LONG_S)
+
+    fires(cause())
+
+
+@tries("no_leader", "election_withheld")
+def test_the_majority_is_lost(virtual, fires):
+    async def cause():
+        leader, second, third, _, last = await start(virtual, 5)
+        await last.crash()
+        await write(virtual, leader)
+        await asyncio.sleep(1)
+        for member in (leader, second, third):
+            await member.crash()
+        last.start()
+        await asyncio.sleep(10)
+
+    fires(cause())
+
+
+@tries("no_quorum")
+def test_a_new_leader_cannot_commit(virtual, fires):
+    async def cause():
+        leader, successor, third = await start(virtual)
+        report = successor.node.gate.on_event
+
+        def on_event(event):
+            if event.kind == "became_leader":
+                stall_disk(leader)
+                stall_disk(third)
+            report(event)
+
+        successor.node.gate.on_event = on_event
+        await leader.call(leader.node.api.transfer_leadership(successor.node.api.node_id, None))
+
+    fires(cause())
+
+
+@tries("leader_unreachable", "member_unreachable")
+def test_a_link_works_in_one_direction(virtual, fires):
+    async def cause():
+        leader, follower, _ = await start(virtual)
+        virtual.network.cut(follower.name, leader.name, LONG_S)
+
+    fires(cause())
+
+
+@tries("not_catching_up", "follower_behind")
+def test_snapshots_do_not_reach_a_follower(virtual, fires, failing_snapshots):
+    fires(fall_behind(virtual))
+
+
+@tries("restoring", "disk_stalled")
+def test_a_disk_stalls_under_a_snapshot(virtual, fires):
+    async def cause():
+        stall_disk(await fall_behind(virtual))
+
+    fires(cause())
+
+
+@tries("no_state_yet", "learner")
+def test_a_new_member_does_not_catch_up(virtual, fires, name):
+    async def cause():
+        leader, *_ = await start(virtual)
+        joiner = virtual.add(4, join=leader.config.listen_client)
+        if name == "learner":
+            async with virtual.client(leader) as client:
+                await client.cluster.add(f"http://{joiner.config.listen_peer}", learner=True)
+        joiner.start()
+        while not hasattr(joiner, "node"):  # noqa: ASYNC110 - in virtual time
+            await asyncio.sleep(0.0001)
+        if name == "no_state_yet":
+            virtual.network.cut(leader.name, joiner.name, LONG_S)
+        await asyncio.sleep(10)
+
+    fires(cause())
+
+
+@tries("store_not_on_record")
+def test_a_disk_is_replaced(virtual, fires):
+    async def cause():
+        *_, member = await start(virtual)
+        await member.crash()
+        member.disk = member.new_disk()
+        member.start()
+        await asyncio.sleep(10)
+
+    fires(cause())
+
+
+@tries("not_a_member")
+def test_a_removed_node_keeps_running(virtual, fires):
+    async def cause():
+        leader, _, member = await start(virtual)
+        async with virtual.client(leader) as client:
+            await client.cluster.remove(member.node.api.node_id)
+
+    fires(cause())
+
+
+@tries("another_history")
+def test_a_disk_of_an_earlier_cluster_returns(virtual, fires):
+    async def cause():
+        members = await start(virtual)
+        await write(virtual)
+        for member in members:
+            await member.crash()
+        earlier = members[0].disk
+        for member in members:
+            member.disk = member.new_disk()
+            member.start()
+        await write(virtual)
+        await members[0].crash()
+        members[0].disk = earlier
+        members[0].start()
+        await asyncio.sleep(10)
+
+    fires(cause())
+
+
+@tries("ahead_of_cluster", "lost_writes")
+def test_a_disk_is_rolled_back(virtual, fires, name):
+    async def cause():
+        leader, second, third = await start(virtual)
+        await third.crash()
+        earlier = second.node.storage.left_behind(keeps_state=True)
+        await write(virtual, leader)
+        await leader.crash()
+        await second.crash()
+        second.disk = earlier
+        second.start()
+        third.start()
+        await write(virtual, second, third)
+        if name == "lost_writes":  # a member would raise the alarm from its preserved files, which are not in memory
+            [successor] = virtual.leaders()
+
+            async def report():
+                successor.node._gate_host.report_lost_writes(leader.node.api.node_id)
+
+            async with virtual.client(successor) as client:
+                await client.cluster.remove(leader.node.api.node_id)
+            await successor.call(report())
+        else:
+            leader.start()
+
+    fires(cause())
+
+
+@tries("replica_differs", "corrupt")
+def test_a_replica_diverges(virtual, fires):
+    async def cause():
+        leader, _, member = await start(virtual)
+        member.node.api.machine.rolling_hash ^= 1
+        await write(virtual, leader)
+
+    fires(cause())
+
+
+@tries("replicas_disagree")
+def test_replicas_disagree_without_a_majority(virtual, fires):
+    async def cause():
+        leader, member = await start(virtual, 2)
+        member.node.api.machine.rolling_hash ^= 1
+        await write(virtual, leader)
+
+    fires(cause())
+
+
+@tries("disk_low", "disk_full")
+def test_a_disk_fills(virtual, fires, name):
+    async def cause():
+        [member] = await start(virtual, 1)
+        member.node.storage.disk_space = lambda: ((500 if name == "disk_low" else 100) << 20, 1 << 40)
+
+    fires(cause())
+
+
+@tries("mixed_versions")
+def test_one_member_is_not_upgraded(virtual, fires, monkeypatch):
+    def greeting(gate, *arguments, original=Gate.greeting, **options):
+        own = original(gate, *arguments, **options)
+        return replace(own, level=own.level - 1) if own.address.startswith("127.0.0.3:") else own
+
+    monkeypatch.setattr(Gate, "greeting", greeting)
+    fires(start(virtual))
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    with Nodes(tmp_path, 1) as nodes:
+        yield nodes
+
+
+def assert_process_fires(nodes, name, address):
+    until(lambda: metric(address, "raftkv_condition", condition=name), name)
+    assert_fires(nodes.directory, name, {"n1": http(address, "/metrics")[1]})
+
+
+@tries("database_full", "nospace")
+def test_the_quota_is_reached(nodes, name):
+    with nodes.running("n1", "--quota-backend-bytes=20000000") as client:
+        with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
+            [client.put(f"k{number}", bytes(400_000)) for number in range(100)]
+        if name == "nospace":  # the alarm outlasts its cause
+            client.delete("k", prefix=True)
+        assert_process_fires(nodes, name, nodes.client["n1"])
+        status = json.loads(http(nodes.client["n1"], "/v3/maintenance/status", {})[1])
+        assert name in [each["name"] for each in status["conditions"]]
+
+
+@tries("certificate_expiring", "certificate_expired", "certificate_unusable")
+def test_a_certificate_goes_bad(nodes, tmp_path, name):
+    key, subject = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=n1")
+    pem, certificate, address = serialization.Encoding.PEM, tmp_path / "cert.pem", nodes.client["n1"]
+    (tmp_path / "key.pem").write_bytes(
+        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    )
+
+    def issue(**life):
+        now = datetime.now(UTC)
+        builder = x509.CertificateBuilder(
+            subject, subject, key.public_key(), 1, now - timedelta(1), now + timedelta(**life)
+        )
+        (tmp_path / "new.pem").write_bytes(builder.sign(key, hashes.SHA256()).public_bytes(pem))
+        (tmp_path / "new.pem").replace(certificate)
+
+    def holds(condition):
+        return metric(address, "raftkv_condition", condition=condition)
+
+    issue(days=31)
+    files = {"cert": certificate, "key": tmp_path / "key.pem", "trusted-ca": tmp_path / "ca.pem"}
+    files["trusted-ca"].write_bytes(certificate.read_bytes())
+    with nodes.running("n1", *(f"--peer-{kind}-file={path}" for kind, path in files.items())):
+        assert not holds(name)
+        if name == "certificate_expiring":
+            issue(days=29)
+        elif name == "certificate_expired":  # a node loads only a certificate that is still valid
+            until(lambda: holds("certificate_expiring") or holds(name) or issue(seconds=4))
+        else:
+            certificate.write_text("not a certificate")
+        assert_process_fires(nodes, name, address)
+
+
+@tries("connections_full")
+def test_clients_use_up_the_open_files(nodes, name):
+    nodes.command = ("sh", "-c", 'ulimit -n 400 && exec "$@"', "sh", *nodes.command)
+    host, port = nodes.client["n1"].split(":")
+    with nodes.running("n1", f"--listen-metrics={nodes.spare}"), contextlib.ExitStack() as stack:
+
+        def connect_until_full():
+            for _ in range(20):
+                stack.enter_context(socket.create_connection((host, int(port))))
+            page = http(nodes.spare, "/metrics")[1]
+            return f'condition="{name}"}} 1' in page and page
+
+        assert_fires(nodes.directory, name, {"n1": until(connect_until_full)})

@@ -1,0 +1,22 @@
+"""The shipped alert rules, and which of them stands for each condition."""
+
+from __future__ import annotations
+
+import re
+
+import yaml
+
+from tests.support import ROOT
+
+RULES_FILE = ROOT / "cluster" / "observe" / "alerts.yml"
+ALERTS = {
+    rule["alert"]: rule for rule in yaml.safe_load(RULES_FILE.read_text())["groups"][0]["rules"] if "alert" in rule
+}
+ALERT_OF = {
+    # These rules use metrics that older nodes have too.
+    "no_leader": "RaftkvNoLeader",
+    "database_full": "RaftkvDatabaseFull",
+    "lost_writes": "RaftkvLostWrites",
+    **dict.fromkeys(("starting", "stopping", "restoring", "no_state_yet"), "RaftkvNotReady"),
+    **{name: alert for alert, rule in ALERTS.items() for name in re.findall(r'condition="(\w+)"', rule["expr"])},
+}
