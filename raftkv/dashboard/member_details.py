@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from raftkv.client.cluster import version_text
+from raftkv.client.status_errors import conditions_in
 from raftkv.dashboard.node_feed import NodeFeed
-
-_ALARM = re.compile(r"(?:memberID:(\d+)\s+)?alarm:(\w+)")  # as in the errors of a node's status
 
 
 def details_of(feed: NodeFeed) -> dict[str, Any]:
@@ -25,8 +23,19 @@ def details_of(feed: NodeFeed) -> dict[str, Any]:
     }
 
 
-def alarms_in(feeds: Iterable[NodeFeed]) -> list[tuple[int, str]]:
-    """Return (member id, kind) for each alarm. Alarms are replicated, so the node that has applied most knows best."""
-    newest = max(feeds, key=lambda feed: feed.status.raftAppliedIndex, default=None)
-    matches = (_ALARM.match(error) for error in (newest.status.errors if newest else ()))
-    return [(int(match[1] or 0), match[2]) for match in matches if match]
+def conditions_of(feeds: Iterable[NodeFeed], name_of: Callable[[int], str]) -> list[dict[str, str]]:
+    """Describe the conditions that these nodes report, once each. Alarms come from the node that has applied most."""
+    described = {}
+    for rank, feed in enumerate(sorted(feeds, key=lambda feed: -feed.status.raftAppliedIndex)):
+        for row, member, detail in conditions_in(feed.status):
+            if not (row.alarm and rank):
+                name = name_of(member)
+                described[row.name, name, detail] = {
+                    "node": name,
+                    "name": row.name,
+                    "alarm": row.alarm,
+                    "summary": row.summary,
+                    "detail": detail,
+                    "remedy": row.remedy.replace("NAME", name or "NAME"),
+                }
+    return [described[key] for key in sorted(described)]
