@@ -6,12 +6,18 @@ exit if the supervisor dies.
 
 from __future__ import annotations
 
+import sys
+
 from raftkv import process_title, standard_streams
 from raftkv.local import lifeline
 
 standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
 if __name__ == "__main__":
     process_title.hide_arguments()  # the arguments may contain secrets, which `ps` would show
+    if sys.argv[1:2] == ["node"] and sys.platform != "win32":
+        from raftkv.server.process import hangup
+
+        hangup.catch()  # or SIGHUP would kill a node during its imports
 # The descriptor of the socket through which the supervisor injects faults, or None without a supervisor.
 _fault_channel_fd = lifeline.fault_channel()
 # Attach the lifeline before the imports below, because they are slow and the supervisor may die meanwhile.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import gc
+import sys
 
 from raftkv import process_title
 
@@ -14,6 +15,10 @@ def main() -> None:
     gc.set_threshold(100_000)
     atexit.register(gc.freeze)
     process_title.hide_arguments()
+    if sys.argv[1:2] == ["node"] and sys.platform != "win32":
+        from raftkv.server.process import hangup
+
+        hangup.catch()  # or SIGHUP would kill a node during its imports
     from raftkv import cli  # this slow import must not delay hiding the arguments
 
     cli.main()

@@ -2,6 +2,7 @@
 
 Startup: open the data directory, listen on the peer and client ports, start Raft, serve clients.
 Shutdown (SIGTERM or SIGINT): report NOT_SERVING, transfer leadership, close open streams with a status, close storage.
+Reload (SIGHUP): reopen the log file, reload the certificates.
 
 If the node's *state* (the state machine's data) turns out to be corrupt, the node moves it aside and joins its cluster
 again. `JoinInfo` holds what a joining node needs: the cluster id, its own id and the member list.
@@ -33,10 +34,10 @@ from raftkv.server.disk.node_storage import (
     must_join,
 )
 from raftkv.server.environment import Environment
-from raftkv.server.logs import exceptions
+from raftkv.server.logs import exceptions, log_file
 from raftkv.server.logs import writer as log_writer
 from raftkv.server.members.join import JoinRefused, join
-from raftkv.server.process import listeners, open_files
+from raftkv.server.process import hangup, listeners, open_files
 from raftkv.server.process import tuning as process_tuning
 from raftkv.server.process.systemd import Systemd
 from raftkv.server.process.tls import NodeTls
@@ -67,12 +68,15 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
     Raises:
         ConfigError: a certificate or a key cannot be used.
     """
+    hangup.catch()
+    log_path = log_file.path_of_stderr()
     systemd = Systemd()
     tls = NodeTls(config)
     log_writer.setup(config)  # the diagnostic log, not the Raft log
     process_tuning.tune()
     open_files.raise_limit()
     os.umask(umask_for(config.data_dir))
+    hangup.serve(lambda: _reload(log_path, tls))
     for text in warnings:
         structlog.get_logger().warning("unknown_variable", detail=text)
     for text in notes:
@@ -110,6 +114,18 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         log_writer.flush()
         exit_fatal(_first_leaf_exception(error), config.name)  # the process exits here
         return EXIT_FATAL  # not reached
+
+
+def _reload(log_path: str | None, tls: NodeTls) -> None:
+    """Act on SIGHUP. This blocks, so call it in a thread."""
+    log = structlog.get_logger()
+    try:
+        if log_path is not None:
+            log_file.reopen(log_path)
+    except OSError as error:
+        log.error("log_file_unusable", reason=str(error), detail="the previous file remains in use")
+    tls.reload(repeat_errors=True)
+    log.info("reload_finished", reason="SIGHUP")
 
 
 def _set_aside_corrupt_state(config: NodeConfig) -> JoinInfo | None:

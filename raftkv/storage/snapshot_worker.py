@@ -89,6 +89,7 @@ def main() -> None:
     with contextlib.suppress(OSError, AttributeError):  # not Linux, or not allowed
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the node itself terminates this process
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # meant for the node, but `systemctl kill` sends it to all processes
     line = bytearray()
     while not line.endswith(b"\n"):
         chunk = os.read(_STDIN, 1 << 16)

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -75,8 +76,13 @@ class PortCertificates:
         self._next_expiry_warning_at = 0.0
         self._build_contexts(self._read_files())
 
-    def reload(self) -> None:
-        """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread."""
+    def reload(self, *, repeat_errors: bool = False) -> None:
+        """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread.
+
+        An unusable file is logged once, and again with `repeat_errors`.
+        """
+        if repeat_errors:
+            self._logged_errors.clear()
         log = structlog.get_logger()
         cert_file = getattr(self._config, self._cert_setting)
         self._try_reload(self._reload_pems, cert_file)
@@ -213,6 +219,7 @@ class NodeTls:
             ConfigError: a file cannot be used.
         """
         self._config = config
+        self._reload_lock = threading.Lock()  # SIGHUP and the timer reload in different threads
         self._client_certificates = PortCertificates(config, prefix="") if config.cert_file else None
         self._peer_certificates = PortCertificates(config, prefix="peer_") if config.peer_cert_file else None
         self.ports = [port for port in (self._client_certificates, self._peer_certificates) if port is not None]
@@ -226,11 +233,16 @@ class NodeTls:
             return None
         return ServerTls(lambda: port.server_context, self._config.allow_plaintext, port.policy.objection)
 
+    def reload(self, *, repeat_errors: bool = False) -> None:
+        """Reload the changed files of both ports; see `PortCertificates.reload`."""
+        with self._reload_lock:
+            for port in self.ports:
+                port.reload(repeat_errors=repeat_errors)
+
     async def reload_periodically(self) -> None:
         """Reload changed files and warn of expiring certificates, until cancelled."""
         while self.ports:
-            for port in self.ports:
-                await asyncio.to_thread(port.reload)
+            await asyncio.to_thread(self.reload)
             await asyncio.sleep(RELOAD_EVERY_S)
 
     async def dial_peer(self, address: str, timeout_s: float) -> Connection:

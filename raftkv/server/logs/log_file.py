@@ -1,0 +1,42 @@
+"""Reopens the file that stderr is redirected to, after a tool such as logrotate has renamed it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import stat
+import sys
+from pathlib import Path
+
+_STDOUT, _STDERR = 1, 2
+
+
+def path_of_stderr() -> str | None:
+    """Return the current name of stderr's file, or None for a terminal, a pipe, a socket or a deleted file."""
+    with contextlib.suppress(OSError):
+        status = os.fstat(_STDERR)
+        if stat.S_ISREG(status.st_mode) and status.st_nlink:
+            if sys.platform == "darwin":
+                return os.fsdecode(fcntl.fcntl(_STDERR, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
+            return str(Path(f"/proc/self/fd/{_STDERR}").readlink())
+    return None
+
+
+def reopen(path: str) -> None:
+    """Make stderr append to `path`, and stdout too if it is the same file. A new file gets the old one's mode.
+
+    Raises:
+        OSError: the file cannot be opened. The old one remains in use.
+    """
+    old = os.fstat(_STDERR)
+    with contextlib.suppress(FileNotFoundError):
+        if os.path.samestat(old, Path(path).stat()):
+            return  # not rotated; a service manager may have opened a file that the node's user cannot
+    descriptor = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW, stat.S_IMODE(old.st_mode))
+    try:
+        if os.path.samestat(old, os.fstat(_STDOUT)):
+            os.dup2(descriptor, _STDOUT)
+        os.dup2(descriptor, _STDERR)
+    finally:
+        os.close(descriptor)
