@@ -71,6 +71,7 @@ nav:
       - Testing: [build/testing.md, build/faults.md, build/chaos.md]
       - Without Python: [build/cli.md, build/http.md]
   - Operate:
+      - operate/production.md
       - operate/checklist.md
       - operate/configuration.md
       - operate/limits.md

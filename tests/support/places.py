@@ -6,6 +6,7 @@ import re
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
+from string import Template
 from typing import Any
 
 import yaml
@@ -18,6 +19,7 @@ COMPOSE = FOLDER / "compose.yaml"
 KUBERNETES = FOLDER / "kubernetes.yaml"
 UNIT = FOLDER / "raftkv.service"
 UNIT_SETTINGS = FOLDER / "raftkv.env"
+PRODUCTION = ROOT / "docs" / "operate" / "production.md"
 NAMESPACE = "default"
 
 
@@ -70,37 +72,33 @@ def service(name: str, *, first_start: bool = False) -> Start:
     return Start((*entrypoint, *settings["command"]), settings["environment"])
 
 
-def unit(replaced: Mapping[str, str], *, first_start: bool = False) -> Start:
-    """What systemd runs on a machine.
-
-    Args:
-        replaced: text of the file of settings, and what the operator of that machine writes instead.
-    """
-    lines = [line.partition("=")[::2] for line in UNIT.read_text().splitlines()]
-    environment = dict(value.replace("%S", "/var/lib").split("=", 1) for key, value in lines if key == "Environment")
-    own = UNIT_SETTINGS.read_text()
-    for old, new in replaced.items():
-        assert old in own
-        own = own.replace(old, new)
-    if first_start:
-        last_file = [value for key, value in lines if key == "EnvironmentFile"][-1]
-        own += _from_readme(f"echo (\\S+) > {last_file.removeprefix('-')}")
-    environment.update(line.split("=", 1) for line in own.splitlines() if line and not line.startswith("#"))
-    [command] = [value for key, value in lines if key == "ExecStart"]
-    return Start(tuple(shlex.split(command)), environment)
+def production_commands() -> dict[str, list[str]]:
+    """The blocks of commands on the production page, by heading and without their prompts."""
+    sections = (section.partition("\n") for section in PRODUCTION.read_text().split("\n## ")[1:])
+    return {
+        heading: [re.sub(r"(?m)^\$ ", "", block) for block in re.findall(r"(?s)```\w*\n(.*?)```", text)]
+        for heading, _, text in sections
+    }
 
 
 def machine(number: int, *, first_start: bool = False) -> Start:
-    """What systemd runs on the first, second, … machine, with the names that the file of settings gives them."""
-    names = {"NAME=n1": f"NAME=n{number}", "CLIENT=n1.": f"CLIENT=n{number}.", "PEER=n1.": f"PEER=n{number}."}
-    return unit(names, first_start=first_start)
-
-
-def added_machine(number: int) -> Start:
-    """The same on a machine that is added later: it has the line RAFTKV_JOIN instead of RAFTKV_INITIAL_CLUSTER."""
-    settings = {"RAFTKV_INITIAL_CLUSTER=": "#RAFTKV_INITIAL_CLUSTER=", "#RAFTKV_JOIN": "RAFTKV_JOIN"}
-    names = {"NAME=n1": f"NAME=n{number}", "CLIENT=n1.": f"CLIENT=n{number}.", "PEER=n1.": f"PEER=n{number}."}
-    return unit(settings | names)
+    """What systemd runs on the first, second, … machine of the production page, if the machines have host names."""
+    page = PRODUCTION.read_text()
+    lines = [line.partition("=")[::2] for line in UNIT.read_text().splitlines()]
+    environment = dict(value.replace("%S", "/var/lib").split("=", 1) for key, value in lines if key == "Environment")
+    [appended] = re.findall(r"(?s)raftkv\.env <<END\n(.*?)END", page)
+    hosts = {f"N{each}": f"n{each}.example.net" for each in (1, 2, 3)}
+    own = UNIT_SETTINGS.read_text()
+    own += Template(appended).substitute(hosts, NAME=f"n{number}", ADDRESS=f"n{number}.example.net")
+    if number > len(hosts):
+        [join] = re.findall(r"`(RAFTKV_JOIN=.+?)`", page)
+        own = re.sub("RAFTKV_INITIAL_CLUSTER=.*", Template(join).substitute(hosts), own)
+    if first_start:
+        last_file = [value for key, value in lines if key == "EnvironmentFile"][-1]
+        own += re.findall(f"echo (\\S+) > {last_file.removeprefix('-')}", page)[0]
+    environment.update(line.split("=", 1) for line in own.splitlines() if line and not line.startswith("#"))
+    [command] = [value for key, value in lines if key == "ExecStart"]
+    return Start(tuple(shlex.split(command)), environment)
 
 
 def _from_readme(pattern: str) -> str:

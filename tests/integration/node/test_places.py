@@ -6,6 +6,7 @@ Each node runs the command that its place would run, in a network where it has a
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -42,6 +43,8 @@ class Node:
         """As the place does, but for where the data is and which of the machine's addresses it has."""
         own = {"DATA_DIR": str(self.data), "LISTEN_CLIENT": self.endpoint, "LISTEN_PEER": f"{self._address}:2380"}
         environment = {**self._start.environment, **{f"RAFTKV_{name}": value for name, value in own.items()}}
+        # The certificates of the systemd unit are left to tests/integration/production.
+        environment = {name: value for name, value in environment.items() if not re.search("CERT|_FILE$", name)}
         command = tuple("raftkv" if Path(word).name == "raftkv" else word for word in self._start.command)
         self._process = self._network.start(command, environment, self.log)
 

@@ -25,9 +25,10 @@ SERVICES = [places.service(name) for name in ("n1", "n2", "n3")]
 MACHINES = [places.machine(number) for number in (1, 2, 3)]
 
 
-def check(*command: str | Path) -> None:
+def check(*command: str | Path) -> str:
     ran = subprocess.run(command, capture_output=True, text=True, timeout=60)
     assert ran.returncode == 0, ran.stdout + ran.stderr
+    return ran.stdout + ran.stderr
 
 
 @pytest.fixture
@@ -73,13 +74,16 @@ def test_the_manifests_follow_the_schemas_of_kubernetes() -> None:
 
 
 @pytest.mark.system
-def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
-    """It wants the program to be there, so the unit is checked where /opt is a folder of ours."""
+def test_systemd_accepts_the_units(tmp_path: Path) -> None:
+    """It wants the program to be there, so the units are checked where /opt is a folder of ours."""
     program = tmp_path / places.machine(1).command[0].removeprefix("/opt/")
     program.parent.mkdir(parents=True)
     program.symlink_to(sys.executable)
-    script = 'mount --bind "$1" /opt && systemd-analyze verify --recursive-errors=no "$2"'
-    check("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh", tmp_path, places.UNIT)
+    script = 'mount --bind "$1" /opt && shift && systemd-analyze verify --recursive-errors=no "$@"'
+    units = [places.UNIT, *places.FOLDER.glob("raftkv-backup.*")]
+    assert len(units) == 3
+    said = check("unshare", "--map-root-user", "--mount", "sh", "-c", script, "sh", tmp_path, *units)
+    assert "raftkv" not in said  # a misspelled key is only a warning
     # Of 10, which is a service that may do everything; `systemd-analyze security` says what the rest is.
     check("systemd-analyze", "security", "--offline=true", "--threshold=15", places.UNIT)
 
@@ -103,7 +107,7 @@ def test_only_the_first_start_may_form_a_cluster(place: Any, node: object, setti
 
 
 @pytest.mark.parametrize(
-    "start", [places.pod(3), places.pod(11), places.added_machine(4)], ids=["raftkv-3", "raftkv-11", "systemd"]
+    "start", [places.pod(3), places.pod(11), places.machine(4)], ids=["raftkv-3", "raftkv-11", "systemd"]
 )
 def test_a_node_that_is_added_later_asks_to_join(start: Start, settings_of: Any) -> None:
     config = settings_of(start)
