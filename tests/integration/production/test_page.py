@@ -178,7 +178,10 @@ def check_restore(site):
 
 def test_from_empty_machines_to_a_restored_cluster(site):
     site.set_up(NEW)
-    assert all(psutil.Process(machine.pid).uids().effective != 0 for machine in site.machines)
+    for machine in site.machines:
+        assert psutil.Process(machine.pid).uids().effective != 0
+        # Doctor requires this too, but not on loopback.
+        assert "RAFTKV_INITIAL_CLUSTER_STATE=existing" in machine.run(f"cat /proc/{machine.pid}/environ")
     assert "permission denied" in site.refusal("put other 1")
     site.workstation.run("if raftkv health --cacert ca.pem --endpoints https://$N1:2379 --timeout 2s; then false; fi")
     check_monitoring(site)
