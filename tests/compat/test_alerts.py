@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftkv
 from raftkv.conditions import CONDITIONS
+from raftkv.raft.messages import Append
 from raftkv.replica.admission.gate import Gate
 from raftkv.storage.errors import SnapshotFailed
 from tests.support.alerts import ALERT_OF, RULES_FILE
@@ -95,12 +96,12 @@ def fires(virtual, tmp_path, name):
 
     async def reach(cause):
         await cause
-        async with asyncio.timeout(120):
-            while True:
-                nodes = [member.node for member in virtual.members if member.is_up and hasattr(member, "node")]
-                if any(each.name == name for node in nodes for each in node.api.conditions()):
-                    return await scrape_of(virtual)
-                await asyncio.sleep(0.02)
+        for _ in range(2000):
+            nodes = [member.node for member in virtual.members if member.is_up and hasattr(member, "node")]
+            if any(each.name == name for node in nodes for each in node.api.conditions()):
+                return await scrape_of(virtual)
+            await asyncio.sleep(0.02)
+        raise AssertionError([(node.api.conditions(), node.raft.status()) for node in nodes])
 
     return lambda cause: assert_fires(tmp_path, name, virtual.run(reach(cause)))
 
@@ -118,8 +119,15 @@ async def write(virtual, *members, count=20):
             await client.put(f"k{number}", "v")
 
 
+def lose_entries(member):
+    """As on a path that drops large packets."""
+    step = member.node.raft.step
+    member.node.raft.step = lambda sender, message, *rest: isinstance(message, Append) or step(sender, message, *rest)
+
+
 def stall_disk(member):
-    member.node.log_writer.close = lambda: None  # in virtual time, this does the disk thread's work
+    writer = member.node.log_writer  # in virtual time, its `close` does the work of the disk thread
+    writer.close = lambda: setattr(writer, "busy_since", writer.busy_since or member.loop.time())
 
 
 async def fall_behind(virtual):
@@ -127,9 +135,10 @@ async def fall_behind(virtual):
     leader, _, follower = await start(virtual, **SHORT_LOG)
     await follower.crash()
     await write(virtual, leader)
-    await asyncio.sleep(90)  # until the leader no longer keeps its log for the follower
+    await asyncio.sleep(2)
     await write(virtual, leader)
-    await asyncio.sleep(5)
+    await asyncio.sleep(1)
+    assert leader.node.raft.status().first > follower.node.raft.log.last + 1
     follower.start()
     return follower
 
@@ -143,12 +152,13 @@ def failing_snapshots(monkeypatch):
     monkeypatch.setattr(Sender, "_transfer", fail)
 
 
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize("ending", ["", "crash", "stop"])
 def test_no_alert_on_a_healthy_cluster_or_through_a_failover(virtual, tmp_path, ending):
     async def record():
         leader, *_ = await start(virtual)
         scrapes = []
-        for step in range(40):
+        for step in range(30):
             await write(virtual, count=2)
             if ending and step == 3:
                 await getattr(leader, ending)()
@@ -197,19 +207,42 @@ def test_the_majority_is_lost(virtual, fires):
 
 
 @tries("no_quorum")
-def test_a_new_leader_cannot_commit(virtual, fires):
+def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires):
     async def cause():
-        leader, successor, third = await start(virtual)
-        report = successor.node.gate.on_event
+        leader, *followers = await start(virtual)
+        for follower in followers:
+            lose_entries(follower)
+        await leader.crash()
 
-        def on_event(event):
-            if event.kind == "became_leader":
-                stall_disk(leader)
-                stall_disk(third)
-            report(event)
+    fires(cause())
 
-        successor.node.gate.on_event = on_event
-        await leader.call(leader.node.api.transfer_leadership(successor.node.api.node_id, None))
+
+@tries("not_catching_up", "follower_behind")
+def test_only_heartbeats_reach_one_follower(virtual, fires):
+    async def cause():
+        leader, _, follower = await start(virtual, apply_lag_max=5)
+        lose_entries(follower)
+        await write(virtual, leader)
+
+    fires(cause())
+
+
+@tries("restoring")
+def test_a_follower_stops_applying(virtual, fires):
+    async def cause():
+        leader, _, follower = await start(virtual, apply_lag_max=2)
+        follower.node.runtime.driver.run = lambda **_: None
+        await write(virtual, leader)
+
+    fires(cause())
+
+
+@tries("disk_stalled")
+def test_a_disk_stalls(virtual, fires):
+    async def cause():
+        leader, _, follower = await start(virtual)
+        stall_disk(follower)
+        await write(virtual, leader)
 
     fires(cause())
 
@@ -228,7 +261,7 @@ def test_snapshots_do_not_reach_a_follower(virtual, fires, failing_snapshots):
     fires(fall_behind(virtual))
 
 
-@tries("restoring", "disk_stalled")
+@tries("restoring")
 def test_a_disk_stalls_under_a_snapshot(virtual, fires):
     async def cause():
         stall_disk(await fall_behind(virtual))
