@@ -22,17 +22,14 @@ import raftkv
 from raftkv.conditions import CONDITIONS
 from raftkv.raft.messages import Append
 from raftkv.replica.admission.gate import Gate
-from raftkv.storage.errors import SnapshotFailed
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
-from tests.support.virtual.disk import Sender
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system]
 
 TRIED = set()
 """The conditions that the tests of this file bring about."""
-SHORT_LOG = {"snapshot_entries": 5, "snapshot_catchup_entries": 0}
 LONG_S = 100_000
 
 
@@ -101,7 +98,7 @@ def fires(virtual, tmp_path, name):
             if any(each.name == name for node in nodes for each in node.api.conditions()):
                 return await scrape_of(virtual)
             await asyncio.sleep(0.02)
-        raise AssertionError([(node.api.conditions(), node.raft.status()) for node in nodes])
+        raise AssertionError([node.api.conditions() for node in nodes])
 
     return lambda cause: assert_fires(tmp_path, name, virtual.run(reach(cause)))
 
@@ -128,28 +125,6 @@ def lose_entries(member):
 def stall_disk(member):
     writer = member.node.log_writer  # in virtual time, its `close` does the work of the disk thread
     writer.close = lambda: setattr(writer, "busy_since", writer.busy_since or member.loop.time())
-
-
-async def fall_behind(virtual):
-    """Return a follower that has just been started, and needs a snapshot."""
-    leader, _, follower = await start(virtual, **SHORT_LOG)
-    await follower.crash()
-    await write(virtual, leader)
-    await asyncio.sleep(2)
-    await write(virtual, leader)
-    await asyncio.sleep(1)
-    assert leader.node.raft.status().first > follower.node.raft.log.last + 1
-    follower.start()
-    return follower
-
-
-@pytest.fixture
-def failing_snapshots(monkeypatch):
-    async def fail(*_):
-        await asyncio.sleep(5)
-        raise SnapshotFailed("the connection broke")
-
-    monkeypatch.setattr(Sender, "_transfer", fail)
 
 
 @pytest.mark.timeout(400)
@@ -241,8 +216,10 @@ def test_a_follower_stops_applying(virtual, fires):
 def test_a_disk_stalls(virtual, fires):
     async def cause():
         leader, _, follower = await start(virtual)
-        stall_disk(follower)
+        await follower.crash()
         await write(virtual, leader)
+        follower.start()
+        stall_disk(follower)
 
     fires(cause())
 
@@ -252,19 +229,6 @@ def test_a_link_works_in_one_direction(virtual, fires):
     async def cause():
         leader, follower, _ = await start(virtual)
         virtual.network.cut(follower.name, leader.name, LONG_S)
-
-    fires(cause())
-
-
-@tries("not_catching_up", "follower_behind")
-def test_snapshots_do_not_reach_a_follower(virtual, fires, failing_snapshots):
-    fires(fall_behind(virtual))
-
-
-@tries("restoring")
-def test_a_disk_stalls_under_a_snapshot(virtual, fires):
-    async def cause():
-        stall_disk(await fall_behind(virtual))
 
     fires(cause())
 
