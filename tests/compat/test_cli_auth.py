@@ -96,12 +96,12 @@ def test_bad_usage():
     assert "hunter" not in raftkv("get k --endpoints web:hunter,2@127.0.0.1:1", code=2)
 
 
-def test_commands_that_ask_one_node(tmp_path):
+def test_commands_that_ask_one_node(cluster, tmp_path):
     lease = raftkv("lease grant 60").split()[1]
     for line in ("hash", "defrag", "health", f"snapshot save {tmp_path}/backup", f"lease keep-alive {lease} --once"):
         raftkv(line)
     for line in ("status", "health", "member list"):
-        raftkv(line, ETCDCTL_USER=None)
+        raftkv(line, **({} if cluster.kind == "etcd-3.5" else {"ETCDCTL_USER": None}))  # 3.5.30 wants a user
     raftkv("health", RAFTKV_USER=f"web:{PASSWORD}")
     assert "invalid user ID or password" in raftkv("defrag", code=1, RAFTKV_USER="root:wrong")
 

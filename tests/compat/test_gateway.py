@@ -1,4 +1,7 @@
-"""The JSON gateway, with the same expectations of etcd and of raftkv."""
+"""The JSON gateway, with the same expectations of etcd and of raftkv.
+
+Debian builds etcd 3.5 with version 2 of grpc-gateway, which has other errors. raftkv follows 3.4.
+"""
 
 import base64
 import hashlib
@@ -40,9 +43,10 @@ def test_keys(node, prefix):
     assert set(post(node, "kv/range", key=key)) == {"header"}
 
 
-def test_a_large_value_as_the_program_base64_writes_it(node, prefix):
+def test_a_large_value_as_the_program_base64_writes_it(cluster, node, prefix):
     value = bytes(range(256)) * 4000
-    post(node, "kv/put", key=b64(prefix), value=base64.encodebytes(value).decode())
+    encode = base64.b64encode if cluster.kind == "etcd-3.5" else base64.encodebytes  # it refuses line breaks here
+    post(node, "kv/put", key=b64(prefix), value=encode(value).decode())
     assert base64.b64decode(post(node, "kv/range", key=b64(prefix))["kvs"][0]["value"]) == value
     post(node, "kv/deleterange", key=b64(prefix))
 
@@ -115,16 +119,29 @@ REFUSALS = {
 
 
 @pytest.mark.parametrize("case", REFUSALS)
-def test_bad_requests(node, case):
+def test_bad_requests(cluster, node, case):
     route, body, status, code, text = REFUSALS[case]
     got, answer = ask(node, f"/v3/{route}", body)
+    if (cluster.kind, case) == ("etcd-3.5", "enum"):
+        assert got == 200
+        return
     assert (got, answer["code"]) == (status, code)
+    if cluster.kind == "etcd-3.5":
+        is_from_parser = case == "null" or not text.startswith(("etcdserver", "grpc"))
+        assert is_from_parser or answer["message"].startswith(text)
+        assert "error" not in answer
+        return
     assert answer["error"] == answer["message"]
     assert answer["message"].startswith(text)
 
 
-def test_unknown_routes_and_methods(node):
+def test_unknown_routes_and_methods(cluster, node):
     assert ask(node, "/nothing") == (404, "404 page not found\n")
-    assert ask(node, "/v3/nothing", {}) == (404, "Not Found\n")
-    assert ask(node, "/v3/kv/put") == ask(node, "/health", {}) == (405, "Method Not Allowed\n")
+    if cluster.kind == "etcd-3.5":
+        assert ask(node, "/v3/nothing", {}) == (404, {"code": 5, "message": "Not Found"})
+        assert ask(node, "/v3/kv/put") == (501, {"code": 12, "message": "Method Not Allowed"})
+    else:
+        assert ask(node, "/v3/nothing", {}) == (404, "Not Found\n")
+        assert ask(node, "/v3/kv/put") == (405, "Method Not Allowed\n")
+    assert ask(node, "/health", {}) == (405, "Method Not Allowed\n")
     assert ask(node, "/version", method="HEAD") == (405, "")
