@@ -34,7 +34,7 @@ def test_one_line_counts_what_was_left_out_of_each_level() -> None:
         r"(?m)^left out: (\d+) tests of .ci/run, and (\d+) tests of .ci/run --full ", done.stdout
     )
     assert f"({int(gate) + int(full)} deselected)" in done.stdout
-    assert int(full) == int(gate) + done.stdout.count("[raftkv") + 2, "each test on etcd, and Vault on both"
+    assert int(full) == 2 * (int(gate) + done.stdout.count("[raftkv")) + 3, "each test on two etcds, and Vault on all"
 
 
 def test_a_promised_program_that_is_missing_is_an_error() -> None:
