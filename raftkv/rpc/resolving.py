@@ -41,7 +41,7 @@ async def resolve_host(host: str) -> list[str]:
             lookup.cancel()
             del _lookups_in_flight[loop, host]
             raise OSError(f"cannot resolve {host}: {error}") from error
-    return list(await shield(lookup))  # each caller gets its own copy to modify
+    return (await shield(lookup)).copy()  # each caller may modify its own
 
 
 def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:

@@ -119,10 +119,11 @@ class Pair:
         ours = streams.ours.send(request)
         self.history.append((caller, "Watch", request, ours))
         is_withheld = request.HasField("progress_request") and self.etcd.kind == "etcd-3.5"
-        sent = WatchRequest() if is_withheld else request
-        expected = expected_answer(
-            Exchange(caller, "Watch", request, ours, self.etcd, self.auth_enabled, lambda *_: streams.theirs.send(sent))
-        )
+
+        def send(_caller: str, _method: str, adjusted: WatchRequest) -> Answer:
+            return streams.theirs.send(WatchRequest() if is_withheld else adjusted)
+
+        expected = expected_answer(Exchange(caller, "Watch", request, ours, self.etcd, self.auth_enabled, send))
         starts = (watch.start_revision for watch in streams.watches.values())
         if request.HasField("progress_request") and max(starts, default=0) > self.revision + 1:
             expected = None  # "Progress request while a watch lags or starts in the future"
