@@ -28,13 +28,11 @@ from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system]
 
-TRIED = set()
-"""The conditions that the tests of this file bring about."""
 LONG_S = 100_000
 
 
 def tries(*names):
-    TRIED.update(names)
+    """Name the conditions that a test brings about. tests/unit/project checks that none is missing."""
     return pytest.mark.parametrize("name", names)
 
 

@@ -65,13 +65,14 @@ def doctor(settings: Settings) -> int:
 
 def _member_rows(survey: Survey) -> list[list[str]]:
     from raftkv.cli.admin.doctor_findings import name_of
-    from raftkv.cli.admin.node_tables import NO_ANSWER, client_addresses, role_of
+    from raftkv.cli.admin.node_tables import client_addresses, role_of, role_without_status
     from raftkv.client.cluster import version_text
 
     rows = [[name, answer.address, role_of(status), version_text(status)] for name, status, answer in survey.nodes]
+    refused = {answer.address for answer in survey.answers if answer.is_refused}
     for member in survey.members:
         if survey.answer_of(member) is None:
-            role = NO_ANSWER if member.clientURLs else "unstarted"
+            role = role_without_status(member, refused)
             rows.append([name_of(member), next(iter(client_addresses(member)), ""), role, ""])
     return sorted(rows)
 

@@ -13,10 +13,11 @@ from raftkv.cli.common.options import Settings
 from raftkv.cli.printing import output
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import parse_endpoint
-from raftkv.client.errors import ConfigError, RaftkvError
+from raftkv.client.errors import AuthError, ConfigError, RaftkvError
 from raftkv.client.methods import MEMBER_LIST, STATUS
 
 NO_ANSWER = "no answer"
+NEEDS_ROOT = "needs root"  # with --strict-auth, or on etcd 3.5.30
 
 
 def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:
@@ -51,12 +52,13 @@ def member_lines(settings: Settings, members: Sequence[Member], standings: Seque
 
     answers = query_endpoints(_impatient(settings), list(addresses), fetch_status)
     statuses = {answer.header.member_id: answer for _, answer in answers if not isinstance(answer, RaftkvError)}
+    refused = {address for address, answer in answers if isinstance(answer, AuthError)}
     rows = []
     for member, standing in zip(members, standings, strict=True):
         if (status := statuses.get(member.ID)) is not None:
             role, version = role_of(status), version_text(status)
         else:
-            role, version = NO_ANSWER if member.clientURLs else "unstarted", "-"
+            role, version = role_without_status(member, refused), "-"
             standing = standing or ("learner" if member.isLearner else "")
         urls = (",".join(member.peerURLs), ",".join(member.clientURLs) or "-")
         rows.append([member.name or "-", f"{member.ID:x}", role, version, *urls, standing])
@@ -82,6 +84,13 @@ def role_of(status: StatusResponse) -> str:
     if not status.leader:
         return "no leader"
     return "leader" if status.leader == status.header.member_id else "follower"
+
+
+def role_without_status(member: Member, refused: set[str]) -> str:
+    """Say why a member's role is unknown. `refused` has the addresses that did not accept the credentials."""
+    if refused.intersection(client_addresses(member)):
+        return NEEDS_ROOT
+    return NO_ANSWER if member.clientURLs else "unstarted"
 
 
 def role_table(columns: Sequence[str], rows: list[list[str]], right_aligned: Sequence[int] = ()) -> list[str]:

@@ -13,9 +13,11 @@ import errno
 import os
 import signal
 import threading
+import time  # noqa: TID251 - the process has no Environment yet, and is never simulated
 from collections.abc import Callable
 from queue import SimpleQueue
 
+TERMINAL_POLL_S = 1.0
 _requests: SimpleQueue[None] = SimpleQueue()  # unlike an Event, it is safe in a signal handler
 _stops_with_terminal = False
 
@@ -39,6 +41,17 @@ def serve(reload: Callable[[], None]) -> None:
             reload()
 
     threading.Thread(target=run, name="raftkv-reload", daemon=True).start()
+    if _stops_with_terminal:
+        threading.Thread(target=_outlive_terminal, name="raftkv-terminal", daemon=True).start()
+
+
+def _outlive_terminal() -> None:
+    """After `disown`, the terminal closes without a SIGHUP. A later one, as from logrotate, must not stop the node."""
+    global _stops_with_terminal
+    while _has_terminal():
+        time.sleep(TERMINAL_POLL_S)
+    time.sleep(3 * TERMINAL_POLL_S)  # a shell needs a moment to pass the signal on
+    _stops_with_terminal = False
 
 
 def _on_signal(*_: object) -> None:

@@ -6,6 +6,8 @@ import base64
 import contextlib
 import http.client
 import json
+import time
+from collections.abc import Callable, Iterator
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -39,3 +41,30 @@ class Api:
         while pages[-1]["next"]:
             pages.append(self.get("folder", start=pages[-1]["next"], **fields))
         return pages
+
+
+@contextlib.contextmanager
+def request(url: str, path: str, body: object = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
+    page = urlsplit(url)
+    headers.setdefault("authorization", page.fragment.replace("token=", "Bearer "))
+    with contextlib.closing(http.client.HTTPConnection(page.netloc, timeout=60)) as connection:
+        connection.request("POST" if body else "GET", f"/api/{path}", json.dumps(body) if body else None, headers)
+        yield connection.getresponse()
+
+
+def answer(url: str, path: str, body: object = None, **headers: str) -> str:
+    with request(url, path, body, **headers) as response:
+        return f"{response.status} {json.load(response).get('error', '')}"
+
+
+def read_until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
+    state: dict[str, Any] = {}
+    deadline = time.monotonic() + 60
+    while not (state and condition(state)):
+        assert time.monotonic() < deadline, state
+        state |= json.loads(stream.readline())
+    return state
+
+
+def is_whole(frame: dict[str, Any]) -> bool:
+    return bool(frame["leader"]) and all(node["process"] == "up" for node in frame["nodes"])

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import http.client
-import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -15,37 +13,11 @@ import pytest
 from raftkv import Client, Put
 from raftkv.local import LocalCluster
 from tests.browser.browsers import serving
+from tests.integration.dashboard.api import answer, is_whole, read_until, request
 from tests.support.clusters import ETCD_COMMAND
 from tests.support.commands import Terminal
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
-
-
-@contextlib.contextmanager
-def request(url: str, path: str, body: object = None, **headers: str) -> Iterator[http.client.HTTPResponse]:
-    page = urlsplit(url)
-    headers.setdefault("authorization", page.fragment.replace("token=", "Bearer "))
-    with contextlib.closing(http.client.HTTPConnection(page.netloc, timeout=60)) as connection:
-        connection.request("POST" if body else "GET", f"/api/{path}", json.dumps(body) if body else None, headers)
-        yield connection.getresponse()
-
-
-def answer(url: str, path: str, body: object = None, **headers: str) -> str:
-    with request(url, path, body, **headers) as response:
-        return f"{response.status} {json.load(response).get('error', '')}"
-
-
-def read_until(stream: http.client.HTTPResponse, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
-    state: dict[str, Any] = {}
-    deadline = time.monotonic() + 60
-    while not (state and condition(state)):
-        assert time.monotonic() < deadline, state
-        state |= json.loads(stream.readline())
-    return state
-
-
-def is_whole(frame: dict[str, Any]) -> bool:
-    return bool(frame["leader"]) and all(node["process"] == "up" for node in frame["nodes"])
 
 
 @pytest.fixture(scope="module")

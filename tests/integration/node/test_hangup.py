@@ -34,6 +34,24 @@ os.setsid()
 os.dup2(os.open(sys.argv[1], os.O_RDWR), 0)
 os.execvp(sys.argv[2], sys.argv[2:])
 """
+DISOWNED = """
+import signal, sys, threading, time
+from raftkv.launcher import main
+from raftkv.server.process import hangup
+
+def discard_the_first():
+    signal.sigwait([signal.SIGHUP])
+    while hangup._stops_with_terminal:
+        time.sleep(0.05)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGHUP])
+    print("the terminal is forgotten", file=sys.stderr, flush=True)
+    threading.Event().wait()
+
+hangup.TERMINAL_POLL_S = 0.05
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGHUP])
+threading.Thread(target=discard_the_first, daemon=True).start()
+main()
+"""
 
 
 def reload(nodes):
@@ -117,3 +135,16 @@ def test_a_node_stops_with_its_terminal_unless_under_nohup(tmp_path, wrapper):
         else:
             assert nodes.processes["n1"].wait(60) == 0
             assert "node_stopped" in nodes.log("n1")
+
+
+def test_a_node_that_has_outlived_its_terminal_reloads(tmp_path):
+    ours, theirs = pty.openpty()
+    with Nodes(tmp_path, 1) as nodes, os.fdopen(ours, "rb") as terminal, os.fdopen(theirs, "rb"):
+        # Blocking and then discarding the terminal's own SIGHUP leaves the node as `disown` does.
+        nodes.command = (sys.executable, "-c", ON_TERMINAL, os.ttyname(theirs), sys.executable, "-c", DISOWNED, "node")
+        nodes.start("n1")
+        nodes.wait_logged("n1", "node_started")
+        terminal.close()
+        nodes.wait_logged("n1", "the terminal is forgotten")
+        reload(nodes)
+        assert http(nodes.client["n1"], "/version")[0] == 200

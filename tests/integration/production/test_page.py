@@ -197,6 +197,7 @@ def test_from_empty_machines_to_a_restored_cluster(site):
 
 
 def check_workers_keep_their_version(machine, running, other):
+    machine.run(f"raftkv put shop/running {running}")  # or the node reuses its last snapshot, and starts no worker
     logged = len(machine.log())
     machine.run(f"VERSION={other}; ln -sfn /opt/raftkv/$VERSION /opt/raftkv/current; systemctl start raftkv-backup")
     workers = [line for line in machine.log()[logged:].splitlines() if line.startswith("worker of ")]

@@ -8,11 +8,12 @@ import pytest
 from raftkv import Client, PermissionDenied, Unauthenticated
 from raftkv.local import LocalCluster
 from tests.browser.browsers import serving
-from tests.integration.dashboard.test_api import answer, is_whole, read_until, request
+from tests.integration.dashboard.api import answer, is_whole, read_until, request
 from tests.support.clusters import COMMANDS
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.kinds import ETCD_3_5
 from tests.support.ports import own_port
+from tests.support.pseudo_terminal import run_on_terminal
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -86,7 +87,7 @@ def test_commands_say_what_the_user_may_not_see(node):
     [endpoint] = node.endpoints
     assert ask_raftkv(endpoint, "endpoint", "status", "--user", "root:secret")[0] == 0
     assert ask_raftkv(endpoint, "endpoint", "health", "--user", "web:secret")[0] == 0
-    assert ask_raftkv(endpoint, "member", "list", "--user", "web:secret")[0] == 0
+    assert "needs root" in run_on_terminal("member", "list", "--user", "web:secret", RAFTKV_ENDPOINTS=endpoint)
     assert "permission denied" in ask_raftkv(endpoint, "endpoint", "status", "--user", "web:secret")[2]
 
 

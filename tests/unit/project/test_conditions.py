@@ -9,7 +9,6 @@ import yaml
 from raftkv._pb.maintenance_pb2 import AlarmType
 from raftkv.conditions import BY_ALARM, BY_REASON, CONDITIONS
 from raftkv.replica.admission import standing
-from tests.compat.test_alerts import TRIED
 from tests.support import ROOT
 from tests.support.alerts import ALERT_OF, ALERTS, RULES_FILE
 
@@ -38,7 +37,8 @@ def test_every_condition_has_an_alert_that_agrees_with_its_row() -> None:
 
 
 def test_every_condition_and_alert_is_tried() -> None:
-    assert set(CONDITIONS) == TRIED
+    marks = re.findall(r"(?m)^@tries\((.*)\)", (ROOT / "tests" / "compat" / "test_alerts.py").read_text())
+    assert set(CONDITIONS) == set(re.findall(r"\w+", " ".join(marks)))
     tests = yaml.safe_load(RULES_FILE.with_name("alerts_test.yml").read_text())["tests"]
     fired = {case["alertname"] for test in tests for case in test["alert_rule_test"] if "exp_alerts" in case}
     assert fired | set(ALERT_OF.values()) == set(ALERTS)
