@@ -406,7 +406,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     def delay_close(self, task: asyncio.Task[Any], timeout: Duration) -> None:
         """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""
-        timeout = check_seconds("timeout", timeout)
+        timeout = check_seconds("timeout", timeout, allow_zero=True)
         delays = self.root._close_delays
         delays[task] = timeout
         task.add_done_callback(lambda _: delays.pop(task, None))

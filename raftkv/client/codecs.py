@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from types import GenericAlias
 from typing import Any, Generic, Protocol, TypeVar, overload
+
+from raftkv.client.read_back import check_same, check_untyped
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -21,8 +24,8 @@ class Json(Generic[T]):
         await client.put_json("orders/17", Order(item="tea", due=date.today()))
         order = (await client.get("orders/17")).decode(Json(Order))
 
-    It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. JSON has
-    no NaN and no infinity, so they are stored as null.
+    It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. `dumps`
+    reads back what it has encoded, and refuses a value that would change, such as infinity or a pydantic secret.
 
     Args:
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
@@ -36,10 +39,18 @@ class Json(Generic[T]):
         self._type = type
 
     def dumps(self, value: T, /) -> bytes:
-        """Encode a value. Raise TypeError if JSON cannot hold it."""
-        import msgspec  # imported on first use, to keep the start of commands fast
+        """Encode a value.
 
-        return msgspec.json.encode(value, enc_hook=_from_model)
+        Raises:
+            TypeError: JSON cannot hold a value of this type.
+            ValueError: the value would not be read back as it is. The message names the field.
+        """
+        data = _encode(value)
+        if self._type is not Any:
+            check_same(value, self.loads(data), "value", _round_trip)
+        elif hasattr(value, "__dict__") or self.loads(data) != value:
+            check_untyped(value, "value", _round_trip)
+        return data
 
     def loads(self, data: bytes, /) -> T:
         """Decode a value. Raise ValueError, which names the field, if it is not JSON or does not fit the type."""
@@ -60,6 +71,47 @@ def to_plain(value: object) -> Any:
     import msgspec
 
     return msgspec.to_builtins(value, enc_hook=_from_model, order="deterministic")
+
+
+def for_lists(codec: Json[Any]) -> Json[Any]:
+    """Return `codec` if it reads lists, and otherwise the codec for a list of its values."""
+    try:
+        codec.loads(b"[]")
+    except ValueError:
+        return Json(GenericAlias(list, codec._type))
+    return codec
+
+
+def check_decodable(kind: Any) -> list[Any]:
+    """Raise TypeError if no JSON can be read as `kind`, a type or a `Json`. Return the pydantic models in the type."""
+    from msgspec import inspect
+
+    models, seen = [], set()
+    pending: list[Any] = [inspect.type_info(kind._type if isinstance(kind, Json) else kind)]
+    while pending:
+        part = pending.pop()
+        if id(part) in seen:  # the type is recursive
+            continue
+        seen.add(id(part))
+        if isinstance(part, inspect.CustomType) and part.cls is not object:
+            if not hasattr(part.cls, "model_validate_json"):
+                raise TypeError(f"a {part.cls.__name__} cannot be stored as JSON")
+            models.append(part.cls)
+        elif isinstance(part, tuple):
+            pending += part
+        elif isinstance(part, (inspect.Type, inspect.Field)):
+            pending += [getattr(part, name) for name in part.__struct_fields__]
+    return models
+
+
+def _encode(value: object) -> bytes:
+    import msgspec  # imported on first use, to keep the start of commands fast
+
+    return msgspec.json.encode(value, enc_hook=_from_model)
+
+
+def _round_trip(value: object, kind: Any) -> Any:
+    return Json(kind).loads(_encode(value))
 
 
 def _from_model(value: Any) -> Any:

@@ -15,7 +15,7 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias, TypeVar
 
 from raftkv._pb import kv_pb2
 from raftkv.backoff import Backoff
@@ -50,6 +50,7 @@ from raftkv.client.txn import (
     wrap_in_guards,
 )
 
+T = TypeVar("T")
 RangeRequest = kv_pb2.RangeRequest
 Sort: TypeAlias = Literal["key", "-key", "version", "-version", "create", "-create", "mod", "-mod", "value", "-value"]
 """The field to sort a range by. A leading minus means descending order."""
@@ -390,9 +391,7 @@ class KV:
         return put_result(response, context.namespace, revision) if prev else PutResult(revision)
 
     @cancel_on_caller_deadline
-    async def _put_expiring(
-        self, ttl_s: float, put: Callable[..., Awaitable[PutResult]], timeout: TimeoutArg
-    ) -> PutResult:
+    async def _put_expiring(self, ttl_s: float, put: Callable[..., Awaitable[T]], timeout: TimeoutArg) -> T:
         context = self._context
         context.pool.ensure_open()
         budget = TimeoutBudget(timeout_from(timeout, context.timeout))
@@ -422,7 +421,7 @@ class KV:
         """Write a value as JSON. It may be or contain dataclasses, pydantic models, dates and the like.
 
         Read it with `item.json()`, or with `item.decode(Json(Order))` to get the type back. The other arguments and the
-        errors are those of `put`.
+        errors are those of `put`. A value that would not be read back as it is, such as infinity, raises ValueError.
         """
         return await self.put(
             key,
@@ -554,6 +553,7 @@ class KV:
         key: Text,
         change: Callable[[KeyValue | None], Text],
         *,
+        ttl: Duration | None = None,
         max_retries: int | None = None,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
@@ -565,6 +565,7 @@ class KV:
             key: the key.
             change: gets the current item (None if the key does not exist) and returns the new value. It may be called
                 several times, so it should have no side effects.
+            ttl: as in `put`, counted from this update. None keeps the key's lease, and so the time at which it expires.
             max_retries: the maximum number of retries after conflicts. None retries until `timeout` has passed.
             timeout: applies to each request, and to a wait in which no update of the key succeeds.
         Returns:
@@ -577,14 +578,16 @@ class KV:
         """
         context = self._context
         timeout_s = timeout_from(timeout, context.timeout).total
+        ttl_s = None if ttl is None else check_ttl(ttl)
         turns = context.key_turns.setdefault(context.namespace.prefixed_key(key), Turns())
         async with turns.take(timeout_s, f"an update of {key!r}"):
-            return await self._update(key, change, max_retries, timeout, timeout_s)
+            return await self._update(key, change, ttl_s, max_retries, timeout, timeout_s)
 
     async def _update(
         self,
         key: Text,
         change: Callable[[KeyValue | None], Text],
+        ttl_s: float | None,
         max_retries: int | None,
         timeout: TimeoutArg,
         timeout_s: float | None,
@@ -596,11 +599,11 @@ class KV:
         while True:
             expected_revision = current.mod_revision if current is not None else 0
             value = to_bytes(change(current), "the value returned by change()")
-            has_lease = current is not None and current.lease != 0
-            put = Put(key, value, ignore_lease=has_lease)
-            revision_matches = Key(key).mod_revision == expected_revision
-            branches = Branches(when=(revision_matches,), then=(put, Get(key)), otherwise=(Get(key),))
-            result = await self.commit(branches, timeout=timeout)
+            write = partial(self._put_and_get, key, value, expected_revision)
+            if ttl_s is None:
+                result = await write(ignore_lease=current is not None and current.lease != 0, timeout=timeout)
+            else:
+                result = await self._put_expiring(ttl_s, write, timeout)
             read_result = result.results[-1] if result.results else None
             stored_item = read_result.items[0] if isinstance(read_result, RangeResult) and read_result.items else None
             if result.succeeded and stored_item is not None:
@@ -612,6 +615,20 @@ class KV:
             if retries > 1:
                 await asyncio.sleep(CONFLICT_BACKOFF.pause_s(retries))
                 current = await self.get(key, serializable=False, timeout=timeout)
+
+    async def _put_and_get(
+        self,
+        key: Text,
+        value: bytes,
+        if_revision: int,
+        *,
+        lease: int = 0,
+        ignore_lease: bool = False,
+        timeout: TimeoutArg,
+    ) -> TxnResult:
+        put = Put(key, value, lease, ignore_lease=ignore_lease)
+        branches = Branches(when=(Key(key).mod_revision == if_revision,), then=(put, Get(key)), otherwise=(Get(key),))
+        return await self.commit(branches, timeout=timeout)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
         """Discard the history before `revision`. The state as of `revision` and everything later stay readable.

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 
-from raftkv.recipes.caches.base_cache import CacheStats
+from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.caches.cache import Cache
 from raftkv.recipes.caches.key_cache import KeyCache
 from raftkv.recipes.coordination.barrier import Barrier
@@ -30,11 +30,12 @@ from raftkv.recipes.coordination.semaphore import Permit, Semaphore
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.ids import IdParts, Ids
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
-from raftkv.recipes.resilience.deadlines import TimeIsUp, deadline, time_left
+from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, deadline, time_left
 from raftkv.recipes.resilience.rate_limit import RateLimit
-from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.retrying import Retrying, retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
 from raftkv.recipes.resilience.shared_breaker import share_breaker
+from raftkv.recipes.resilience.wrapping import DualContextManager
 from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_log import EventLog, LogEvent, VersionConflict
@@ -50,12 +51,15 @@ __all__ = [
     "BreakerOpen",
     "Bulkhead",
     "Cache",
+    "CacheOptions",
     "CacheStats",
     "CircuitBreaker",
     "Claim",
     "Codec",
     "Counter",
+    "DeadlineBlock",
     "DoubleBarrier",
+    "DualContextManager",
     "EventLog",
     "FollowedKeys",
     "HybridClock",
@@ -76,6 +80,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "Retrying",
     "SafeMode",
     "Saga",
     "SagaEntry",

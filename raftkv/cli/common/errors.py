@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import re
+import sys
 from collections.abc import Iterator
 
 import click
@@ -10,7 +12,10 @@ import click
 
 def print_error(reason: str) -> None:
     """Print the reason on stderr, as one line."""
-    click.echo(f"Error: {' '.join(reason.split())}", err=True)
+    line = " ".join(reason.split())
+    if sys.stderr.isatty():  # the reason may quote a key
+        line = re.sub("[\x00-\x1f\x7f-\x9f]", lambda match: "".join(map("\\x{:02x}".format, match[0].encode())), line)
+    click.echo(f"Error: {line}", err=True)
 
 
 @contextlib.contextmanager

@@ -201,7 +201,7 @@ def get(settings: Settings, key: str, range_end: str | None, **options: Any) -> 
     if options["raw"]:
         if not response.kvs:
             raise click.ClickException(f"there is no key {key!r}")
-        click.echo(response.kvs[0].value, nl=False)
+        click.echo(output.shown(response.kvs[0].value, hex_=False, keep="\n\t"), nl=False)
         return
     lines = output.kv_lines(response.kvs, hex_=settings.hex, value_only=options["print_value_only"])
     count = [str(response.count)]

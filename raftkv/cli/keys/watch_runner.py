@@ -127,7 +127,7 @@ def _response_json(
 def _format_event(event: common_pb2.Event, hex_: bool) -> bytes:
     """Format an event with one item per line: its type, any previous key and value, and the new key and value."""
     kvs = [event.prev_kv, event.kv] if event.HasField("prev_kv") else [event.kv]
-    keys_and_values = [output.maybe_hex_escaped(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
+    keys_and_values = [output.shown(part, hex_=hex_) for kv in kvs for part in (kv.key, kv.value)]
     return b"\n".join([EVENT_TYPES[event.type].encode(), *keys_and_values])
 
 

@@ -86,7 +86,7 @@ class Shop:
         self.bank_retry = retry(idempotent=True, timeout=10, breaker=CircuitBreaker("bank", BreakerConfig(reset_s=1)))
         steps = [Step(self.reserve, self.release), Step(self.charge, self.refund, external=True), Step(self.ship)]
         self.orders = Saga(client, "orders", steps, ttl=TTL_S)
-        self.place_once = once(client, key="request_id", fingerprint="order", name="orders", ttl=TTL_S)(self.place)
+        self.place_once = once(client, key="request_id", fingerprint="order", name="place", ttl=TTL_S)(self.place)
 
     async def post_order(self, request: Request) -> JSONResponse:
         """POST /orders. A request that is sent again with the same id gets the same answer."""

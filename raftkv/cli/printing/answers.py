@@ -64,7 +64,7 @@ def print_response(
     cells = ([_format_table_cell(cell, settings.hex) for cell in row] for row in rows)
     print_answer(
         settings.output,
-        simple=lines,
+        simple=(output.shown(line.encode(errors="surrogateescape"), hex_=False, keep="\t") for line in lines),
         json=response,
         fields=[*format_header(response.header), *field_lines],
         table=(titles, cells) if columns else None,

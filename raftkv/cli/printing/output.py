@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import os
+import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
@@ -83,6 +84,8 @@ def print_json(value: Any) -> None:
     # Go escapes these characters. A global replace is safe, because JSON has them only inside strings.
     for character in "<>&\u2028\u2029":
         text = text.replace(character, f"\\u{ord(character):04x}")
+    if sys.stdout.isatty():  # JSON allows these control characters in strings
+        text = re.sub("[\x7f-\x9f]", lambda match: f"\\u{ord(match[0]):04x}", text)
     click.echo(text)
 
 
@@ -146,12 +149,19 @@ def maybe_hex_escaped(value: bytes, *, hex_: bool) -> bytes:
     return b"".join(b"\\x%02x" % byte for byte in value) if hex_ else value
 
 
+def shown(value: bytes, *, hex_: bool, keep: str = "") -> bytes:
+    """Return a key or value for stdout. A terminal would obey control characters, so it gets them `escaped`."""
+    if hex_ or not sys.stdout.isatty():
+        return maybe_hex_escaped(value, hex_=hex_)
+    return escaped(value, keep=keep).encode()
+
+
 def kv_lines(kvs: Iterable[kv_pb2.KeyValue], *, hex_: bool, value_only: bool = False) -> Iterator[bytes]:
     """Yield each key and its value."""
     for kv in kvs:
         if not value_only:
-            yield maybe_hex_escaped(kv.key, hex_=hex_)
-        yield maybe_hex_escaped(kv.value, hex_=hex_)
+            yield shown(kv.key, hex_=hex_)
+        yield shown(kv.value, hex_=hex_)
 
 
 def put_lines(response: kv_pb2.PutResponse, *, hex_: bool) -> Iterator[str | bytes]:
@@ -189,13 +199,15 @@ def printable_text(value: bytes, *, hex_: bool) -> str:
     return text if text.isprintable() else repr(text)[1:-1]
 
 
-def escaped(name: bytes) -> str:
-    """Format a name for a terminal. Each byte that is not part of a printable character becomes \\xNN."""
+def escaped(name: bytes, *, keep: str = "") -> str:
+    """Format a name for a terminal. Each byte of an unprintable character that is not in `keep` becomes \\xNN."""
     text = name.decode(errors="surrogateescape")
     if text.isprintable():
         return text
     return "".join(
-        each if each.isprintable() else maybe_hex_escaped(each.encode(errors="surrogateescape"), hex_=True).decode()
+        each
+        if each.isprintable() or each in keep
+        else maybe_hex_escaped(each.encode(errors="surrogateescape"), hex_=True).decode()
         for each in text
     )
 

@@ -507,11 +507,14 @@ class Client(BlockingCoordination, twin=AsyncClient):
         key: Text,
         change: Callable[[KeyValue | None], Text],
         *,
+        ttl: Duration | None = None,
         max_retries: int | None = None,
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
         """See `AsyncClient.update`. `change` is called in the loop thread, so it must not use a blocking client."""
-        return self._loop_thread.run(self._wrapped.update(key, change, max_retries=max_retries, timeout=timeout))
+        return self._loop_thread.run(
+            self._wrapped.update(key, change, ttl=ttl, max_retries=max_retries, timeout=timeout)
+        )
 
     def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
         """See `AsyncClient.compact`."""

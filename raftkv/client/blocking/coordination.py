@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import inspect
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -33,12 +32,12 @@ from raftkv.client.blocking.lost_event import LostEvent, lost_event_of
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.client import AsyncClient
 from raftkv.client.coordination.base_lock import BaseLock, LockState
+from raftkv.client.coordination.decorating import check_function, check_result
 from raftkv.client.coordination.election import Election, Leadership
 from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, LeaseState
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Filter, Watch
 from raftkv.client.deadline_scope import TimeIsUp
-from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_seconds
 from raftkv.client.results import Event, KeyValue, WatchBatch
@@ -282,15 +281,13 @@ class BlockingBaseLock(Wrapper, twin=BaseLock):
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
         """Decorate a function, so that each call acquires the lock, as `with` does."""
-        runs_later = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
-        if any(test(function) for test in runs_later):
-            raise ConfigError("function", f"{function!r} must be a plain function, or it would run after the release")
+        check_function(function, self._wrapped._name, is_async=False)
         template, loop_thread = self._wrapped._unacquired_copy(), self._loop_thread
 
         @functools.wraps(function)
         def call(*args: P.args, **kwargs: P.kwargs) -> T:
-            with BlockingBaseLock(template._unacquired_copy(), loop_thread):
-                return function(*args, **kwargs)
+            with BlockingBaseLock(template._for_call(args, kwargs), loop_thread):
+                return check_result(function, function(*args, **kwargs))
 
         return call
 
@@ -432,7 +429,7 @@ class BlockingCoordination(Wrapper, twin=AsyncClient):
 
     def lock(
         self,
-        name: Text,
+        name: Text | Callable[..., Text],
         ttl: Duration = 10.0,
         *,
         owner: Text | None = None,

@@ -17,12 +17,12 @@ import contextlib
 import copy
 import enum
 import functools
-import inspect
 from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Any, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client import callbacks
+from raftkv.client.coordination.decorating import check_function, check_result
 from raftkv.client.coordination.lease import Lease, LeaseState, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
@@ -388,17 +388,20 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Decorate an async function, so that each call acquires the lock, as `async with` does."""
-        if not inspect.iscoroutinefunction(function):
-            raise ConfigError("function", f"{function!r} must be an `async def`; for others, use raftkv.Client")
+        check_function(function, self._name, is_async=True)
         template = self._unacquired_copy()
 
         @functools.wraps(function)
         async def call(*args: P.args, **kwargs: P.kwargs) -> R:
-            async with template._unacquired_copy():
+            async with template._for_call(args, kwargs):
                 result: R = await function(*args, **kwargs)
-            return result
+            return check_result(function, result)
 
         return call
+
+    def _for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BaseLock[Any]:
+        """Return the lock for one call of a decorated function."""
+        return self._unacquired_copy()
 
     def _unacquired_copy(self) -> Self:
         lock = copy.copy(self)

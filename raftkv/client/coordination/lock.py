@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from raftkv.client.coordination.base_lock import BaseLock
@@ -43,7 +44,7 @@ class LockCalls:
 
     def lock(
         self,
-        name: Text,
+        name: Text | Callable[..., Text],
         ttl: Duration = 10.0,
         *,
         owner: Text | None = None,
@@ -53,7 +54,8 @@ class LockCalls:
         """Create a lock, for use as `async with client.lock("name") as lock: ...`, or as a decorator.
 
         Args:
-            name: the key's prefix; `etcdctl lock NAME` takes the same lock.
+            name: the key's prefix; `etcdctl lock NAME` takes the same lock. For a decorator, it may be a function
+                that gets the arguments of each call and returns the name.
             ttl: seconds after which a holder that stops renewing its lease loses the lock.
             owner: stored as the key's value, for information only. The default is `HOST:PID`.
             timeout: seconds to wait for the lock at the start of the `async with`. None waits forever. 0 takes a free
@@ -63,6 +65,8 @@ class LockCalls:
         Raises:
             ConfigError: `ttl`, `lock_delay` or `name` is not valid.
         """
+        if callable(name):
+            return _LockPerCall(self._context, name, ttl, owner, timeout, lock_delay)
         return Lock(self._context, name, ttl, owner, timeout, lock_delay)
 
     def adopt_lock(self, token: str) -> Lock:
@@ -156,6 +160,23 @@ class Lock(BaseLock[Contender]):
     async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
         """Wait until the lock is held."""
         await acquisition.acquire(timeout_s)
+
+
+class _LockPerCall(Lock):
+    """A decorator that takes the lock's name from the arguments of each call."""
+
+    def __init__(self, context: ClientContext, name_of: Callable[..., Text], *options: Any) -> None:
+        super().__init__(context, "<named by each call>", *options)
+        self._name_of, self._options = name_of, options
+
+    def _for_call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Lock:
+        return Lock(self._context, self._name_of(*args, **kwargs), *self._options)
+
+    def _new_acquisition(self) -> NoReturn:
+        raise ConfigError("name", "is a function, so this lock can only be used as a decorator")
+
+    async def holder(self, *, timeout: TimeoutArg = DEFAULT) -> NoReturn:
+        self._new_acquisition()
 
 
 class AdoptedLock(Lock):

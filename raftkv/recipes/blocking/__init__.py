@@ -44,13 +44,18 @@ from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.saga import Saga
-from raftkv.recipes.caches.base_cache import CacheStats
+from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
+from raftkv.recipes.coordination.following import FollowedKeys
+from raftkv.recipes.coordination.queue import Item
+from raftkv.recipes.coordination.registry import Instance
+from raftkv.recipes.coordination.scheduled_task import ScheduledRun
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.ids import IdParts
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
-from raftkv.recipes.resilience.deadlines import TimeIsUp, deadline, time_left
-from raftkv.recipes.resilience.retrying import retry
+from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, deadline, time_left
+from raftkv.recipes.resilience.retrying import Retrying, retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
+from raftkv.recipes.resilience.wrapping import DualContextManager
 from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_log import LogEvent, VersionConflict
@@ -67,15 +72,21 @@ __all__ = [
     "BreakerOpen",
     "Bulkhead",
     "Cache",
+    "CacheOptions",
     "CacheStats",
     "CircuitBreaker",
     "Codec",
     "Counter",
+    "DeadlineBlock",
     "DoubleBarrier",
+    "DualContextManager",
     "EventLog",
+    "FollowedKeys",
     "HybridClock",
     "IdParts",
     "Ids",
+    "Instance",
+    "Item",
     "KeyCache",
     "LeaderTask",
     "LogEvent",
@@ -87,10 +98,12 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "Retrying",
     "SafeMode",
     "Saga",
     "SagaEntry",
     "SagaState",
+    "ScheduledRun",
     "ScheduledTask",
     "Semaphore",
     "Step",

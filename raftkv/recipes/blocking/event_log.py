@@ -55,14 +55,18 @@ class EventLog(Wrapper):
         """Return the version of the last event, or of the last event up to the time `at`. Return 0 if there is none."""
         return self._loop_thread.run(self._wrapped.version(at=at))
 
-    def read(self, *, after: int = 0, until: int | None = None) -> Iterator[LogEvent]:
+    def read(self, *, after: int = 0, until: int | None = None, after_time: float | None = None) -> Iterator[LogEvent]:
         """Yield the events after version `after`, up to and including `until` or the current end of the log."""
-        for page in self._loop_thread.iterate(self._wrapped._read_pages(after, until)):
+        for page in self._loop_thread.iterate(self._wrapped._read_pages(after, until, after_time)):
             yield from page
 
-    def subscribe(self, *, after: int = 0) -> Iterator[LogEvent]:
-        """Yield past and future events after version `after`. To stop from another thread, close the client."""
-        for page in self._loop_thread.iterate(self._wrapped._subscribe_to_pages(after)):
+    def subscribe(self, *, after: int = 0, after_time: float | None = None) -> Iterator[LogEvent]:
+        """Yield past and future events after version `after`. To stop from another thread, close the client.
+
+        Args:
+            after_time: the `time` of event `after`. If it differs, the log was begun again: ConditionFailed is raised.
+        """
+        for page in self._loop_thread.iterate(self._wrapped._subscribe_to_pages(after, after_time)):
             yield from page
 
     def rebuild(
@@ -83,7 +87,8 @@ class EventLog(Wrapper):
         check_synchronous("apply", apply)  # rejects an `async def`
         # `start` is a snapshot or the initial state. `end` is the version of the last event to apply.
         start, end = self._loop_thread.run(self._wrapped._plan_rebuild(initial, until, at, snapshots))
-        return LogState(end, functools.reduce(apply, self.read(after=start.version, until=end), start.state))
+        pages = self._loop_thread.iterate(self._wrapped._pages_between(start.version, end))
+        return LogState(end, functools.reduce(apply, (event for page in pages for event in page), start.state))
 
     def save_snapshot(self, name: str, state: LogState[Any]) -> None:
         """Store a state, for `rebuild(snapshots=name)`."""

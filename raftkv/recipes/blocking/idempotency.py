@@ -40,12 +40,14 @@ def once(
         key: selects the request id from a call's arguments. A `Selector` is a parameter name, or a callable with the
             same signature as the decorated function.
         name: functions with the same name share their results. The default is the function's module and name.
+            The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys.
         fingerprint: selects data that must be equal in all calls with the same id. This detects the reuse of an id for
             a different request.
         keep: seconds to keep a result; None keeps it forever.
         ttl: seconds after which the request ids that a dead process has claimed are released.
-        timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
-        codec: encodes and decodes the result.
+        timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not limit
+            the function.
+        codec: encodes and decodes the result. The default stores a dataclass or the like by the return annotation.
         wait_until_stored: if False, a call may return while its result is still being stored. If the process then dies,
             a retry may run the function again.
     """

@@ -71,13 +71,17 @@ class Barrier(Named):
         """Wait until the barrier is open. Even a brief opening ends the wait.
 
         Args:
-            timeout: seconds to wait. None waits forever.
+            timeout: seconds to wait. None waits forever, and 0 only checks.
         Raises:
             DeadlineExceeded: the barrier stayed closed until the timeout.
             Unavailable: the cluster was unreachable.
         """
         if timeout is not None:
-            timeout = check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout, allow_zero=True)
+        if timeout == 0:
+            if await self.is_closed():
+                raise DeadlineExceeded(f"barrier {self._name!r} is closed", code="BARRIER_CLOSED")
+            return
         async with raise_on_timeout(
             timeout, DeadlineExceeded, f"barrier {self._name!r} was not opened", code="BARRIER_CLOSED"
         ):

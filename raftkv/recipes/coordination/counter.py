@@ -77,7 +77,7 @@ class Counter(Named):
             amount: the number to add; may be negative.
             at_least, at_most: bounds for the number after this change.
             guards: one result of `Lock.guard()` per lock. The change is made only if all those locks are still held.
-            timeout: total seconds for all attempts. None retries forever.
+            timeout: total seconds for all attempts. None retries forever, and 0 makes one attempt.
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
                 (NOT_A_NUMBER). Nothing was changed. `error.current` holds the counter's `KeyValue`.
@@ -87,10 +87,10 @@ class Counter(Named):
             Unavailable: nothing was changed.
         """
         if timeout is not None:
-            timeout = check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout, allow_zero=True)
         deadline = Deadline(timeout)
         async with self._hold_mutex(deadline):
-            current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+            current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
             conflicts = 0
             while True:
                 number = self._parse_number(current_item) + amount
@@ -98,7 +98,7 @@ class Counter(Named):
                 # This `==` builds a transaction condition, not a bool.
                 unchanged = Key(self._key).mod_revision == (0 if current_item is None else current_item.mod_revision)
                 branches = Branches(when=(unchanged,), then=(Put(self._key, str(number)),), otherwise=(Get(self._key),))
-                result = await self._client.commit(branches, guards=guards, timeout=deadline.remaining())
+                result = await self._client.commit(branches, guards=guards, timeout=deadline.for_request())
                 if result.succeeded:
                     return number
                 read_result = result.results[0]
@@ -109,7 +109,7 @@ class Counter(Named):
                     raise self._contention_error()
                 await pause_after_conflict(conflicts)
                 if conflicts > 1:  # these pauses are longer, so the number may have changed again
-                    current_item = await self._client.get(self._key, serializable=False, timeout=deadline.remaining())
+                    current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 
     async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. The call is idempotent, and raises the same errors as `AsyncClient.put`."""

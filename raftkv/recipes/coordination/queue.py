@@ -193,14 +193,14 @@ class Queue(Named):
         if the process dies before the item is back, or if the cluster is unreachable. `take` never loses items.
 
         Args:
-            timeout: seconds to wait for an item. None waits forever.
+            timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
         Raises:
             DeadlineExceeded: no item became available in time. Nothing was removed.
             OutcomeUnknown: an item may have been removed and lost.
             Unavailable: the cluster was unreachable. Nothing was removed.
         """
         if timeout is not None:
-            timeout = check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout, allow_zero=True)
 
         removal: asyncio.Task[Item | None] | None = None
 
@@ -278,13 +278,13 @@ class Queue(Named):
             place: for `take`, the *acquisition* (the lease and key) of the `Claim` that is waiting for an item. If that
                 lease is lost, `obtain` raises LockLost. `get` passes None.
         """
-        try:
-            return await self._obtain_in_line(attempt, deadline, place)
-        except QuotaExceeded:
-            if place is not None and not place.may_wait:
-                raise
-        # A place in the line is a key too, and would take the room that a claim needs.
-        result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=True)
+        if deadline.may_wait and (place is None or place.may_wait):
+            with contextlib.suppress(QuotaExceeded):
+                return await self._obtain_in_line(attempt, deadline, place)
+            is_full = True  # a place in the line is a key too, and would take the room that a claim needs
+        else:
+            is_full = False  # a caller that does not wait needs no place in the line
+        result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event(), is_full=is_full)
         assert result is not None, "there is no line lock to lose"
         return result
 
@@ -293,8 +293,6 @@ class Queue(Named):
     ) -> T:
         item, _ = await self._first_free_item()
         attempt_result = await attempt(item) if item is not None else None
-        if attempt_result is None and place is not None and not place.may_wait:
-            attempt_result = await self._obtain_holding_line_lock(attempt, deadline, place, asyncio.Event())  # no line
         while attempt_result is None:
             # The line lock only orders the waiting consumers. Claims on items stay valid if it is lost.
             line_lock = self._client.lock(self._line_lock_name, ttl=LINE_LOCK_TTL_S, owner=b"")
@@ -349,6 +347,8 @@ class Queue(Named):
                 if attempt_result is not None:
                     return attempt_result
                 continue
+            if not deadline.may_wait:
+                raise self._no_item_error()
             try:
                 async with asyncio.timeout(deadline.remaining()):
                     if acquisition is not None:

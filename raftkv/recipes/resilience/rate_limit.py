@@ -234,8 +234,12 @@ class RateLimit(Named):
         """
         check_count("cost", cost, self._burst)
         if timeout is not None:
-            timeout = check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout, allow_zero=True)
         message = f"the rate limit {self._name!r} did not allow the call"
+        if timeout == 0:
+            if not await self.allow(cost):
+                raise DeadlineExceeded(message, code="RATE_LIMITED")
+            return
         async with raise_on_timeout(timeout, DeadlineExceeded, message, code="RATE_LIMITED"), self._acquire_mutex:
             while not await self.allow(cost):  # noqa: ASYNC110 - tokens come with time, not with an event
                 await asyncio.sleep(min(max(self.retry_after(cost), 0.001), BATCH_TTL_S))

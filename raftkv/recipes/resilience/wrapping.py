@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import abc
 import functools
-import inspect
 import logging
 from collections.abc import Awaitable, Callable
 from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
+from raftkv.client.functions import deferring_kind
 from raftkv.recipes.support.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")
@@ -47,8 +47,8 @@ def decorate(
     The body of `function` must execute inside `run` or `run_async`, not later. `decorate` therefore raises TypeError
     for a generator function. Likewise, the wrapper raises TypeError if a synchronous `function` returns a coroutine.
     """
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-        raise TypeError(f"{function!r} is a generator: wrap the calls inside it instead")
+    if kind := deferring_kind(function):
+        raise TypeError(f"{function!r} is {kind}: wrap the calls inside it instead")
 
     async def wrapper_async(*args: Any, **kwargs: Any) -> Any:
         return await run_async(functools.partial(function, *args, **kwargs))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any, Final, Protocol
 
-from raftkv.client import RequestTooLarge
+from raftkv.client import Json, RequestTooLarge
 from raftkv.client.keys import to_bytes
 
 VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must also hold other operations
@@ -25,9 +26,28 @@ def encode(codec: Codec, value: object, label: str) -> bytes:
 
     Raises:
         RequestTooLarge: the result exceeds `VALUE_BYTES_MAX`.
+        ValueError: as in `dumps_readably`.
     """
-    data = to_bytes(codec.dumps(value), label)
+    data = dumps_readably(codec, value, label)
     if len(data) > VALUE_BYTES_MAX:
         text = f"{label}: {len(data):,} bytes exceeds the limit of {VALUE_BYTES_MAX:,}"
         raise RequestTooLarge(text, code="REQUEST_TOO_LARGE")
     return data
+
+
+def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
+    """Serialize `value`. Raise ValueError if `codec` cannot read the result, or would drop a key of a dict."""
+    data = to_bytes(codec.dumps(value), label)
+    try:
+        if codec is json:
+            json.loads(data, object_pairs_hook=_check_keys)
+        elif not isinstance(codec, Json):  # which has made a closer check
+            codec.loads(data)
+    except Exception as error:
+        raise ValueError(f"{label} would not be read back: {error}") from error
+    return data
+
+
+def _check_keys(pairs: list[tuple[str, object]]) -> None:
+    if len(dict(pairs)) < len(pairs):
+        raise ValueError("a dict has several keys that are the same in JSON")

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from raftkv.client import AsyncClient, Client, ConfigError
+from raftkv.client.functions import deferring_kind
 
 T = TypeVar("T")
 
@@ -41,9 +42,8 @@ def check_runs_when_called(parameter: str, function: object) -> None:
     """Raise ConfigError if `function` is not callable, or is a generator, whose body a call would not run."""
     if not callable(function):
         raise ConfigError(parameter, f"{function!r} is not a function")
-    for candidate in (function, type(function).__call__):
-        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
-            raise ConfigError(parameter, f"{function!r} is a generator, so calling it would not run its body")
+    if kind := deferring_kind(function):
+        raise ConfigError(parameter, f"{function!r} is {kind}, so calling it would not run its body")
 
 
 def call_synchronous(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:

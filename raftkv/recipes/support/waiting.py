@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from raftkv.client import Compacted, DeadlineExceeded, Event, RaftkvError, Watch
+from raftkv.client import DEFAULT, Compacted, DeadlineExceeded, Event, RaftkvError, TimeoutArg, Watch
 
 
 @asynccontextmanager
@@ -33,6 +33,7 @@ class Deadline:
     """The time `timeout_s` seconds from now. If `timeout_s` is None, the deadline never passes."""
 
     def __init__(self, timeout_s: float | None) -> None:
+        self.may_wait = timeout_s != 0  # with a timeout of 0, a call tries once, within the client's own timeout
         self._expires_at = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
 
     def remaining(self) -> float | None:
@@ -41,6 +42,10 @@ class Deadline:
         The minimum is 1 ms, because SDK calls reject a timeout of 0.
         """
         return None if self._expires_at is None else max(0.001, self._expires_at - asyncio.get_running_loop().time())
+
+    def for_request(self) -> TimeoutArg:
+        """Return the timeout for a request to the cluster."""
+        return self.remaining() if self.may_wait else DEFAULT
 
     @property
     def passed(self) -> bool:

@@ -19,10 +19,10 @@ import asyncio
 import contextlib
 import copy
 import json
-import logging
 import math
 import secrets
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from dataclasses import dataclass
 from datetime import datetime
 from time import time_ns
 from typing import Any, Final, NamedTuple, TypeVar
@@ -37,6 +37,7 @@ from raftkv.client import (
     ConfigError,
     Get,
     Guard,
+    Json,
     Key,
     KeyValue,
     LockLost,
@@ -45,6 +46,7 @@ from raftkv.client import (
     Text,
     Unavailable,
 )
+from raftkv.client.codecs import for_lists
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.recipes.coordination.following import RETRY_DELAY_S
 from raftkv.recipes.support.codec import Codec, encode
@@ -55,7 +57,6 @@ from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.recipes.workflows.event_snapshots import LogState, SnapshotStore
 
 StateT = TypeVar("StateT")
-LOG: Final = logging.getLogger("raftkv")
 # The maximum number of events per batch. So the batch that holds event n has a key with a version below n + BATCH_MAX.
 BATCH_MAX: Final = 1000
 PAGE_BYTES: Final = 1 << 20  # target size of one read
@@ -96,11 +97,19 @@ class _Head(NamedTuple):
         return b"%019d %019d" % self  # fixed widths, so that the cluster can compare the numbers as bytes
 
 
+@dataclass(slots=True)
+class _Anchor:
+    """The latest batch that a reader has seen. Its value is unique, so while it exists, the log is the same log."""
+
+    batch: KeyValue | None = None
+
+
 class EventLog(Named):
     """One sequence of events. Instances are cheap, so every account or order can have its own log.
 
     Args:
-        codec: serializes each batch of events, and each state passed to `save_snapshot`.
+        codec: serializes each batch of events as a list, and each state passed to `save_snapshot`. `Json(Deposit)`
+            gives the type of one event instead, and states are then plain JSON.
     """
 
     def __init__(self, client: AsyncClient, name: Text, *, codec: Codec = json) -> None:
@@ -108,10 +117,10 @@ class EventLog(Named):
         check_client(client, AsyncClient)
         self._client = client
         self._name = name
-        self._codec = codec
+        self._codec = for_lists(codec) if isinstance(codec, Json) else codec
         self._head_key = prefix + b"head"
         self._events_prefix = prefix + b"events/"
-        self._snapshots = SnapshotStore(client, prefix, codec)
+        self._snapshots = SnapshotStore(client, prefix, codec if self._codec is codec else json)
         # `append` guesses that the log still has this version. A correct guess saves reading the head.
         self._last_seen_version = 0
         self._append_mutex = asyncio.Lock()  # serializes this instance's appends, to avoid conflicts
@@ -128,6 +137,7 @@ class EventLog(Named):
                 still held.
         Raises:
             VersionConflict: the log has a different version.
+            ValueError: an event would not be read back as it is.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """
@@ -231,23 +241,34 @@ class EventLog(Named):
                 high = middle
         return low
 
-    async def read(self, *, after: int = 0, until: int | None = None) -> AsyncGenerator[LogEvent, None]:
-        """Yield the events after version `after`, up to and including `until` or the current end of the log."""
-        async with contextlib.aclosing(self._read_pages(after, until)) as pages:
+    async def read(
+        self, *, after: int = 0, until: int | None = None, after_time: float | None = None
+    ) -> AsyncGenerator[LogEvent, None]:
+        """Yield the events after version `after`, up to and including `until` or the current end of the log.
+
+        Args:
+            after_time: as in `subscribe`.
+        Raises:
+            ConditionFailed: the log was removed during the read, or does not match `after_time`.
+        """
+        async with contextlib.aclosing(self._read_pages(after, until, after_time)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
 
-    async def subscribe(self, *, after: int = 0) -> AsyncGenerator[LogEvent, None]:
+    async def subscribe(self, *, after: int = 0, after_time: float | None = None) -> AsyncGenerator[LogEvent, None]:
         """Yield past and future events after version `after`, in order and once each, until the client is closed.
 
         The subscription survives failures and compactions. It raises Unavailable only if its first request fails.
 
+        Args:
+            after_time: the `time` of event `after`. Save it with the version: it reveals a log that was begun again,
+                and has grown past that version since.
         Raises:
-            ConditionFailed: events that were already yielded are gone, because the log was removed or the cluster was
-                restored or wiped (code LOG_REPLACED). Rebuild what depends on them, and subscribe again.
+            ConditionFailed: event `after` or one that was yielded is gone, because the log was removed or the cluster
+                was restored or wiped (code LOG_REPLACED). Rebuild what depends on the events, and subscribe again.
         """
-        async with contextlib.aclosing(self._subscribe_to_pages(after)) as pages:
+        async with contextlib.aclosing(self._subscribe_to_pages(after, after_time)) as pages:
             async for page in pages:
                 for event in page:
                     yield event
@@ -284,11 +305,21 @@ class EventLog(Named):
         ]
 
     async def _read_pages(
-        self, after: int, until: int | None, on_batch: Callable[[KeyValue], Awaitable[None]] | None = None
+        self, after: int, until: int | None, after_time: float | None
     ) -> AsyncGenerator[list[LogEvent], None]:
-        """Yield the events of `read` in lists, one (*page*) per range request. `on_batch` gets its last batch."""
+        """Yield the events of `read` in lists, one (*page*) per range request."""
         _check_version("after", after)
-        until = min(VERSION_MAX if until is None else _check_version("until", until), await self.version())
+        until = VERSION_MAX if until is None else _check_version("until", until)
+        anchor = _Anchor(None if after_time is None else await self._batch_at(after, after_time))
+        async with contextlib.aclosing(self._pages_between(after, min(until, await self.version()), anchor)) as pages:
+            async for page in pages:
+                yield page
+
+    async def _pages_between(
+        self, after: int, until: int, anchor: _Anchor | None = None
+    ) -> AsyncGenerator[list[LogEvent], None]:
+        """Yield the pages up to version `until`, which must exist. All come from the log that has `anchor`."""
+        anchor = anchor or _Anchor()
         # The next read fetches at most `limit` batches from a range of about `version_span` versions. Both numbers
         # adapt to the previous page, aiming at `PAGE_BYTES` per read.
         limit, version_span = 16, 1
@@ -300,8 +331,8 @@ class EventLog(Named):
                     raise
                 limit = 1
                 continue
-            if on_batch is not None:
-                await on_batch(next((batch for batch in batches if self._version_of(batch) >= until), batches[-1]))
+            await self._check_anchor(anchor, after)
+            anchor.batch = next((batch for batch in batches if self._version_of(batch) >= until), batches[-1])
             page: list[LogEvent] = []
             for batch in batches:
                 page += self._decode(batch, after + len(page))
@@ -313,40 +344,30 @@ class EventLog(Named):
             after += len(page)
             yield page
 
-    async def _subscribe_to_pages(self, after: int) -> AsyncGenerator[list[LogEvent], None]:
+    async def _subscribe_to_pages(self, after: int, after_time: float | None) -> AsyncGenerator[list[LogEvent], None]:
         _check_version("after", after)
         revision = 0
-        # The latest batch that was read. Its value is unique, so while it exists, the log is the same log.
-        anchor: KeyValue | None = None
-
-        async def move_anchor(batch: KeyValue | None) -> None:
-            nonlocal anchor
-            if anchor is not None:
-                stored = await self._client.get(anchor.key, serializable=False)
-                if stored is None or stored.value != anchor.value:
-                    raise self._replaced_error(after)
-            anchor = batch
-
+        anchor = _Anchor()
         while True:
             try:
                 head_result = await self._client.range(self._head_key, serializable=False)
-                if not revision and after:
-                    anchor = await self._batch_of(after, _Head.from_item(next(iter(head_result), None)))
+                if not revision:
+                    anchor.batch = await self._batch_at(after, after_time)
                 revision = head_result.revision
-                await move_anchor(anchor)
-                async with contextlib.aclosing(self._read_pages(after, None, move_anchor)) as pages:
+                await self._check_anchor(anchor, after)
+                async with contextlib.aclosing(self._pages_between(after, await self.version(), anchor)) as pages:
                     async for page in pages:
                         after += len(page)
                         yield page
                 async with self._client.watch(self._events_prefix, prefix=True, start_revision=revision + 1) as watch:
                     async for change in watch:
-                        if anchor is not None and change.revision <= anchor.mod_revision:
+                        if anchor.batch is not None and change.revision <= anchor.batch.mod_revision:
                             continue  # the read has seen it
                         if change.kind == "delete":
-                            if anchor is not None and change.key == anchor.key:
+                            if anchor.batch is not None and change.key == anchor.batch.key:
                                 raise self._replaced_error(after)
                             continue
-                        anchor = change.item
+                        anchor.batch = change.item
                         if page := self._decode(change.item, after):
                             after += len(page)
                             yield page
@@ -360,12 +381,23 @@ class EventLog(Named):
                     return
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async def _batch_of(self, version: int, head: _Head) -> KeyValue | None:
-        if version > head.version:
-            text = "raftkv log %r: waiting for events after version %d, but the log has only %d; was it restored?"
-            LOG.warning(text, self._name, version, head.version)
+    async def _batch_at(self, version: int, time: float | None) -> KeyValue | None:
+        """Return the batch with the event at a reader's saved position. Raise ConditionFailed if that event is gone."""
+        if time is not None and (isinstance(time, bool) or not isinstance(time, (int, float))):
+            raise ConfigError("after_time", f"{time!r} is not the `time` of an event")
+        if not version:
+            return None
         start, end = self._batch_key(version), self._batch_key(version + BATCH_MAX)
-        return next(iter(await self._client.range(start, end, limit=1, serializable=False)), None)
+        batch = next(iter(await self._client.range(start, end, limit=1, serializable=False)), None)
+        if batch is None or (time is not None and round(time, 6) != round(_time_of(batch), 6)):
+            raise self._replaced_error(version)
+        return batch
+
+    async def _check_anchor(self, anchor: _Anchor, version: int) -> None:
+        if anchor.batch is not None:
+            stored = await self._client.get(anchor.batch.key, serializable=False)
+            if stored is None or stored.value != anchor.batch.value:
+                raise self._replaced_error(version)
 
     def _replaced_error(self, version: int) -> ConditionFailed:
         text = f"log {self._name!r} no longer has the events up to version {version}: it was removed or restored"
@@ -393,7 +425,7 @@ class EventLog(Named):
         check_synchronous("apply", apply)
         start, end = await self._plan_rebuild(initial, until, at, snapshots)
         state = start.state
-        async with contextlib.aclosing(self._read_pages(start.version, end)) as pages:
+        async with contextlib.aclosing(self._pages_between(start.version, end)) as pages:
             async for page in pages:
                 for event in page:
                     state = apply(state, event)

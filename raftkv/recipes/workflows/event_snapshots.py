@@ -16,9 +16,8 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import quote
 
-from raftkv.client import AsyncClient, Branches, Compacted, ConfigError, Delete, Key, Put
-from raftkv.client.keys import to_bytes
-from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`, such as the `json` module
+from raftkv.client import AsyncClient, Branches, Compacted, ConfigError, Delete, Json, Key, Put
+from raftkv.recipes.support.codec import Codec, dumps_readably
 from raftkv.recipes.support.names import id_as_text  # validates a name; `parameter` is for the error message
 from raftkv.recipes.support.transactions import commit_with_retries
 
@@ -56,8 +55,9 @@ class SnapshotStore:
 
     def encode(self, state: object) -> bytes:
         """Serialize `state` for `save`. Raise ConfigError if a JSON round trip would change it."""
-        data = to_bytes(self._codec.dumps(state), "state")
-        if self._codec is json and json.loads(data) != state:
+        data = dumps_readably(self._codec, state, "state")
+        is_untyped = self._codec is json or (isinstance(self._codec, Json) and self._codec._type is Any)
+        if is_untyped and json.loads(data) != state:
             raise ConfigError("state", "JSON would change the value (tuples or non-string keys); use another codec")
         return data
 

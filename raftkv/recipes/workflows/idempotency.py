@@ -38,10 +38,11 @@ from raftkv.client import (
     DeadlineExceeded,
     Duration,
     InvalidRequest,
+    Json,
     LockTimeout,
     Text,
 )
-from raftkv.client.codecs import to_plain
+from raftkv.client.codecs import check_decodable, to_plain
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
 from raftkv.client.options import check_seconds
@@ -49,8 +50,9 @@ from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
-from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.waiting import raise_on_timeout
+from raftkv.recipes.workflows.answers import annotated_codec
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.shield import shield
 
@@ -86,19 +88,23 @@ def once(
     Args:
         key: selects the request id. Either a parameter name, or a callable that receives the call's arguments.
         name: functions with the same name share their answers. The default is the function's module and name.
+            The records are keys under `<name>/.once/`, so choose a name that is not a prefix of your own keys.
         fingerprint: detects the reuse of an id for a different request. Like `key`, it selects data from the arguments.
             The data must be something that `raftkv.Json` can store, and equal in all calls with the same id.
         keep: seconds to keep an answer; None keeps it forever.
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
-        timeout: seconds to wait for another call with this id; None waits forever. It does not limit the function.
-        codec: encodes the answer, for example `Json(Receipt)`. Every caller gets the decoded answer, even the first.
+        timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not
+            limit the function.
+        codec: encodes the answer. Every caller gets the decoded answer, even the first. With the default, an answer that
+            `json` cannot encode, such as a dataclass, is stored as by `Json(<the function's return annotation>)`.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
             The call still waits for the write if the function used `Attempt.write`, `require` or `hold`. It also waits
             if the renewal of this worker's lease is overdue.
 
     The decorated function raises:
-        ConfigError: the function called itself with the same id, which would deadlock.
+        ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names
+            a class that cannot be stored; this is raised before the function runs, if possible by the decorator.
         LockTimeout: another call with this id did not finish in time.
         LockLost: this worker lost the id while the function ran, and its result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
@@ -109,6 +115,7 @@ def once(
     check_client(client, AsyncClient)
 
     def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        check_runs_when_called("function", function)
         if not any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function)))):
             raise ConfigError("function", "must be async; for a synchronous function, use raftkv.recipes.blocking.once")
         config = OnceConfig(client, function, key, name, fingerprint, keep, ttl, timeout, codec)
@@ -156,7 +163,7 @@ class OnceConfig:
     ) -> None:
         ttl_s = check_ttl(ttl_s)
         if timeout_s is not None:
-            timeout_s = check_seconds("timeout", timeout_s)
+            timeout_s = check_seconds("timeout", timeout_s, allow_zero=True)
         self.client = client
         self.prefix = recipe_key_prefix(_default_name(function) if name is None else name, kind="once")
         if name is None:
@@ -167,6 +174,20 @@ class OnceConfig:
         self.ttl_s = ttl_s
         self.timeout_s = timeout_s
         self.codec = codec
+        self._function = function
+        if codec is json:
+            annotated_codec(function)  # refuses a type that cannot be stored
+        elif isinstance(codec, Json):
+            try:
+                with contextlib.suppress(NameError):  # the type refers to a class that is defined later
+                    check_decodable(codec)
+            except TypeError as error:
+                raise ConfigError("codec", str(error)) from None
+
+    @functools.cached_property
+    def typed_codec(self) -> Json[Any] | None:
+        """The codec for answers that `json` cannot encode. The annotated class may be defined after the function."""
+        return annotated_codec(self._function) if self.codec is json else None
 
 
 class Request:
@@ -179,6 +200,7 @@ class Request:
 
     def __init__(self, config: OnceConfig, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         self._config = config
+        self._typed_codec = config.typed_codec
         self._id = id_as_text(config.id_of(*args, **kwargs), parameter="key")
         self._identity = (config.client.endpoints, config.client.namespace + config.prefix, self._id)
         if any(outer._is_running and outer._identity == self._identity for outer in _enclosing_requests.get()):
@@ -197,7 +219,7 @@ class Request:
         has_waited = False
         try:
             async with raise_on_timeout(
-                config.timeout_s, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
+                config.timeout_s or None, LockTimeout, f"request {self._id!r} did not finish", code="LOCK_TIMEOUT"
             ):
                 while True:
                     # The claim succeeds only if the id has neither an owner nor a record.
@@ -208,6 +230,8 @@ class Request:
                     if claim.record is not None:  # another call has already finished
                         return claim.record.value
                     has_waited = True
+                    if config.timeout_s == 0:
+                        raise LockTimeout(f"request {self._id!r} is running in another call", code="LOCK_TIMEOUT")
                     await claim.wait_for_release(config.client)
         except LockTimeout:
             if has_waited:
@@ -239,7 +263,13 @@ class Request:
         # The random token lets this worker recognize its own record if the response to the write is lost.
         header, body = {"token": self._ownership.token, "fingerprint": self._fingerprint}, b""
         try:
-            body = encode(self._config.codec, answer, label="answer")
+            try:
+                body = encode(self._config.codec, answer, label="answer")
+            except TypeError:
+                if self._config.codec is not json:
+                    raise
+                body = encode(self._typed_codec or Json(), answer, label="answer")
+                header["type"] = type(answer).__name__  # earlier releases ignore this, and return plain JSON
         except Exception as error:  # noqa: BLE001 - store the error, or every retry would run the function again
             header["error"] = str(error)[:500]
         return json.dumps(header).encode() + b"\n" + body
@@ -253,6 +283,11 @@ class Request:
         if "error" in header:
             text = f"request {self._id!r} is done, but `codec` could not store its answer: {header['error']}"
             raise InvalidRequest(text, code="ANSWER_NOT_STORED")
+        if "type" in header and self._config.codec is json:
+            if self._typed_codec is not None:
+                return self._typed_codec.loads(body)
+            text = f"raftkv once: a {header['type']} is returned as plain JSON; annotate the function's return type"
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
         return self._config.codec.loads(body)
 
     async def store(self, record: bytes, *, wait: bool) -> None:

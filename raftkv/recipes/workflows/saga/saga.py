@@ -245,7 +245,11 @@ class Saga(Named):
     async def wait(self, id: SagaId, *, timeout: Duration | None = None) -> SagaState:
         """Wait until a saga exists and is completed, compensated or stuck. Raise DeadlineExceeded after `timeout`."""
         if timeout is not None:
-            timeout = check_seconds("timeout", timeout)
+            timeout = check_seconds("timeout", timeout, allow_zero=True)
+        if timeout == 0:
+            if (current := await self.state(id)) is None or current.open:
+                raise DeadlineExceeded(f"saga {id!r} has not finished", code="DEADLINE_EXCEEDED")
+            return current
         async with (
             raise_on_timeout(timeout, DeadlineExceeded, f"saga {id!r} did not finish", code="DEADLINE_EXCEEDED"),
             contextlib.aclosing(follow(self._client, self._state_key(id), prefix=False)) as changes,

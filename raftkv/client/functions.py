@@ -1,0 +1,51 @@
+"""Recognizes functions whose body does not run during the call, so that a decorator around them protects nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+from collections.abc import AsyncIterator, Callable, Iterator
+from typing import Any, Final
+
+
+@contextlib.contextmanager
+def _manager() -> Iterator[None]:
+    yield
+
+
+@contextlib.asynccontextmanager
+async def _async_manager() -> AsyncIterator[None]:
+    yield
+
+
+# All functions that one of contextlib's decorators returns have the same code.
+_MANAGER_CODES: Final = (_manager.__code__, _async_manager.__code__)
+_MANAGER_CLASSES: Final = (type(_manager()), type(_async_manager()))
+
+
+def deferring_kind(function: Callable[..., Any]) -> str | None:
+    """Return "a generator" or "a context manager" if `function` is one, and otherwise None."""
+
+    def is_manager(layer: object) -> bool:
+        return getattr(layer, "__code__", None) in _MANAGER_CODES
+
+    while isinstance(function, functools.partial):
+        function = function.func
+    for candidate in (function, type(function).__call__):
+        # A decorator around a generator may exhaust it, so only the outermost function counts.
+        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
+            return "a generator"
+        if is_manager(inspect.unwrap(candidate, stop=is_manager)):
+            return "a context manager"
+    return None
+
+
+def deferred_kind(result: object) -> str | None:
+    """Return what `result` is, if it is the body of a function that has yet to run. Otherwise return None."""
+    if inspect.iscoroutine(result):
+        result.close()  # the caller's error says more than "never awaited"
+        return "a coroutine"
+    if inspect.isasyncgen(result) or (inspect.isgenerator(result) and result.gi_code.co_name != "<genexpr>"):
+        return "a generator"
+    return "a context manager" if isinstance(result, _MANAGER_CLASSES) else None

@@ -1,0 +1,72 @@
+"""Finds the type in which `once` stores an answer that the module `json` cannot encode, such as a dataclass."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import json
+import types
+import typing
+from collections.abc import Callable
+from typing import Annotated, Any, Final, Literal
+
+from raftkv.client import ConfigError, Json
+from raftkv.client.codecs import check_decodable
+
+_PLAIN: Final = (str, int, float, list, tuple, dict, type(None))
+
+
+def annotated_codec(function: Callable[..., object]) -> Json[Any] | None:
+    """Return a codec for the function's return annotation, or None if there is none that can be used.
+
+    Raises:
+        ConfigError: the annotation names a class that cannot be stored, so a call would fail after doing its work.
+    """
+    annotation = _return_annotation(function)
+    if annotation is Any:
+        return None
+    try:
+        for model in check_decodable(annotation):
+            with contextlib.suppress(RuntimeError):  # pydantic has no schema for it
+                if '"writeOnly": true' in json.dumps(model.model_json_schema(mode="serialization"), default=str):
+                    raise TypeError(f"{model.__name__} has a secret, which would be stored as asterisks")
+    except NameError:
+        return None
+    except TypeError as error:
+        if _is_beyond_json(annotation):
+            text = f"the function returns {annotation!r}, which needs another codec, such as `pickle`: {error}"
+            raise ConfigError("codec", text) from None
+        return None
+    return Json(annotation)
+
+
+def _return_annotation(function: Callable[..., object]) -> Any:
+    """Return the annotation, or Any. Those of the parameters may be for type checkers only, and are skipped."""
+    inner = inspect.unwrap(function)
+    inner = inspect.unwrap(getattr(inner, "func", inner))  # of a `functools.partial`
+    local_names = {}
+    if code := getattr(inner, "__code__", None):
+        for name, cell in zip(code.co_freevars, getattr(inner, "__closure__", None) or (), strict=False):
+            with contextlib.suppress(ValueError):  # the variable has no value yet
+                local_names[name] = cell.cell_contents
+    try:
+        holder = types.SimpleNamespace(__annotations__={"return": inspect.signature(function).return_annotation})
+        hints = typing.get_type_hints(holder, getattr(inner, "__globals__", {}), local_names, include_extras=True)
+    except Exception:  # noqa: BLE001 - an annotation is any expression
+        return Any
+    return Any if hints["return"] is inspect.Signature.empty else hints["return"]
+
+
+def _is_beyond_json(annotation: Any) -> bool:
+    """Return whether the annotation names a concrete class that the module `json` never encodes."""
+    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    if origin is Literal:
+        return False
+    if origin is Annotated:
+        return _is_beyond_json(arguments[0])
+    kind = origin or annotation
+    if isinstance(kind, type) and kind not in (object, Any, types.UnionType) and not issubclass(kind, _PLAIN):
+        is_interface = inspect.isabstract(kind) or getattr(kind, "_is_protocol", False) or kind.__module__ == "numbers"
+        if not is_interface:
+            return True
+    return any(map(_is_beyond_json, arguments))
