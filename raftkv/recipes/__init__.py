@@ -32,7 +32,7 @@ from raftkv.recipes.ids import IdParts, Ids
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, deadline, time_left
 from raftkv.recipes.resilience.rate_limit import RateLimit
-from raftkv.recipes.resilience.retrying import Retrying, retry
+from raftkv.recipes.resilience.retrying import RetryAttempt, Retrying, retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
 from raftkv.recipes.resilience.shared_breaker import share_breaker
 from raftkv.recipes.resilience.wrapping import DualContextManager
@@ -80,6 +80,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "RetryAttempt",
     "Retrying",
     "SafeMode",
     "Saga",

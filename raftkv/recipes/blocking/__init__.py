@@ -53,7 +53,7 @@ from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.ids import IdParts
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
 from raftkv.recipes.resilience.deadlines import DeadlineBlock, TimeIsUp, deadline, time_left
-from raftkv.recipes.resilience.retrying import Retrying, retry
+from raftkv.recipes.resilience.retrying import RetryAttempt, Retrying, retry
 from raftkv.recipes.resilience.safe_mode import SafeMode
 from raftkv.recipes.resilience.wrapping import DualContextManager
 from raftkv.recipes.support.codec import Codec
@@ -98,6 +98,7 @@ __all__ = [
     "ReadWriteLock",
     "Registration",
     "Registry",
+    "RetryAttempt",
     "Retrying",
     "SafeMode",
     "Saga",

@@ -95,7 +95,7 @@ def once(
         ttl: the time to live of the worker's lease, in seconds. After that time, a dead worker's ids are released.
         timeout: seconds to wait for another call with this id; None waits forever, and 0 not at all. It does not
             limit the function.
-        codec: encodes the answer. Every caller gets the decoded answer, even the first. With the default, an answer that
+        codec: encodes the answer. Every caller gets the decoded answer, even the first. By default, an answer that
             `json` cannot encode, such as a dataclass, is stored as by `Json(<the function's return annotation>)`.
         wait_until_stored: if False, the answer is returned while it is being stored, which saves a round trip. If the
             worker then dies before the write commits, a retry runs the function again and may get a different answer.
