@@ -7,6 +7,7 @@ import math
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from decimal import Decimal
+from types import GenericAlias
 from typing import Any, Final
 
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
@@ -21,11 +22,8 @@ def check_untyped(value: Any, path: str, round_trip: Callable[[Any, Any], Any]) 
     if type(value) in _SCALARS or isinstance(value, float):
         return _check_leaf(value, path)
     if (fields := _fields(value)) is not None:
-        try:
-            if not getattr(type(value), "__parameters__", None):  # a generic class does not say what it contains
-                return check_same(value, round_trip(value, type(value)), path, round_trip)
-        except (TypeError, NameError):
-            pass  # the class cannot be decoded, so its readers get the fields
+        if (read := _as_own_class(value, round_trip)) is not None:
+            return check_same(value, read, path, round_trip)
         for name, field in fields.items():
             check_untyped(field, f"{path}.{name}", round_trip)
     elif isinstance(value, dict):
@@ -34,9 +32,35 @@ def check_untyped(value: Any, path: str, round_trip: Callable[[Any, Any], Any]) 
         for key, item in value.items():
             check_untyped(item, f"{path}[{key!r}]", round_trip)
     elif isinstance(value, _ARRAYS):
+        if _are_equal_records(value, round_trip):
+            return None
         for index, item in enumerate(value):
             check_untyped(item, f"{path}[{index}]", round_trip)
     return _check_leaf(value, path)
+
+
+def _as_own_class(record: Any, round_trip: Callable[[Any, Any], Any]) -> Any:
+    """Return the record as its own class reads it, or None if its readers can only get the fields."""
+    if getattr(type(record), "__parameters__", None):  # a generic class does not say what it contains
+        return None
+    try:
+        return round_trip(record, type(record))
+    except (TypeError, NameError):
+        return None
+    except ValueError:
+        if hasattr(record, "model_dump"):  # a model may leave fields out
+            raise
+        return None  # its annotations are loose, as in `note: str = None`, but every field is stored
+
+
+def _are_equal_records(items: Any, round_trip: Callable[[Any, Any], Any]) -> bool:
+    """Check a list of records of one class in a single round trip, which is much faster than one for each."""
+    if type(items) is not list or len(set(map(type, items))) != 1 or _fields(items[0]) is None:
+        return False
+    try:
+        return bool(round_trip(items, GenericAlias(list, type(items[0]))) == items)
+    except (TypeError, NameError, ValueError):
+        return False
 
 
 def check_same(written: Any, read: Any, path: str, round_trip: Callable[[Any, Any], Any]) -> None:

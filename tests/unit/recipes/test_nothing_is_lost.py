@@ -26,7 +26,15 @@ class Login(pydantic.BaseModel):
 
 @pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize(
-    "value", [Receipt(math.inf), [math.nan], Login(password="sesame"), Receipt(1, date.min), {1: "a", "1": "b"}]
+    "value",
+    [
+        Receipt(math.inf),
+        [math.nan],
+        [Receipt(1), Receipt(math.inf)],
+        Login(password="sesame"),
+        Receipt(1, date.min),
+        {1: "a", "1": "b"},
+    ],
 )
 def test_a_value_that_would_change_is_refused(value, typed):
     with pytest.raises(ValueError, match=r"^value") as caught:
@@ -37,6 +45,7 @@ def test_a_value_that_would_change_is_refused(value, typed):
 def test_conversions_that_lose_nothing_are_accepted():
     assert Json().dumps({1: (date.min, Receipt(1, (2,)))}) == b'{"1":["0001-01-01",{"cents":1,"note":[2]}]}'
     assert Json(Receipt).dumps({"cents": 1}) == b'{"cents":1}'
+    assert Json().dumps(Receipt("free")) == b'{"cents":"free","note":null}'  # annotations bind only typed readers
 
 
 async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
