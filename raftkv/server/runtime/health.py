@@ -52,7 +52,8 @@ class NodeHealth:
         self._activity, self._slow_log = activity, slow_log
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._first_state = FirstState(replica, node.machine.applied_index, self.update)
-        node.out_of_service = self._first_state.reason()
+        standing = gate_host.gate.standing  # clients may arrive before the first `update`
+        node.out_of_service = self._first_state.reason() if standing.serves else standing.reason
         self.last_seen_leader: NodeId = 0  # the leader at the time of the last Raft event
         self._repeated_event_logs = {
             kind: RateLimitedLog(self._log, kind, distinct_by=("term", "detail"), level=logging.INFO)

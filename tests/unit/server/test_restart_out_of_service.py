@@ -1,0 +1,17 @@
+"""A node whose data has been superseded serves nothing from the first moment of its next process."""
+
+import asyncio
+from dataclasses import replace
+
+
+def test_a_superseded_node_is_out_of_service_before_its_first_tick(virtual):
+    async def restart():
+        (member,) = await virtual.start(1)
+        gate = member.node.health._gate_host.gate
+        gate._save(replace(gate.history, is_superseded=True))
+        await asyncio.sleep(1)
+        await member.crash()
+        member.start()
+        return member.node.api.out_of_service
+
+    assert virtual.run(restart()) == "another history"
