@@ -108,6 +108,9 @@ def main(version: str, step: str, endpoints: str, backup: str = "") -> None:
     if has_services(version):
         store_services(client)
         client = raftkv.Client(endpoints, timeout=30, **ROOT_LOGIN)
+    for endpoint in endpoints.split(","):  # the backup may come from a follower, which must have caught up
+        with raftkv.Client(endpoint, timeout=30, **(ROOT_LOGIN if has_services(version) else {})) as single:
+            single.get("changed")
     client.maintenance.save_snapshot(backup)
     print(json.dumps(report | {"keys": everything(client), "earlier": everything(client, report["compacted"])}))
     sys.stdout.flush()

@@ -673,7 +673,8 @@ async def test_a_full_store_refuses_puts_until_its_alarm_is_disarmed() -> None:
 async def test_a_write_counts_for_the_quota_at_once() -> None:
     async with serve(quota_backend_bytes=2 << 20) as served:
         node = served.node
-        puts = [pb.PutRequest(key=b"%d" % each, value=bytes(300_000)) for each in range(20)]
+        # Seven of them exceed the quota by more than IGNORED_INFLIGHT_BYTES.
+        puts = [pb.PutRequest(key=b"%d" % each, value=bytes(320_000)) for each in range(20)]
         answers = await asyncio.gather(*[served.kv.Put(put) for put in puts], return_exceptions=True)
         done = [answer for answer in answers if isinstance(answer, pb.PutResponse)]
         assert len(done) == 6, "2 MiB have room for six of them, and all that fit are taken"
