@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import ipaddress
 import shlex
 from collections.abc import Iterable, Iterator
 
@@ -17,6 +16,7 @@ from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
 from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
+from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
 from raftkv.conditions import CONDITIONS, Condition
 from raftkv.host_port import split_host_port
@@ -244,9 +244,10 @@ def _voters(survey: Survey) -> Iterator[Finding]:
         summary = f"{count} voters tolerate no more failures than {count - 1}."
         remedy = f"Add a member with {add}" + (", or run `raftkv member remove NAME`." if count > 2 else ".")
         yield Finding("even_voters", "warning", summary, remedy)
-    hosts = ((name_of(each), _host(url)) for each in survey.voters for url in each.peerURLs[:1])
+    peers = ((name_of(each), _address(url)) for each in survey.voters for url in each.peerURLs[:1])
+    hosts = ((name, split_host_port(address)[0]) for name, address in peers if not is_loopback(address))
     for host, names in _grouped(hosts).items():
-        if len(names) > 1 and count - len(names) <= count // 2 and not _is_loopback(host):
+        if len(names) > 1 and count - len(names) <= count // 2:
             summary = f"These voters share the host {host}, and its failure would stop the cluster."
             remedy = f"Add members on other machines with {add}, then run `raftkv member remove NAME`."
             yield Finding("shared_host", "warning", summary, remedy, tuple(names))
@@ -276,7 +277,7 @@ def _advertised_exposure(member: Member, answer: Answer) -> str:
             missing = ["TLS"] if url.startswith("http://") else []
             if who == "clients" and answer.lacks_authentication and (missing or not answer.has_client_certificate):
                 missing.append("authentication")
-            if missing and url.startswith("http") and not _is_loopback(_host(url)):
+            if missing and url.startswith("http") and not is_loopback(_address(url)):
                 parts.append(f"{who} reach {url.partition('://')[2]} without {' and '.join(missing)}")
     return "; ".join(parts)
 
@@ -368,15 +369,8 @@ def _listed(groups: dict[str, list[str]]) -> str:
 def _is_local(survey: Survey) -> bool:
     """Return whether the cluster is confined to one machine, as for development."""
     urls = [url for member in survey.members for url in (*member.peerURLs, *member.clientURLs)]
-    return all(_is_loopback(_host(url)) for url in urls)
+    return all(is_loopback(_address(url)) for url in urls)
 
 
-def _host(url: str) -> str:
-    return split_host_port(url.rpartition("://")[2])[0]
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host.lower() == "localhost"
+def _address(url: str) -> str:
+    return url.rpartition("://")[2]

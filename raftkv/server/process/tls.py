@@ -76,6 +76,11 @@ class PortCertificates:
         self._next_expiry_warning_at = 0.0
         self._build_contexts(self._read_files())
 
+    @property
+    def has_unusable_file(self) -> bool:
+        """Whether a changed file could not be loaded, so that its previous content is still in use."""
+        return bool(self._logged_errors)
+
     def reload(self, *, repeat_errors: bool = False) -> None:
         """Reload changed files, and warn if a certificate expires soon. This blocks, so call it in a thread.
 

@@ -95,5 +95,5 @@ class NodeConditions:
                     yield ActiveCondition(
                         name, f"--{setting.replace('_', '-')} is valid until {end:%Y-%m-%d %H:%M} UTC"
                     )
-        if any(port._logged_errors for port in self._tls.ports):
+        if any(port.has_unusable_file for port in self._tls.ports):
             yield ActiveCondition("certificate_unusable")
