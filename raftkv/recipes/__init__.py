@@ -20,6 +20,8 @@ from raftkv.recipes.coordination.bulkhead import Bulkhead
 from raftkv.recipes.coordination.counter import Counter
 from raftkv.recipes.coordination.double_barrier import DoubleBarrier
 from raftkv.recipes.coordination.following import FollowedKeys, follow
+from raftkv.recipes.coordination.job_records import Job, JobFailed, JobRun
+from raftkv.recipes.coordination.jobs import Jobs
 from raftkv.recipes.coordination.leader_task import LeaderTask
 from raftkv.recipes.coordination.priority_queue import PriorityQueue
 from raftkv.recipes.coordination.queue import Claim, Item, Queue
@@ -63,6 +65,10 @@ __all__ = [
     "Ids",
     "Instance",
     "Item",
+    "Job",
+    "JobFailed",
+    "JobRun",
+    "Jobs",
     "KeyCache",
     "LeaderTask",
     "LogEvent",

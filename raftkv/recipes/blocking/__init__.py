@@ -42,9 +42,11 @@ from raftkv.recipes.blocking.coordination import (
 from raftkv.recipes.blocking.event_log import EventLog
 from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
+from raftkv.recipes.blocking.jobs import Jobs
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.saga import Saga
 from raftkv.recipes.caches.base_cache import CacheStats
+from raftkv.recipes.coordination.job_records import Job, JobFailed, JobRun
 from raftkv.recipes.hybrid_clock import HybridClock, Timestamp
 from raftkv.recipes.ids import IdParts
 from raftkv.recipes.resilience.circuit_breaker import BreakerOpen, CircuitBreaker
@@ -76,6 +78,10 @@ __all__ = [
     "HybridClock",
     "IdParts",
     "Ids",
+    "Job",
+    "JobFailed",
+    "JobRun",
+    "Jobs",
     "KeyCache",
     "LeaderTask",
     "LogEvent",

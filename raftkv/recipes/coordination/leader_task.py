@@ -15,7 +15,10 @@ therefore compete in it, and `election.observe()` shows the leader.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import os
+import socket
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
@@ -33,6 +36,10 @@ from raftkv.client import (
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
+from raftkv.client.keys import to_bytes
+from raftkv.recipes.coordination.job_recorder import Recorder
+from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
+from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.background import BackgroundTasks
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
@@ -41,6 +48,7 @@ T = TypeVar("T")
 # The pauses between campaigns.
 BACKOFF: Final = Backoff(0.1, 5.0, jitter=0.5)
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
+LEAVE_TIMEOUT_S: Final = 2.0
 WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
 """The codes of timeouts in which the cluster did answer."""
 LOG: Final = logging.getLogger("raftkv")
@@ -55,11 +63,95 @@ def is_outage(error: RaftkvError) -> bool:
     return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
 
 
+def candidate_value(value: Text) -> bytes:
+    """Return what a candidate publishes: `value`, or `HOST:PID` if that is empty."""
+    return to_bytes(value, "value") or f"{socket.gethostname()}:{os.getpid()}".encode()
+
+
+def log_failure(error: BaseException, text: str, *arguments: object) -> None:
+    """Log an error of the user's code that no caller receives."""
+    if isinstance(error, JobFailed):
+        LOG.error("%s: %s", text % arguments, error)
+    else:
+        LOG.error(text, *arguments, exc_info=error)
+
+
+def log_hidden_failure(loss: LockLost, name: Text) -> None:
+    """Log an error of the work that the end of the campaign's block has replaced with `loss`."""
+    if isinstance(loss.__cause__, Exception) and not isinstance(loss.__cause__, RaftkvError):
+        log_failure(loss.__cause__, WORK_FAILED_LOG_FORMAT, name)
+
+
+async def record_end(
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_told: bool, held: bool
+) -> None:
+    """Record how a call of the user's function has ended.
+
+    Args:
+        error: what it raised.
+        was_told: whether it has learned that it should stop.
+        held: whether this process still leads, as far as it knows.
+    """
+    if error is None:
+        recorder.end("interrupted" if was_told else "succeeded")
+    elif was_told and (isinstance(error, LockLost) or not isinstance(error, Exception)):
+        recorder.end("interrupted")
+    else:
+        is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
+        recorder.end("failed" if is_failure else "interrupted", error_text(error))
+    if held and await recorder.save() and isinstance(error, LockLost) and not was_told:
+        # The guarded write has succeeded, so this was no failover: the work has lost a lock of its own.
+        log_failure(error, WORK_FAILED_LOG_FORMAT, name)
+        recorder.end("failed", error_text(error))
+        await recorder.save()
+
+
+async def record_end_of_leadership(
+    recorder: Recorder, name: Text, error: BaseException | None, *, was_told: bool, held: bool
+) -> None:
+    """Like `record_end` for a `LeaderTask`, to which an outage is no failure. Closes `recorder`."""
+    try:
+        if isinstance(error, RaftkvError) and is_outage(error):
+            recorder.end("interrupted", error_text(error))
+            if held:
+                await recorder.save()
+        else:
+            await record_end(recorder, name, error, was_told=was_told, held=held)
+    finally:
+        await recorder.close()
+
+
+async def is_closed(client: AsyncClient, name: Text) -> bool:
+    """Return whether `client` is closed. The work may have raised Closed for another client."""
+    try:
+        await client.get(name, timeout=LEAVE_TIMEOUT_S)
+    except RaftkvError as error:
+        return isinstance(error, Closed)
+    return False
+
+
+def lease_of(candidate: Leadership | None) -> int:
+    """Return the id of a candidate's lease, or 0."""
+    try:
+        return 0 if candidate is None else int(candidate.key.rpartition(b"/")[2], 16)
+    except LockLost:
+        return 0
+
+
+async def leave_before_death(client: AsyncClient, lease: int) -> None:
+    """After SIGTERM, wait until the candidate with this lease has left, which it otherwise does in the background."""
+    if lease and sigterm.received():
+        with contextlib.suppress(RaftkvError):
+            await client.revoke_lease(lease, timeout=LEAVE_TIMEOUT_S)
+
+
 class LeaderTask(Named, Generic[T]):
     """Campaigns in an election, and runs `work` while this process is the leader.
 
     Await `run`, or use `async with LeaderTask(...):` to run the task in the background until the block ends, for
     example in a web framework's lifespan. In the background, an error of `work` is logged, and the task starts again.
+
+    If the application does not handle SIGTERM, the signal cancels `work`, and ends the process once it has resigned.
 
     Args:
         client: a client of a raftkv or etcd cluster.
@@ -67,9 +159,10 @@ class LeaderTask(Named, Generic[T]):
         work: called with the `Leadership` each time this process becomes leader, and cancelled when the leadership
             is lost. A process that was paused may write before it notices the loss. `work` should therefore pass
             `leadership.guard()` with each write. This condition makes the cluster reject a former leader's writes.
-        value: what `election.observe()` shows while this process is the leader.
+        value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
+        record: whether the cluster keeps the task's history for `Jobs`. Pass False for names that are used only once.
     """
 
     def __init__(
@@ -80,12 +173,16 @@ class LeaderTask(Named, Generic[T]):
         *,
         value: Text = b"",
         ttl: Duration = 10.0,
+        record: bool = True,
     ) -> None:
         check_client(client, AsyncClient)
         check_runs_when_called("work", work)
         self._name = name
         self._election = client.election(name, ttl)
+        self._client = client
+        self._keys = JobKeys(name, "leader") if record else None
         self._work = work
+        self._candidate: Leadership | None = None
         self._value = value
         self._leadership: Leadership | None = None
         self._times_led = 0
@@ -107,10 +204,10 @@ class LeaderTask(Named, Generic[T]):
         while True:
             try:
                 await self.run()
-            except Closed:
-                return
-            except Exception:
-                LOG.exception(WORK_FAILED_LOG_FORMAT, self._name)
+            except Exception as error:  # noqa: BLE001 - it is logged
+                if isinstance(error, Closed) and await is_closed(self._client, self._name):
+                    return
+                log_failure(error, WORK_FAILED_LOG_FORMAT, self._name)
                 if not being_cancelled():
                     await asyncio.sleep(BACKOFF.max_s)
                     continue
@@ -138,18 +235,36 @@ class LeaderTask(Named, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
+        lease = 0
+
+        def cancel() -> None:
+            nonlocal lease
+            lease = lease_of(self._candidate)
+            if task is not None:
+                task.cancel()
+
+        with sigterm.stopping_with(lambda: loop.call_soon_threadsafe(cancel)):
+            try:
+                return await self._campaign_until_done()
+            finally:
+                await leave_before_death(self._client, lease)
+
+    async def _campaign_until_done(self) -> T:
         clock = asyncio.get_running_loop().time
         failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
         while True:
             leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             try:
-                async with self._election.campaign(self._value) as leadership:
+                self._candidate = self._election.campaign(candidate_value(self._value))
+                async with self._candidate as leadership:
                     leading_since = clock()
                     self._leadership = leadership
                     self._times_led += 1
-                    results.append(await self._work(leadership))
-            except LockLost:
+                    await self._lead(leadership, results)
+            except LockLost as loss:
+                log_hidden_failure(loss, self._name)
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
@@ -168,3 +283,20 @@ class LeaderTask(Named, Generic[T]):
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
             await asyncio.sleep(BACKOFF.pause_s(failures))
             failures += 1
+
+    async def _lead(self, leadership: Leadership, results: list[T]) -> None:
+        if self._keys is None:
+            results.append(await self._work(leadership))
+            return
+        recorder = Recorder(self._client, self._keys, leadership.guard(), candidate_value(self._value))
+        error: BaseException | None = None
+        try:
+            await recorder.start()
+            results.append(await self._work(leadership))
+        except BaseException as raised:
+            error = raised
+            raise
+        finally:
+            if not isinstance(error, GeneratorExit):  # the loop is gone
+                was_told = being_cancelled()
+                await record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=leadership.held)

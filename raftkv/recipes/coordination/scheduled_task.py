@@ -16,12 +16,16 @@ what happens:
 
     False: a run is marked as done before it starts, so the next leader skips it
     True:  a run is marked as done after it ends, so the next leader repeats it
+
+The leader also records each run, and obeys requests to pause and to run now; see `job_records`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
@@ -29,98 +33,303 @@ from typing import Final, NoReturn, Self, TypeVar
 
 from raftkv.client import (
     AsyncClient,
+    BlockingLeadership,
+    Branches,
+    Closed,
     ConditionFailed,
+    Delete,
     Duration,
     Guard,
+    Key,
+    KeyValue,
     Leadership,
     LockLost,
+    NotLeading,
     OutcomeUnknown,
+    QuotaExceeded,
+    RaftkvError,
     Text,
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
-from raftkv.recipes.coordination.leader_task import LeaderTask  # runs a function while this process leads an election
-from raftkv.recipes.coordination.timetables import Timetable, timetable
-from raftkv.recipes.support.names import Named, recipe_key_prefix
+from raftkv.client.options import check_seconds
+from raftkv.recipes.coordination import job_records, timetables
+from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder
+from raftkv.recipes.coordination.job_records import DAMAGE, JobKeys, JobRun, Record
+from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, log_failure, record_end
+from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
-WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule: the work for %s failed"
+WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule %r: the work for %s failed"
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
 
 
+class _Attached:
+    """What a `ScheduledRun` has besides its fields. It is not compared, copied or pickled."""
+
+    __slots__ = ("_leadership", "_lost")
+    _leadership: Leadership | BlockingLeadership
+    _lost: threading.Event
+
+
 @dataclass(frozen=True, slots=True)
-class ScheduledRun:
-    """The argument that a `ScheduledTask` passes to its `work` function."""
+class ScheduledRun(_Attached):
+    """The argument that a `ScheduledTask` passes to its `work` function.
+
+    Work in a thread cannot be cancelled. It learns from `held`, `check` or `lost` that it should end, because this
+    process is stopping or has lost leadership. While the process is stopping, `guard` stays valid.
+    """
 
     time: datetime
-    """The scheduled time, in UTC. The run may start much later if no process was available."""
+    """The scheduled time, in UTC. The run may start much later if no process was available.
+
+    For a run that `Jobs.run_now` has requested, it is the time of the request."""
     guard: Guard
     """Makes a write fail with LockLost if another process has become leader: `client.put(..., guards=[run.guard])`."""
 
+    @property
+    def lost(self) -> threading.Event:
+        """Set when the work should end. `run.lost.wait(5)` is a sleep that ends early in that case."""
+        if not hasattr(self, "_lost"):
+            object.__setattr__(self, "_lost", threading.Event())
+        return self._lost
+
+    @property
+    def held(self) -> bool:
+        """Whether the work may go on. Does not block."""
+        return not self.lost.is_set() and (not hasattr(self, "_leadership") or self._leadership.held)
+
+    def check(self) -> None:
+        """Raise LockLost unless the work may go on. Does not block."""
+        if hasattr(self, "_leadership"):
+            self._leadership.check()
+        if self.lost.is_set():
+            raise NotLeading("this run was stopped", code="LOCK_LOST")
+
 
 class Schedule:
-    """Computes a task's scheduled times and records which one was done last.
+    """When a task runs. The arguments are those of `ScheduledTask`, whose blocking version uses this class too."""
 
-    The thread-based version of `ScheduledTask` uses this class too.
-
-    A `guard` argument is the leader's guard, as in `ScheduledRun`.
-
-    Attributes:
-        election_name: the name of the election whose leader does the work.
-    """
-
-    def __init__(self, client: AsyncClient, name: Text, times_around: Timetable) -> None:
-        prefix = recipe_key_prefix(name, kind="schedule")
-        self.election_name: Final = prefix + b"leader"
-        self._client = client
-        self._name = name
-        self._key = prefix + b"done"
-        self._times_around = times_around
+    def __init__(
+        self,
+        name: Text,
+        every: Duration | None,
+        offset: Duration,
+        cron: str | None,
+        timezone: str | tzinfo | None,
+        *,
+        at_least_once: bool = False,
+        max_lateness: Duration | None = None,
+    ) -> None:
+        self.times_around: Final = timetables.timetable(every, offset, cron, timezone)
+        self.settings: Final = timetables.Settings.of(every, offset, cron, timezone)
+        self.name: Final = name
+        self.keys: Final = JobKeys(name, "scheduled")
+        self.at_least_once: Final = at_least_once
+        self.max_lateness_s: Final = None if max_lateness is None else check_seconds("max_lateness", max_lateness)
 
     def time_to_run(self, last_done_time: datetime) -> datetime | None:
         """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
-        times = self._times_around(now())
-        # After a schedule has moved, the nearest scheduled time stands for the run that was done.
-        return times.latest if times.latest - last_done_time > (times.latest - times.previous) / 2 else None
+        times = self.times_around(now())
+        return times.latest if timetables.is_open(times, last_done_time) else None
 
-    def seconds_until_next_check(self) -> float:
+    def seconds_until_next_check(self, last_done_time: datetime) -> float:
         """Return how long to sleep before the next call of `time_to_run`."""
-        return min(SLEEP_MAX_S, (self._times_around(now()).next - now()).total_seconds())
+        times = self.times_around(moment := now())
+        if timetables.is_open(times, last_done_time):
+            return 0.0
+        return min(SLEEP_MAX_S, (times.next - moment).total_seconds())
 
-    async def read_last_done_time(self, guard: Guard) -> datetime:
-        """Return the last time marked as done. For a new schedule, all past times count as done.
+
+class Shift:
+    """Everything that a leader decides and writes, for both versions of `ScheduledTask`, which only call the work.
+
+    Call `begin`, then `next_run` and `end_run` in turns, and finally `close`, all in the client's event loop. The first
+    three raise LockLost if `leadership` is over.
+    """
+
+    def __init__(
+        self, client: AsyncClient, schedule: Schedule, leadership: Leadership | BlockingLeadership, owner: Text
+    ) -> None:
+        self._client = client
+        self._schedule = schedule
+        self._keys = schedule.keys
+        self._leadership = leadership
+        self._guard = leadership.guard()
+        record = Record(self._guard.token, schedule.settings)
+        self._recorder = Recorder(client, self._keys, self._guard, candidate_value(owner), record)
+        self._done = timetables.UNIX_EPOCH  # the last time marked as done; `begin` reads it
+        self._is_new_schedule = False  # if so, its times before this shift were not missed
+        self._controls: dict[bytes, KeyValue] = {}
+        self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
+        self._served_revision = 0  # of the last request
+        self._woken = asyncio.Event()
+        self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
+
+    def wake(self) -> None:
+        """Make a waiting `next_run` check the leadership and the requests."""
+        self._woken.set()
+
+    async def begin(self) -> None:
+        """Read how far the schedule has got. For a new schedule, all past times count as done.
 
         Raises:
-            ConditionFailed: the key does not hold a time (code NOT_A_TIME).
-            LockLost: another process has become leader.
+            ConditionFailed: the key `done` does not hold a time (code NOT_A_TIME).
         """
-        item = await _retry_until_response(lambda: self._client.get(self._key, serializable=False))
+        name, key = self._schedule.name, self._keys.done
+        item = await self._until_response(lambda: self._client.get(key, serializable=False))
         if item is None:
-            last_done_time = self._times_around(now()).latest
-            await self.mark_done(last_done_time, guard)
-            return last_done_time
-        try:
-            last_done_time = datetime.fromisoformat(item.text).astimezone(UTC)
-        except ValueError:
-            text = f"schedule {self._name!r}: {self._key!r} holds {item.value[:40]!r}, which is not a timestamp"
-            error = ConditionFailed(text, code="NOT_A_TIME")
-            error.key = self._key
-            error.current = item
-            raise error from None
-        if last_done_time > self._times_around(now()).next:
-            LOG.warning(
-                "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked that "
-                "time as done; delete the key %r to resume immediately", self._name, last_done_time, self._key
-            )  # fmt: skip
-        return last_done_time
+            await self._mark_done(self._schedule.times_around(now()).latest)
+        else:
+            try:
+                self._done = job_records.decode_time(item.value)
+            except DAMAGE:
+                text = f"schedule {name!r}: {key!r} holds {item.value[:40]!r}, which is not a timestamp"
+                error = ConditionFailed(text, code="NOT_A_TIME")
+                error.key = key
+                error.current = item
+                raise error from None
+            if self._done > self._schedule.times_around(now()).next:
+                LOG.warning(
+                    "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked "
+                    "that time as done; delete the key %r to resume immediately", name, self._done, key
+                )  # fmt: skip
+            with contextlib.suppress(RaftkvError):
+                await self._continue_history()
+        await self._recorder.update(self._done)
+        self._background.start(self._watch_controls())
 
-    async def mark_done(self, time: datetime, guard: Guard) -> None:
-        """Mark a time as done. Raise LockLost if another process has become leader."""
+    async def _continue_history(self) -> None:
+        item = await self._client.get(self._keys.record, serializable=False, timeout=WAIT_MAX_S)
+        found = await self._client.range(self._keys.runs, prefix=True, serializable=False, timeout=WAIT_MAX_S)
+        record = None
+        with contextlib.suppress(*DAMAGE):
+            record = None if item is None else job_records.decode_record(item.value)
+        self._is_new_schedule = record is not None and record.schedule != self._schedule.settings
+        runs = [job_records.decode_run(each)[0] for each in found.items]
+        if unrecorded := job_records.unrecorded_run(self._done, record, runs):
+            self._recorder.add(unrecorded)
+
+    async def next_run(self, lost: threading.Event | None = None) -> ScheduledRun:
+        """Wait until a run is due, and claim it. `lost` becomes the run's event."""
+        while True:
+            self._woken.clear()
+            self._leadership.check()
+            time = self._schedule.time_to_run(self._done)
+            await self._read_controls()
+            self._leadership.check()
+            request = self._controls.get(self._keys.requested)
+            # A request goes first, or a job that is always behind its schedule would never serve it.
+            self._request = request if request and request.mod_revision != self._served_revision else None
+            if self._request is not None:
+                time = now()
+                with contextlib.suppress(*DAMAGE):
+                    time = job_records.decode_time(self._request.value)
+                break
+            if time is None:
+                await wait_until_set(self._woken, self._schedule.seconds_until_next_check(self._done))
+            elif not await self._skip(time):
+                break
+        if not self._schedule.at_least_once:
+            await self._claim(time)
+        await self._recorder.start(time, manual=self._request is not None)
+        run = ScheduledRun(time, self._guard)
+        object.__setattr__(run, "_leadership", self._leadership)
+        object.__setattr__(run, "_lost", lost or threading.Event())
+        return run
+
+    async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_told: bool, held: bool) -> bool:
+        """Finish a run. Return False if the caller must raise `error`. The arguments are those of `record_end`."""
+        is_stray_cancellation = isinstance(error, asyncio.CancelledError) and not was_told
+        is_failure = is_stray_cancellation or (isinstance(error, Exception) and not isinstance(error, LockLost))
+        if error is not None and is_failure:
+            log_failure(error, WORK_FAILED_LOG_FORMAT, self._schedule.name, run.time)
+        is_complete = not was_told and (error is None or is_failure)
+        try:
+            if is_complete and self._schedule.at_least_once:
+                await self._claim(run.time)
+        finally:
+            await record_end(self._recorder, self._schedule.name, error, was_told=was_told, held=held)
+        return is_complete
+
+    async def close(self) -> None:
+        """Stop what runs in the background."""
+        await self._background.stop()
+        await self._recorder.close()
+
+    async def _skip(self, time: datetime) -> bool:
+        """Record the times that were missed before `time`. If `time` must not run either, mark it and return True."""
+        schedule = self._schedule
+        is_new_schedule, self._is_new_schedule = self._is_new_schedule, False
+        if self._keys.paused in self._controls:
+            await self._mark_done(time)
+            await self._recorder.update(time)
+            return True
+        if not is_new_schedule and (count := timetables.count_missed(schedule.times_around, self._done, time)):
+            reason = "no process was free to run it"
+            self._recorder.add(JobRun("missed", schedule.times_around(time).previous, error=reason, count=count))
+        lateness_s = (now() - time).total_seconds()
+        if schedule.max_lateness_s is None or lateness_s <= schedule.max_lateness_s:
+            return False
+        await self._mark_done(time)
+        reason = f"it would have started {lateness_s:.1f} s late, and the limit is {schedule.max_lateness_s:g} s"
+        LOG.warning("raftkv schedule %r: the run for %s is skipped: %s", schedule.name, time, reason)
+        self._recorder.add(JobRun("missed", time, error=reason))
+        await self._recorder.save()
+        return True
+
+    async def _claim(self, time: datetime) -> None:
+        """See to it that no leader starts the current run again."""
+        if (request := self._request) is None:
+            await self._mark_done(time)
+            return
+        delete = Branches((Key(request.key).mod_revision == request.mod_revision,), (Delete(request.key),))
+        await self._until_response(lambda: self._client.commit(delete, guards=[self._guard]))
+        self._served_revision = request.mod_revision
+
+    async def _mark_done(self, time: datetime) -> None:
         # Only the leader writes this key, so it is safe to retry the put after an unknown outcome.
-        await _retry_until_response(lambda: self._client.put(self._key, time.isoformat(), guards=[guard]))
+        def put() -> Awaitable[object]:
+            return self._client.put(self._keys.done, time.isoformat(), guards=[self._guard])
+
+        try:
+            await self._until_response(put)
+        except QuotaExceeded:  # the history must not take the room that the job needs
+            await self._until_response(lambda: self._client.delete(self._keys.runs, prefix=True, guards=[self._guard]))
+            await self._until_response(put)
+        self._done = time
+
+    async def _read_controls(self) -> None:
+        try:
+            found = await self._until_response(
+                lambda: self._client.range(self._keys.control, prefix=True, serializable=False)
+            )
+        except (LockLost, Closed):
+            raise
+        except RaftkvError:
+            return  # such as a role that covers only the keys of earlier releases
+        self._controls = {item.key: item for item in found.items}
+
+    async def _watch_controls(self) -> None:
+        while True:
+            with contextlib.suppress(RaftkvError):
+                async with self._client.watch(self._keys.requested, filters=["nodelete"]) as watch:
+                    self.wake()  # for a request that was made before the watch began
+                    async for _ in watch:
+                        self.wake()
+            await asyncio.sleep(SLEEP_MAX_S)
+
+    async def _until_response(self, call: Callable[[], Awaitable[T]]) -> T:
+        while True:
+            try:
+                return await call()
+            except (OutcomeUnknown, Unavailable):
+                self._leadership.check()
+                await asyncio.sleep(RETRY_DELAY_S)
 
 
 class ScheduledTask(Named):
@@ -135,12 +344,13 @@ class ScheduledTask(Named):
         every: seconds from one scheduled time to the next. The times are counted from 1970-01-01 00:00 UTC, so
             `every=3600` runs on the hour.
         offset: shifts all scheduled times by this many seconds. `every=86400, offset=9000` is daily at 02:30 UTC.
-        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI".
+        cron: a cron expression instead of `every`, such as "30 2 * * MON-FRI" or "@daily".
         timezone: of `cron`, such as "Europe/Berlin"; the default is UTC. A fixed time that the clocks skip runs right
             after the change, and one that they repeat runs once.
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
-        owner: the label that this process publishes in the election `<name>/.schedule/leader`.
+        max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
+        owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
     """
 
@@ -155,17 +365,21 @@ class ScheduledTask(Named):
         cron: str | None = None,
         timezone: str | tzinfo | None = None,
         at_least_once: bool = False,
+        max_lateness: Duration | None = None,
         owner: Text = b"",
         ttl: Duration = 10.0,
     ) -> None:
         check_client(client, AsyncClient)
-        self._schedule = Schedule(client, name, timetable(every, offset, cron, timezone))
+        self._schedule = Schedule(
+            name, every, offset, cron, timezone, at_least_once=at_least_once, max_lateness=max_lateness
+        )
         self._name = name
         check_runs_when_called("work", work)
+        self._client = client
         self._work = work
-        self._at_least_once = at_least_once
+        self._owner = owner
         self._leader_task: LeaderTask[NoReturn] = LeaderTask(
-            client, self._schedule.election_name, self._run_as_leader, value=owner, ttl=ttl
+            client, self._schedule.keys.election, self._run_as_leader, value=owner, ttl=ttl, record=False
         )
 
     async def __aenter__(self) -> Self:
@@ -182,7 +396,7 @@ class ScheduledTask(Named):
         for a while. `work` then runs only once, for the latest missed time.
 
         If `work` raises LockLost, this process campaigns again before it does any more work. Any other exception is
-        logged, and the run counts as completed.
+        logged and recorded, and the run counts as completed.
 
         Raises:
             Closed: the client was closed.
@@ -191,35 +405,27 @@ class ScheduledTask(Named):
         await self._leader_task.run()
 
     async def _run_as_leader(self, leadership: Leadership) -> NoReturn:
-        schedule, guard = self._schedule, leadership.guard()
-        last_done_time = await schedule.read_last_done_time(guard)
-        while True:
-            scheduled_time = schedule.time_to_run(last_done_time)
-            if scheduled_time is None:
-                await asyncio.sleep(schedule.seconds_until_next_check())
-                continue
-            if not self._at_least_once:
-                await schedule.mark_done(scheduled_time, guard)
-            try:
-                await self._work(ScheduledRun(scheduled_time, guard))
-            except LockLost:
-                raise
-            except (Exception, asyncio.CancelledError):
-                if being_cancelled():  # an error in the cleanup of `work` may have replaced the cancellation
-                    raise
-                LOG.exception(WORK_FAILED_LOG_FORMAT, scheduled_time)
-            if self._at_least_once:
-                await schedule.mark_done(scheduled_time, guard)
-            last_done_time = scheduled_time
-
-
-async def _retry_until_response(call: Callable[[], Awaitable[T]]) -> T:
-    """Retry `call` until the cluster responds. `LeaderTask` cancels the retries if leadership is lost."""
-    while True:
+        shift = Shift(self._client, self._schedule, leadership, self._owner)
         try:
-            return await call()
-        except (OutcomeUnknown, Unavailable):
-            await asyncio.sleep(RETRY_DELAY_S)
+            await shift.begin()
+            while True:
+                run = await shift.next_run()
+                try:
+                    await self._work(run)
+                except GeneratorExit:
+                    raise
+                except BaseException as error:
+                    # An error in the cleanup of `work` may have replaced a cancellation.
+                    if was_told := being_cancelled():
+                        run.lost.set()  # for threads that `work` has started
+                    if not await shift.end_run(run, error, was_told=was_told, held=leadership.held):
+                        raise
+                else:
+                    was_told = being_cancelled()
+                    if not await shift.end_run(run, None, was_told=was_told, held=leadership.held):
+                        raise asyncio.CancelledError  # `work` has swallowed it
+        finally:
+            await shift.close()
 
 
 def now() -> datetime:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
@@ -15,6 +17,16 @@ from raftkv.client.options import check_seconds
 
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # intervals are counted from here
 EVERY_MIN_S: Final = 0.01
+MISSED_COUNT_MAX: Final = 1000
+NICKNAMES: Final = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
 
 
 class Times(NamedTuple):
@@ -26,6 +38,52 @@ class Times(NamedTuple):
 
 
 Timetable: TypeAlias = Callable[[datetime], Times]
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """The arguments of `timetable`, as the cluster stores them. `str` describes them."""
+
+    every: float | None = None
+    offset: float = 0.0
+    cron: str | None = None
+    timezone: str | None = None
+
+    @classmethod
+    def of(cls, every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Settings:
+        """Convert arguments that `timetable` has accepted."""
+        if cron is not None:
+            return cls(cron=" ".join(cron.split()), timezone=str(timezone) if timezone and timezone != UTC else None)
+        return cls(check_seconds("every", every), check_seconds("offset", offset, allow_zero=True))
+
+    def timetable(self) -> Timetable:
+        """Raise ConfigError if this machine cannot compute the times."""
+        return timetable(self.every, self.offset, self.cron, self.timezone)
+
+    def __str__(self) -> str:
+        if self.every is None:
+            return f"{self.cron} ({self.timezone or 'UTC'})"
+        return f"every {self.every:.10g} s" + (f", offset {self.offset:.10g} s" if self.offset else "")
+
+
+def is_open(times: Times, done: datetime) -> bool:
+    """Return whether `times.latest` has yet to be done, if `done` was the last time to be done."""
+    # After a schedule has moved, the nearest scheduled time stands for the run that was done.
+    return times.latest - done > (times.latest - times.previous) / 2
+
+
+def first_after(times_around: Timetable, done: datetime) -> datetime:
+    """Return the first scheduled time that has yet to be done."""
+    times = times_around(times_around(done).next)
+    return times.latest if is_open(times, done) else times.next
+
+
+def count_missed(times_around: Timetable, done: datetime, time: datetime) -> int:
+    """Count the scheduled times before `time` that have yet to be done, up to `MISSED_COUNT_MAX`."""
+    count, times = 0, times_around(time)
+    while count < MISSED_COUNT_MAX and is_open(times := times_around(times.previous), done):
+        count += 1
+    return count
 
 
 def timetable(every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Timetable:
@@ -58,14 +116,26 @@ def _cron_timetable(expression: str, timezone: str | tzinfo) -> Timetable:
     except (KeyError, ValueError, TypeError, OSError):
         text = f"{timezone!r} is not a time zone such as 'Europe/Berlin', or the package tzdata is missing"
         raise ConfigError("timezone", text) from None
-    times = partial(_cron_times, expression, zone)
     try:
+        times = partial(_cron_times, _for_cronsim(expression), zone)
         times(datetime.now(UTC))
     except (CronSimError, StopIteration, AttributeError) as error:
         raise ConfigError(
             "cron", f"{expression!r} is not like '30 2 * * MON-FRI': {str(error) or 'never due'}"
         ) from None
     return times
+
+
+def _for_cronsim(expression: str) -> str:
+    """Rewrite what a crontab accepts and cronsim does not: nicknames, and ranges of days that end on Sunday."""
+    fields = expression.split()
+    if len(fields) == 1 and fields[0].startswith("@"):
+        if fields[0].lower() not in NICKNAMES:
+            raise ConfigError("cron", f"{expression!r} is none of {', '.join(NICKNAMES)}")
+        return NICKNAMES[fields[0].lower()]
+    if fields:
+        fields[-1] = re.sub(r"(?i)\b(MON|TUE|WED|THU|FRI|SAT|[1-7])-(?:SUN|0)\b", r"\1-7", fields[-1])
+    return " ".join(fields)
 
 
 def _cron_times(expression: str, zone: tzinfo, moment: datetime) -> Times:

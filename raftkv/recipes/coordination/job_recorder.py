@@ -1,0 +1,144 @@
+"""`Recorder`: writes the history of a job while this process leads it. `job_records` describes the keys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Final
+
+from raftkv.client import (
+    AsyncClient,
+    Branches,
+    Closed,
+    Delete,
+    Guard,
+    LockLost,
+    Op,
+    OutcomeUnknown,
+    Put,
+    QuotaExceeded,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv.recipes.coordination import job_records
+from raftkv.recipes.coordination.job_records import RUNS_MAX, JobKeys, JobRun, Outcome, Record
+from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+
+LOG: Final = logging.getLogger("raftkv")
+WAIT_MAX_S: Final = 2.0  # how long a write of the history may hold up the job
+RETRY_AFTER_OUTAGE_S: Final = 0.5
+RETRY_AFTER_REFUSAL_S: Final = 10.0
+
+
+class Recorder:
+    """The history of one job during one leadership. Use it in the client's event loop, and `close` it.
+
+    No method raises an error of the cluster. What cannot be written at once is written in the background.
+
+    Attributes:
+        record: change it with `update`.
+    """
+
+    def __init__(
+        self, client: AsyncClient, keys: JobKeys, guard: Guard, runner: bytes, record: Record | None = None
+    ) -> None:
+        self.record = record or Record(guard.token)
+        self._client = client
+        self._keys = keys
+        self._guard = guard
+        self._runner = job_records.runner_text(runner)
+        self._written_record: Record | None = None
+        self._unwritten: dict[int, JobRun] = {}  # by their position among the entries of this leadership
+        self._entries = 0
+        self._first_number: int | None = None  # the number in the key of position 0; None until it has been read
+        self._stored = 0  # about how many entries the cluster has
+        self._keep = RUNS_MAX
+        self._running: tuple[JobRun, float] | None = None  # with the loop's time at its start
+        self._is_refused = False
+        self._settled = asyncio.Event()  # set while there is no point in waiting for the writer
+        self._writer: asyncio.Task[None] | None = None
+        self._background = BackgroundTasks(f"raftkv job history {keys.name!r}")
+
+    def add(self, run: JobRun) -> None:
+        """Append an entry. The next `save` writes it."""
+        self._unwritten[self._entries] = run
+        self._unwritten.pop(self._entries - RUNS_MAX, None)
+        self._entries += 1
+
+    async def update(self, done: datetime) -> None:
+        """Note that the scheduled times up to `done` need no entry."""
+        self.record = replace(self.record, done=done)
+        await self.save()
+
+    async def start(self, scheduled: datetime | None = None, *, manual: bool = False) -> None:
+        """Record that a run starts now."""
+        run = JobRun("running", scheduled, datetime.now(UTC), self._runner, manual=manual)
+        self.add(run)
+        self._running = run, asyncio.get_running_loop().time()
+        await self.save()
+
+    def end(self, outcome: Outcome, error: str = "") -> None:
+        """Set the outcome of the run that was started last. The next `save` writes it."""
+        if self._running is not None:
+            run, started_at = self._running
+            duration_s = round(asyncio.get_running_loop().time() - started_at, 3)
+            self._unwritten[self._entries - 1] = replace(run, outcome=outcome, error=error, duration_s=duration_s)
+
+    async def save(self) -> bool:
+        """Write what has changed, and wait a short while for that. Return whether everything has been written."""
+        if self._writer is None or self._writer.done():
+            if not self._is_refused:
+                self._settled.clear()
+            self._writer = self._background.start(self._write_until_done())
+        await wait_until_set(self._settled, WAIT_MAX_S)
+        return not self._unwritten
+
+    async def close(self) -> None:
+        """Give up on what has not been written."""
+        await self._background.stop()
+
+    async def _write_until_done(self) -> None:
+        while self._unwritten or self.record != self._written_record:
+            try:
+                await self._write()
+                self._is_refused = False
+            except (LockLost, Closed):
+                break
+            except (Unavailable, OutcomeUnknown):
+                await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
+            except RaftkvError as error:
+                if not self._is_refused:
+                    LOG.warning("raftkv job %r: its history cannot be written in full: %s", self._keys.name, error)
+                self._is_refused = True
+                self._settled.set()
+                if isinstance(error, QuotaExceeded) and self._keep > 1:
+                    self._keep = max(1, min(self._keep, self._stored) // 2)  # leaves room for the election's keys
+                else:
+                    await asyncio.sleep(RETRY_AFTER_REFUSAL_S)
+        self._settled.set()
+
+    async def _write(self) -> None:
+        keys = self._keys
+        if self._first_number is None:
+            found = await self._client.range(keys.runs, prefix=True, keys_only=True, serializable=False)
+            numbers = [-1]
+            for item in found.items:
+                with contextlib.suppress(ValueError):
+                    numbers.append(int(item.key.removeprefix(keys.runs)))
+            self._first_number, self._stored = max(numbers) + 1, len(found.items)
+        record, runs, oldest = self.record, dict(self._unwritten), self._entries - self._keep
+        ops: list[Op] = [] if record == self._written_record else [Put(keys.record, job_records.encode(record))]
+        if self._first_number + oldest > 0:
+            ops.append(Delete(keys.runs, keys.run(self._first_number + oldest)))
+        ops += [
+            Put(keys.run(self._first_number + position), job_records.encode(run, fence=self._guard.token))
+            for position, run in runs.items()
+            if position >= oldest
+        ]
+        await self._client.commit(Branches(then=tuple(ops)), guards=[self._guard])
+        self._written_record = record
+        self._stored = min(self._keep, self._first_number + self._entries)
+        self._unwritten = {position: run for position, run in self._unwritten.items() if runs.get(position) is not run}

@@ -1,0 +1,300 @@
+"""What the cluster remembers about a job: its keys, their format, and what they say about the job. No I/O.
+
+A scheduled job keeps everything below `<name>/.schedule/`:
+
+    leader/<lease>      the election
+    done                the last scheduled time that must not run again
+    record              a `Record`, as JSON; each new leader writes it
+    runs/<number>       a `JobRun` and the fencing token of its leader, as JSON
+    control/paused      exists while the job is paused; holds the time of the request
+    control/requested   exists while a run on request is waiting; holds the time of the request
+
+Only the first two decide whether a scheduled time has been done, and earlier releases know only those.
+
+The election of a leader-only job is `<name>/<lease>`. etcd's clients would take a permanent key there for a leader that
+never resigns, so its `record` and `runs/` are next to it, below `<name>.raftkv-job/`.
+
+Readers ignore JSON members that they do not know.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
+
+from raftkv.client import ConfigError, KeyValue, Text
+from raftkv.client.keys import to_bytes
+from raftkv.recipes.coordination import timetables
+from raftkv.recipes.support.names import recipe_key_prefix
+
+T = TypeVar("T")
+Kind: TypeAlias = Literal["scheduled", "leader"]
+Outcome: TypeAlias = Literal["running", "succeeded", "failed", "interrupted", "missed", "unknown"]
+INFIXES: Final[dict[Kind, bytes]] = {"scheduled": b"/.schedule/", "leader": b".raftkv-job/"}
+RUNS_MAX: Final = 50
+ERROR_BYTES_MAX: Final = 600
+OVERDUE_AFTER: Final = timedelta(seconds=60)  # allows for a failover, and for clocks that differ
+RECOVERED_AFTER: Final = timedelta(seconds=60)  # a leader-only job that has run this long is over its last failure
+DAMAGE: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
+"""What the decoders raise."""
+
+
+class JobFailed(Exception):
+    """Raise this in a job to fail the run with exactly this error text, without the type or a traceback.
+
+    Of a long text, the history keeps the beginning and the end.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class JobRun:
+    """One entry in the history of a job. All times are in UTC."""
+
+    outcome: Outcome
+    """`interrupted`: the process died, stopped or lost leadership. `missed`: the time passed without a run.
+    `unknown`: the time was marked as done by a process that kept no record, or the record is damaged."""
+    scheduled: datetime | None = None
+    """The scheduled time, or the time of the request if `manual`. None for a leader-only job."""
+    started: datetime | None = None
+    runner: str = ""
+    """The process that ran it: its `owner` or `value`, by default `HOST:PID`."""
+    duration_s: float | None = None
+    """None if the run has not ended, or if nobody could record its end."""
+    error: str = ""
+    """`Type: message`, shortened, or why the time was missed. It may contain any character."""
+    manual: bool = False
+    """Whether `run_now` requested it."""
+    count: int = 1
+    """How many consecutive times were missed, up to and including `scheduled`. Counting stops at 1000."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A `ScheduledTask` or `LeaderTask`, as the cluster knew it at the time `as_of`. All times are in UTC."""
+
+    name: bytes
+    kind: Kind
+    as_of: datetime
+    """When it was read, by the reader's clock."""
+    schedule: str = ""
+    """For display, such as "every 60 s". Empty for a leader-only job, and if only earlier releases have run the job."""
+    runner: str | None = None
+    """The process that leads, or None. A process of an earlier release has no name, unless it was given one."""
+    standby: tuple[str, ...] = ()
+    """The other processes, in the order in which they would take over."""
+    next_time: datetime | None = None
+    """The first scheduled time that is not done; in the past if the job is late. None if paused or unknown."""
+    paused: bool = False
+    requested: bool = False
+    """Whether a run that `run_now` requested is waiting."""
+    running: JobRun | None = None
+    history: tuple[JobRun, ...] = ()
+    """The latest entries, newest first, without `running`."""
+    fault: str = ""
+    """What is wrong with the job's keys, if anything."""
+
+    @property
+    def name_text(self) -> str:
+        """The name for display. Bytes that are not UTF-8 become escapes."""
+        return self.name.decode(errors="backslashreplace")
+
+    @property
+    def attention(self) -> str | None:
+        """Why somebody should look at this job, or None if all is well. It may quote an error text."""
+        last = self.history[0] if self.history else None
+        reasons = [self.fault] if self.fault else []
+        if self.kind == "scheduled":
+            went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
+            needs_process = not self.paused
+        else:  # being interrupted is how such a job ordinarily moves to another process
+            since = self.running and self.running.started
+            recovered = since is not None and self.as_of - since > RECOVERED_AFTER
+            went_wrong = last is not None and last.outcome == "failed" and not recovered
+            needs_process = last is None or last.outcome != "succeeded"
+        if self.runner is None and needs_process:
+            reasons.append("no process is left to run it")
+        if self.next_time is not None and self.as_of - self.next_time > OVERDUE_AFTER:
+            reasons.append(f"overdue since {self.next_time:%Y-%m-%d %H:%M:%S} UTC")
+        if last is not None and went_wrong:
+            verb = "failed" if last.outcome == "failed" else f"was {last.outcome}"
+            reasons.append(f"the last run {verb}: {last.error}" if last.error else f"the last run {verb}")
+        return "; ".join(reasons) or None
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """What a leader says about the job."""
+
+    fence: int
+    """The leader's fencing token."""
+    schedule: timetables.Settings | None = None
+    done: datetime | None = None
+    """The scheduled times up to this one need no further entry in the history."""
+
+
+class JobKeys:
+    """The keys of one job."""
+
+    def __init__(self, name: Text, kind: Kind) -> None:
+        self.name: Final = to_bytes(name, "name")
+        self.kind: Final = kind
+        self.prefix: Final = recipe_key_prefix(name, "schedule") if kind == "scheduled" else self.name + INFIXES[kind]
+        self.election: Final = self.prefix + b"leader" if kind == "scheduled" else self.name
+        self.done: Final = self.prefix + b"done"
+        self.record: Final = self.prefix + b"record"
+        self.runs: Final = self.prefix + b"runs/"
+        self.control: Final = self.prefix + b"control/"
+        self.paused: Final = self.control + b"paused"
+        self.requested: Final = self.control + b"requested"
+
+    def run(self, number: int) -> bytes:
+        """Return the key of an entry in the history."""
+        return self.runs + b"%012d" % number
+
+
+def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
+    """Return the name and kind of the job whose existence `key` proves, if any."""
+    if key.endswith((b"/.schedule/done", b"/.schedule/record")):
+        return key.rpartition(INFIXES["scheduled"])[0], "scheduled"
+    if key.endswith(INFIXES["leader"] + b"record"):
+        return key.rpartition(INFIXES["leader"])[0], "leader"
+    return None
+
+
+def error_text(error: BaseException) -> str:
+    """Return `Type: message`, shortened."""
+    try:
+        message = str(error)
+    except Exception:  # noqa: BLE001 - the user's `__str__`
+        message = ""
+    parts = [message] if isinstance(error, JobFailed) and message else [type(error).__name__, message]
+    return shortened(": ".join(filter(None, parts)))
+
+
+def shortened(text: str, bytes_max: int = ERROR_BYTES_MAX) -> str:
+    """Cut the middle out of a long text."""
+    data = text.encode(errors="backslashreplace")
+    if len(data) > bytes_max:
+        data = data[: bytes_max // 3] + b" ... " + data[bytes_max // 3 + 5 - bytes_max :]
+    return data.decode(errors="ignore")
+
+
+def runner_text(value: bytes) -> str:
+    """Return a candidate's value for display."""
+    return shortened(value.decode(errors="backslashreplace"), 200)
+
+
+def encode(what: Record | JobRun, **more: object) -> bytes:
+    """Return the value of a `record` key or of an entry in `runs/`."""
+    members = {name: value for name, value in asdict(what).items() if value not in (None, "")} | more
+    return json.dumps(members, default=datetime.isoformat, ensure_ascii=False, separators=(",", ":")).encode()
+
+
+def decode_time(text: str | bytes) -> datetime:
+    """Parse a stored time."""
+    return datetime.fromisoformat(text.decode() if isinstance(text, bytes) else text).astimezone(UTC)
+
+
+def decode_record(value: bytes) -> Record:
+    """Parse the value of a `record` key."""
+    members = _checked(json.loads(value), dict)
+    schedule = None
+    if (stored := members.get("schedule")) is not None:
+        types = {"every": float, "offset": float, "cron": str, "timezone": str}
+        schedule = timetables.Settings(**_members(_checked(stored, dict), types))
+    return Record(schedule=schedule, **_members(members, {"fence": int, "done": datetime}))
+
+
+def decode_run(item: KeyValue) -> tuple[JobRun, int]:
+    """Parse an entry in `runs/`. Return the run and its leader's fencing token. Damage gives the outcome `unknown`."""
+    types = {"outcome": str, "scheduled": datetime, "started": datetime, "runner": str, "duration_s": float}
+    try:
+        members = _checked(json.loads(item.value), dict)
+        run = JobRun(**_members(members, types | {"error": str, "manual": bool, "count": int}))
+        fence = _checked(members["fence"], int)
+    except DAMAGE:
+        return JobRun("unknown", error=f"the key {item.key!r} is damaged"), 0
+    return (run if run.outcome in get_args(Outcome) else replace(run, outcome="unknown")), fence
+
+
+def _checked(value: object, kind: type[T]) -> T:
+    if not isinstance(value, kind):
+        raise TypeError(value)
+    return value
+
+
+def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
+    members: dict[str, Any] = {}
+    for name, kind in types.items():
+        if (value := stored.get(name)) is None:
+            continue
+        if kind is datetime:
+            members[name] = decode_time(value)
+        elif kind is float:
+            members[name] = timedelta(seconds=value).total_seconds()  # refuses NaN and infinity
+        else:
+            members[name] = shortened(_checked(value, str)) if kind is str else _checked(value, kind)
+    return members
+
+
+def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:
+    """Return an entry for the time `done`, if the history does not account for it."""
+    known = [record and record.done, *(run.scheduled for run in runs if not run.manual)]
+    if done is None or any(time is not None and time >= done for time in known):
+        return None
+    return JobRun("unknown", done)
+
+
+def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime) -> Job | None:
+    """Interpret the keys below `keys.prefix`. `candidates` are those of the election, oldest first."""
+    by_key = {item.key: item for item in items}
+    if keys.record not in by_key and keys.done not in by_key:
+        return None
+    faults, record, done = [], None, None
+    try:
+        record = decode_record(by_key[keys.record].value) if keys.record in by_key else None
+    except DAMAGE:
+        faults.append(f"the key {keys.record!r} is damaged; the next process to lead replaces it")
+    try:
+        done = decode_time(by_key[keys.done].value) if keys.done in by_key else None
+    except DAMAGE:
+        faults.append(f"the key {keys.done!r} does not hold a time; delete it")
+
+    leader_fence = candidates[0].create_revision if candidates else None
+    stored = [decode_run(item) for item in items if item.key.startswith(keys.runs)]
+    running = (
+        stored.pop()[0] if stored and (stored[-1][0].outcome, stored[-1][1]) == ("running", leader_fence) else None
+    )
+    # A process that has lost leadership cannot write, so its last run still says "running".
+    runs = [replace(run, outcome="interrupted") if run.outcome == "running" else run for run, _ in stored]
+    paused = by_key.get(keys.paused)
+    if (record is None or record.fence != leader_fence) and (unrecorded := unrecorded_run(done, record, runs)):
+        runs.append(unrecorded)
+        if paused and candidates and by_key[keys.done].mod_revision > max(paused.mod_revision, leader_fence or 0):
+            faults.append("it is paused, but a process of an earlier release runs it anyway")
+
+    next_time = None
+    if record and record.schedule and done and not paused:
+        if running and running.scheduled and not running.manual:
+            done = max(done, running.scheduled)  # `at_least_once` marks it only afterwards
+        with contextlib.suppress(ConfigError, StopIteration, *DAMAGE):  # such as a time zone that this machine lacks
+            next_time = timetables.first_after(record.schedule.timetable(), done)
+    names = [runner_text(candidate.value) for candidate in candidates]
+    return Job(
+        keys.name,
+        keys.kind,
+        now,
+        schedule=str(record.schedule) if record and record.schedule else "",
+        runner=names[0] if names else None,
+        standby=tuple(names[1:]),
+        next_time=next_time,
+        paused=paused is not None,
+        requested=keys.requested in by_key,
+        running=running,
+        history=tuple(reversed(runs[-RUNS_MAX:])),
+        fault="; ".join(faults),
+    )

@@ -1,0 +1,146 @@
+"""`Jobs`: shows and controls the `ScheduledTask`s and `LeaderTask`s of a cluster, from any process."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import UTC, datetime
+from typing import Final
+
+from raftkv.client import AsyncClient, Branches, ConditionFailed, ConfigError, Delete, Get, Key, Put, RangeResult, Text
+from raftkv.client.keys import to_bytes
+from raftkv.lock_keys import is_contender
+from raftkv.recipes.coordination.job_records import INFIXES, Job, JobKeys, Kind, job_from, job_of_key
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import commit_with_retries
+
+SEARCH_PAGE: Final = 2000
+SEARCH_REUSE_S: Final = 60.0
+READS_AT_ONCE: Final = 16
+
+
+class Jobs:
+    """The jobs that processes have run with `ScheduledTask` or `LeaderTask`.
+
+    The methods that change a job return it as it is afterwards. They raise ConditionFailed with the code NO_SUCH_JOB,
+    or with NOT_SCHEDULED for what only a scheduled job can do. If a name has a job of each kind, it means the scheduled
+    one.
+
+    Args:
+        client: a raftkv or etcd client, with the same namespace as the jobs' clients.
+    """
+
+    def __init__(self, client: AsyncClient) -> None:
+        check_client(client, AsyncClient)
+        self._client = client
+        self._search: tuple[Text, float, set[tuple[bytes, Kind]]] | None = None  # prefix, valid until, result
+
+    async def list(self, prefix: Text = "") -> tuple[Job, ...]:
+        """Return the jobs whose names begin with `prefix`, sorted by name.
+
+        A job needs no access outside its own prefix, so there is no index: this reads the names of all keys that begin
+        with `prefix`. If there are more than 2000, this object reuses the search, and may see a new job a minute late.
+        """
+        found = sorted(await self._find(prefix))
+        jobs: list[Job | None] = []
+        for start in range(0, len(found), READS_AT_ONCE):
+            jobs += await asyncio.gather(*(self._read(*each) for each in found[start : start + READS_AT_ONCE]))
+        return tuple(job for job in jobs if job is not None)
+
+    async def get(self, name: Text) -> Job | None:
+        """Return the job, or None if the cluster knows none of this name."""
+        for kind in INFIXES:
+            if job := await self._read(to_bytes(name, "name"), kind):
+                return job
+        return None
+
+    async def run_now(self, name: Text) -> Job:
+        """Ask the job's runner for one extra run, even if the job is paused. Does not wait for the run.
+
+        A run in progress ends first. Requests that are waiting together cause one run.
+
+        Raises:
+            ConditionFailed: no process would run it (code NO_RUNNER), or its runner is too old (code OLD_RUNNER).
+        """
+        job, keys = await self._controllable(name)
+        if job.runner is None:
+            raise ConditionFailed(f"no process is left to run the job {job.name_text!r}", code="NO_RUNNER")
+        await self._client.put(keys.requested, datetime.now(UTC).isoformat())
+        return await self._existing(name)
+
+    async def pause(self, name: Text) -> Job:
+        """Skip the job's scheduled times until `resume`. A run in progress continues.
+
+        Raises:
+            ConditionFailed: the job's runner is too old to obey (code OLD_RUNNER).
+        """
+        _, keys = await self._controllable(name)
+        put = Put(keys.paused, datetime.now(UTC).isoformat())
+        await commit_with_retries(self._client, Branches((Key(keys.paused).version == 0,), (put,)))
+        return await self._existing(name)
+
+    async def resume(self, name: Text) -> Job:
+        """Run the job again from its next scheduled time."""
+        _, keys = await self._scheduled(name)
+        await commit_with_retries(self._client, Branches(then=(Delete(keys.paused),)))
+        return await self._existing(name)
+
+    async def remove(self, name: Text) -> None:
+        """Forget a retired job. If a process starts it again, it begins as a new job.
+
+        Raises:
+            ConditionFailed: a process still runs the job or stands by (code JOB_IN_USE).
+        """
+        job = await self._existing(name)
+        keys = JobKeys(job.name, job.kind)
+        # Without `done`, a process that has joined meanwhile could repeat a time.
+        unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
+        delete = Branches(unused, (Delete(keys.prefix, prefix=True),))
+        if job.runner is not None or not (await commit_with_retries(self._client, delete)).succeeded:
+            raise ConditionFailed(f"the job {job.name_text!r} still has a process; stop it first", code="JOB_IN_USE")
+
+    async def _find(self, prefix: Text) -> set[tuple[bytes, Kind]]:
+        clock = asyncio.get_running_loop().time
+        if self._search is not None and self._search[0] == prefix and clock() < self._search[1]:
+            return self._search[2]
+        found: set[tuple[bytes, Kind]] = set()
+        pages = 0
+        async for page in self._client.pages(prefix, page_size=SEARCH_PAGE, keys_only=True, serializable=False):
+            found.update(filter(None, (job_of_key(item.key) for item in page)))
+            pages += 1
+        self._search = (prefix, clock() + SEARCH_REUSE_S, found) if pages > 1 else None
+        return found
+
+    async def _read(self, name: bytes, kind: Kind) -> Job | None:
+        try:
+            keys = JobKeys(name, kind)
+        except ConfigError:
+            return None  # no job of this kind can have this name
+        queue = keys.election + b"/"
+        # As for locks, the gap leaves out the recipes of the same name, which may have many keys.
+        reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
+        if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
+            return None
+        result = await self._client.commit(Branches(then=reads))
+        own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
+        candidates = [item for items in queued for item in items if is_contender(queue, item.key, item.lease)]
+        return job_from(keys, own, sorted(candidates, key=lambda item: item.create_revision), datetime.now(UTC))
+
+    async def _existing(self, name: Text) -> Job:
+        if (job := await self.get(name)) is None:
+            text = to_bytes(name, "name").decode(errors="backslashreplace")
+            raise ConditionFailed(f"there is no job {text!r}", code="NO_SUCH_JOB")
+        return job
+
+    async def _scheduled(self, name: Text) -> tuple[Job, JobKeys]:
+        job = await self._existing(name)
+        if job.kind != "scheduled":
+            text = f"the job {job.name_text!r} has no schedule: it runs whenever one of its processes leads"
+            raise ConditionFailed(text, code="NOT_SCHEDULED")
+        return job, JobKeys(job.name, job.kind)
+
+    async def _controllable(self, name: Text) -> tuple[Job, JobKeys]:
+        job, keys = await self._scheduled(name)
+        if job.runner == "":
+            text = f"a process of an earlier release runs the job {job.name_text!r}, and would ignore this; upgrade it"
+            raise ConditionFailed(text, code="OLD_RUNNER")
+        return job, keys

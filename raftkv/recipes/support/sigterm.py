@@ -1,0 +1,85 @@
+"""Lets running tasks end and resign before SIGTERM ends the process, if the application does not handle the signal.
+
+The process still dies of SIGTERM: when the last task has ended, after `GRACE_S`, or at the second signal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from typing import Final
+
+GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
+
+# No lock guards these, because a signal handler must not wait for one.
+_stops: Final[dict[object, Callable[[], object]]] = {}
+_received = False
+
+
+def received() -> bool:
+    """Return whether the process will die as soon as its tasks have ended."""
+    return _received
+
+
+def install() -> None:
+    """Handle SIGTERM, if nothing else does. Only the main thread can."""
+    if not _received and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        with contextlib.suppress(ValueError):
+            signal.signal(signal.SIGTERM, _handle)
+
+
+def uninstall() -> None:
+    """Undo `install` unless a task still runs. A handler that stays behind acts like the default."""
+    if not _stops and signal.getsignal(signal.SIGTERM) is _handle:
+        with contextlib.suppress(ValueError):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+@contextlib.contextmanager
+def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
+    """During the block, SIGTERM calls `stop`, which must not block, and waits for the block to end."""
+    key = object()
+    _stops[key] = stop
+    try:
+        install()
+        if _received:
+            stop()
+        yield
+    finally:
+        _stops.pop(key, None)
+        if _received and not _stops:
+            _die()
+        uninstall()
+
+
+def _handle(*_: object) -> None:
+    global _received
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _received = True
+    if not _stops:
+        _die()
+    timer = threading.Timer(GRACE_S, _die)
+    timer.daemon = True
+    timer.start()
+    for stop in tuple(_stops.values()):
+        with contextlib.suppress(RuntimeError):  # its event loop has been closed
+            stop()
+
+
+def _die() -> None:
+    signal.raise_signal(signal.SIGTERM)
+    os._exit(128 + signal.SIGTERM)  # the first process of a container survives the signal
+
+
+def _forget_parent() -> None:
+    global _received
+    _received = False
+    _stops.clear()
+    uninstall()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_forget_parent)
