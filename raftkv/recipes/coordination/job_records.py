@@ -266,9 +266,8 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
 
     leader_fence = candidates[0].create_revision if candidates else None
     stored = [decode_run(item) for item in items if item.key.startswith(keys.runs)]
-    running = (
-        stored.pop()[0] if stored and (stored[-1][0].outcome, stored[-1][1]) == ("running", leader_fence) else None
-    )
+    is_running = bool(stored) and stored[-1][0].outcome == "running" and stored[-1][1] == leader_fence
+    running = stored.pop()[0] if is_running else None
     # A process that has lost leadership cannot write, so its last run still says "running".
     runs = [replace(run, outcome="interrupted") if run.outcome == "running" else run for run, _ in stored]
     paused = by_key.get(keys.paused)

@@ -163,7 +163,7 @@ class Shift:
         record = Record(self._guard.token, schedule.settings)
         self._recorder = Recorder(client, self._keys, self._guard, candidate_value(owner), record)
         self._done = timetables.UNIX_EPOCH  # the last time marked as done; `begin` reads it
-        self._is_new_schedule = False  # if so, its times before this shift were not missed
+        self._recorded = timetables.UNIX_EPOCH  # the history accounts for the times up to this one
         self._controls: dict[bytes, KeyValue] = {}
         self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
         self._served_revision = 0  # of the last request
@@ -209,8 +209,11 @@ class Shift:
         record = None
         with contextlib.suppress(*DAMAGE):
             record = None if item is None else job_records.decode_record(item.value)
-        self._is_new_schedule = record is not None and record.schedule != self._schedule.settings
         runs = [job_records.decode_run(each)[0] for each in found.items]
+        times = [run.scheduled for run in runs if run.scheduled and not run.manual]
+        if record is not None and record.schedule != self._schedule.settings:
+            times.append(now())  # a new schedule has missed nothing yet
+        self._recorded = min(now(), max(times, default=self._recorded))
         if unrecorded := job_records.unrecorded_run(self._done, record, runs):
             self._recorder.add(unrecorded)
 
@@ -237,6 +240,8 @@ class Shift:
         if not self._schedule.at_least_once:
             await self._claim(time)
         await self._recorder.start(time, manual=self._request is not None)
+        if self._schedule.at_least_once:
+            self._leadership.check()  # the next leader may have begun this run meanwhile
         run = ScheduledRun(time, self._guard)
         object.__setattr__(run, "_leadership", self._leadership)
         object.__setattr__(run, "_lost", lost or threading.Event())
@@ -264,12 +269,11 @@ class Shift:
     async def _skip(self, time: datetime) -> bool:
         """Record the times that were missed before `time`. If `time` must not run either, mark it and return True."""
         schedule = self._schedule
-        is_new_schedule, self._is_new_schedule = self._is_new_schedule, False
         if self._keys.paused in self._controls:
             await self._mark_done(time)
             await self._recorder.update(time)
             return True
-        if not is_new_schedule and (count := timetables.count_missed(schedule.times_around, self._done, time)):
+        if count := timetables.count_missed(schedule.times_around, max(self._done, self._recorded), time):
             reason = "no process was free to run it"
             self._recorder.add(JobRun("missed", schedule.times_around(time).previous, error=reason, count=count))
         lateness_s = (now() - time).total_seconds()

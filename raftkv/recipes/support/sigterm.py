@@ -57,6 +57,8 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
 
 def _handle(*_: object) -> None:
     global _received
+    if signal.getsignal(signal.SIGTERM) is not _handle:
+        return  # the application's handler has called its predecessor
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     _received = True
     if not _stops:
