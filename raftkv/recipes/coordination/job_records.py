@@ -111,7 +111,7 @@ class Job:
             went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
             needs_process = not self.paused
         else:  # being interrupted is how such a job ordinarily moves to another process
-            since = self.running and self.running.started
+            since = self.running.started if self.running else None
             recovered = since is not None and self.as_of - since > RECOVERED_AFTER
             went_wrong = last is not None and last.outcome == "failed" and not recovered
             needs_process = last is None or last.outcome != "succeeded"
@@ -243,7 +243,7 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
 
 def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:
     """Return an entry for the time `done`, if the history does not account for it."""
-    known = [record and record.done, *(run.scheduled for run in runs if not run.manual)]
+    known = [record.done if record else None, *(run.scheduled for run in runs if not run.manual)]
     if done is None or any(time is not None and time >= done for time in known):
         return None
     return JobRun("unknown", done)

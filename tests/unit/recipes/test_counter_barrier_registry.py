@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -374,6 +375,9 @@ class Campaign:
         self.entering = entering
         self.leaving = leaving
 
+    def when_lost(self, callback: object) -> None:
+        """It is never lost."""
+
     def __enter__(self) -> Campaign:
         if self.entering is not None:
             raise self.entering
@@ -405,13 +409,14 @@ class Campaigns:
 
 async def run_leader_task(kind: str, client: Campaigns) -> object:
     if kind == "blocking":
-        task = blocking.LeaderTask(client, "boss", lambda leadership: "done", pause_s=0.01)  # type: ignore[arg-type]
-        return await asyncio.to_thread(task.run)
+        task = blocking.LeaderTask(client, "boss", lambda leadership: "done", pause_s=0.01, record=False)  # type: ignore[arg-type]
+        with mock.patch("raftkv.recipes.blocking.tasks._TaskLeadership"):  # it would need a real leadership
+            return await asyncio.to_thread(task.run)
 
     async def work(leadership: object) -> str:
         return "done"
 
-    return await LeaderTask(client, "boss", work).run()  # type: ignore[arg-type]
+    return await LeaderTask(client, "boss", work, record=False).run()  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("kind", ["asyncio", "blocking"])

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient
 from raftkv.client import ConditionFailed, ConfigError, LockLost
 from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
 from raftkv.recipes.coordination import scheduled_task
@@ -138,12 +137,13 @@ async def test_a_failure_is_logged_and_its_time_counts_as_done(
 
     async def fail(run: ScheduledRun) -> None:
         await runs(run)
+        if len(runs.times) == 2:
+            store.lose = 2  # the same time may be marked again
         raise ZeroDivisionError
 
     async with running(make(), fail, at_least_once=True):
         await clock.advance(60)
         await eventually(lambda: store.items[KEY].version == 2)
-        store.lose = 2  # the same time may be marked again
         await clock.advance(60)
         await eventually(lambda: store.items[KEY].version == 5)
     assert runs.times == [60, 120]
@@ -194,13 +194,13 @@ async def test_invalid_times_are_refused(settings: dict[str, float], field: str,
 
 def times_run(cron, start, hours, last_done=None):
     """Look at a schedule in Berlin every ten minutes, and return the times for which it runs."""
-    schedule = scheduled_task.Schedule(AsyncClient("127.0.0.1:1"), "s", timetable(None, 0, cron, "Europe/Berlin"))
+    schedule = scheduled_task.Schedule("s", None, 0, cron, "Europe/Berlin")
     done = [last_done or start]
     with pytest.MonkeyPatch.context() as patch:
         for step in range(hours * 6):
             patch.setattr(scheduled_task, "now", lambda step=step: start + timedelta(minutes=10 * step))
-            assert schedule.seconds_until_next_check() > 0
             done += filter(None, [schedule.time_to_run(done[-1])])
+            assert schedule.seconds_until_next_check(done[-1]) > 0
     return [f"{time:%d %H:%M}" for time in done[1:]]
 
 
