@@ -33,6 +33,7 @@ _COMMANDS = {
     "watch": ("Keys and values", "keys.watch:watch", "Show changes to keys as they happen."),
     "export": ("Keys and values", "keys.transfer:export", "Write the keys under a prefix as JSON Lines."),
     "import": ("Keys and values", "keys.transfer:import_", "Load keys exported from raftkv, etcd or Consul."),
+    "jobs": ("Coordination", "coordination.jobs:jobs", "Jobs: list, show, run, pause, resume, remove, check."),
     "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
     "elect": ("Coordination", "coordination.lock:elect", "Campaign in an election, or observe its leader."),

@@ -1,0 +1,250 @@
+"""The `jobs` commands, which show and control jobs through `raftkv.recipes.Jobs`."""
+
+from __future__ import annotations
+
+import base64
+import dataclasses
+import json
+import os
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from raftkv.cli.common.options import Settings, SuggestingGroup, client_command
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
+
+if TYPE_CHECKING:
+    from raftkv.recipes import Job, JobRun, Jobs
+
+T = TypeVar("T")
+JOB_COLUMNS = ("NAME", "SCHEDULE", "STATE", "RUNNER", "STANDBY", "LAST RUN", "NEXT (UTC)", "ATTENTION")
+RUN_COLUMNS = ("SCHEDULED (UTC)", "STARTED (UTC)", "TOOK", "RUNNER", "OUTCOME", "ERROR")
+ATTENTION_WIDTH = 60  # in the list; `show` and `check` print all of it
+
+
+class JobsGroup(SuggestingGroup):
+    """The `jobs` command group and its aliases."""
+
+    aliases = {"ls": "list", "rm": "remove"}  # noqa: RUF012
+
+
+@click.group(cls=JobsGroup)
+def jobs() -> None:
+    """Show and control the jobs of `raftkv cron`, ScheduledTask and LeaderTask.
+
+    The jobs of a client with a namespace have that namespace in front of their names.
+    """
+
+
+@jobs.command("list")
+@click.argument("prefix", default="")
+@client_command
+def list_(settings: Settings, prefix: str) -> None:
+    """List the jobs, or those whose names begin with PREFIX."""
+    found = _call(settings, lambda jobs: _list(jobs, prefix))
+    rows = [_job_row(settings, job) for job in found]
+    if not found:
+        click.echo(_no_jobs(prefix), err=True)
+    lines = output.plain_table(JOB_COLUMNS, rows) if rows else []
+    _print(settings, lines, {"jobs": [_job_json(job) for job in found]}, JOB_COLUMNS, rows)
+
+
+@jobs.command()
+@click.argument("name")
+@client_command
+def show(settings: Settings, name: str) -> None:
+    """Show a job and its latest runs, newest first."""
+    job = _call(settings, lambda jobs: jobs.get(os.fsencode(name)))
+    if job is None:
+        raise click.ClickException(f"there is no job {name!r}")
+    facts = {
+        "name": _name(settings, job.name),
+        "schedule": _schedule(job),
+        "state": _state(job),
+        "runner": _runner(job.runner),
+        "standby": ", ".join(map(_runner, job.standby)) or "-",
+        "next": _time(job.next_time) + (" UTC" if job.next_time else ""),
+        "attention": _text(job.attention) or "-",
+    }
+    lines = [f"{label + ':':<11}{text}" for label, text in facts.items()]
+    rows = [_run_row(run) for run in (job.running, *job.history) if run]
+    lines += ["", *output.plain_table(RUN_COLUMNS, rows, right_aligned=[2])] if rows else []
+    _print(settings, lines, _job_json(job), RUN_COLUMNS, rows)
+
+
+@jobs.command()
+@click.argument("name")
+@client_command
+def run(settings: Settings, name: str) -> None:
+    """Ask a scheduled job's runner for one extra run, even if the job is paused.
+
+    This does not wait for the run; `raftkv jobs show` has its outcome. A run in progress ends first.
+    """
+    _print_change(settings, _call(settings, lambda jobs: jobs.run_now(os.fsencode(name))), "a run is requested")
+
+
+@jobs.command()
+@click.argument("name")
+@client_command
+def pause(settings: Settings, name: str) -> None:
+    """Skip a job's scheduled times until it is resumed. A run in progress continues."""
+    _print_change(settings, _call(settings, lambda jobs: jobs.pause(os.fsencode(name))), "paused")
+
+
+@jobs.command()
+@click.argument("name")
+@client_command
+def resume(settings: Settings, name: str) -> None:
+    """Run a paused job again, from its next scheduled time."""
+    _print_change(settings, _call(settings, lambda jobs: jobs.resume(os.fsencode(name))), "resumed")
+
+
+@jobs.command()
+@click.argument("name")
+@client_command
+def remove(settings: Settings, name: str) -> None:
+    """Forget a retired job and its history. Stop its processes first."""
+    _call(settings, lambda jobs: jobs.remove(os.fsencode(name)))
+    text = _name(settings, os.fsencode(name))
+    _print(settings, [f"{text}: removed"], {**_name_json(os.fsencode(name)), "removed": True}, ["REMOVED"], [[text]])
+
+
+@jobs.command()
+@click.argument("names", metavar="[NAME]...", nargs=-1)
+@click.option("--prefix", is_flag=True, help="Check the jobs whose names begin with a NAME.")
+@client_command
+def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
+    """Exit with 1 if a job needs attention. Without a NAME, check all jobs.
+
+    A job needs attention if its last run failed, was interrupted or was missed, if it is more than a minute overdue,
+    or if no process is left to run it. A NAME that matches no job and a cluster that does not answer also give 1.
+    """
+
+    async def examine(jobs: Jobs) -> list[tuple[bytes, str | None]]:
+        if not names:
+            return [(job.name, job.attention) for job in await _list(jobs, "")]
+        results: list[tuple[bytes, str | None]] = []
+        for name in names:
+            found = await _list(jobs, name) if prefix else [await jobs.get(os.fsencode(name))]
+            missing = (os.fsencode(name), "no job has this prefix" if prefix else "there is no such job")
+            results += [(job.name, job.attention) for job in found if job] or [missing]
+        return list(dict.fromkeys(results))
+
+    results = sorted(_call(settings, examine), key=lambda result: result[1] is None)  # monitors show the first line
+    if not results:
+        click.echo(_no_jobs(""), err=True)
+    is_ok = not any(attention for _, attention in results)
+    rows = [(_name(settings, name), _text(attention) or "ok") for name, attention in results]
+    data = {"ok": is_ok, "jobs": [{**_name_json(name), "attention": attention} for name, attention in results]}
+    _print(settings, map(": ".join, rows), data, ("NAME", "RESULT"), rows)
+    return 0 if is_ok else 1
+
+
+def _call(settings: Settings, action: Callable[[Jobs], Awaitable[T]]) -> T:
+    from raftkv.cli.common.calls import create_client, run_coroutine
+    from raftkv.client import ConditionFailed
+    from raftkv.recipes import Jobs
+
+    async def call() -> T:
+        async with create_client(settings) as client:
+            return await action(Jobs(client))
+
+    try:
+        return run_coroutine(call())
+    except ConditionFailed as error:
+        raise click.ClickException(error.message) from None
+
+
+async def _list(jobs: Jobs, prefix: str) -> Sequence[Job]:
+    from raftkv.client import PermissionDenied
+
+    try:
+        return await jobs.list(os.fsencode(prefix))
+    except PermissionDenied as error:
+        raise click.ClickException(f"{error.message}; name a prefix that this user may read in full") from None
+
+
+def _no_jobs(prefix: str) -> str:
+    return f"no job's name begins with {prefix!r}" if prefix else "there are no jobs"
+
+
+def _print(
+    settings: Settings, lines: Iterable[str], data: object, columns: Sequence[str], rows: Sequence[Sequence[str]]
+) -> None:
+    if settings.output == "json":  # in ASCII, and so safe on a terminal
+        click.echo(json.dumps(data, separators=(",", ":"), default=datetime.isoformat))
+        return
+    labels = [column.partition(" (")[0].title().replace(" ", "") for column in columns]
+    cells = (f'"{label}" : {fields.quoted(cell)}' for row in rows for label, cell in zip(labels, row, strict=True))
+    print_answer(settings.output, simple=lines, json=None, fields=cells, table=(columns, rows))
+
+
+def _print_change(settings: Settings, job: Job, what: str) -> None:
+    line = f"{_name(settings, job.name)}: {what}"
+    _print(settings, [line], _job_json(job), JOB_COLUMNS, [_job_row(settings, job)])
+
+
+def _job_json(job: Job) -> dict[str, Any]:
+    members = dataclasses.asdict(job)
+    return {**_name_json(members.pop("name")), **members, "attention": job.attention}
+
+
+def _name_json(name: bytes) -> dict[str, str]:
+    try:
+        return {"name": name.decode()}
+    except UnicodeDecodeError:  # as in `raftkv ls`
+        return {"name_base64": base64.b64encode(name).decode()}
+
+
+def _job_row(settings: Settings, job: Job) -> list[str]:
+    attention = _text(job.attention) or "-"
+    return [
+        _name(settings, job.name),
+        _schedule(job),
+        _state(job),
+        _runner(job.runner),
+        str(len(job.standby)),
+        job.history[0].outcome if job.history else "-",
+        _time(job.next_time),
+        attention if len(attention) <= ATTENTION_WIDTH else attention[: ATTENTION_WIDTH - 3] + "...",
+    ]
+
+
+def _run_row(run: JobRun) -> list[str]:
+    return [
+        "on request" if run.manual else _time(run.scheduled),
+        _time(run.started),
+        "-" if run.duration_s is None else f"{run.duration_s:.2f} s",
+        _text(run.runner) or "-",
+        run.outcome + (f" ({run.count} times)" if run.count > 1 else ""),
+        _text(run.error),
+    ]
+
+
+def _state(job: Job) -> str:
+    states = {"running": job.running, "paused": job.paused, "run requested": job.requested}
+    return ", ".join(state for state, holds in states.items() if holds) or ("stopped" if job.runner is None else "idle")
+
+
+def _schedule(job: Job) -> str:
+    return "while leading" if job.kind == "leader" else _text(job.schedule) or "unknown"
+
+
+def _runner(name: str | None) -> str:
+    return "-" if name is None else _text(name) or "(earlier release)"
+
+
+def _name(settings: Settings, name: bytes) -> str:
+    return output.escaped(output.maybe_hex_escaped(name, hex_=settings.hex))
+
+
+def _text(text: str | None) -> str:
+    """Escape control characters, also for a pipe: a line break in an error must not pass for another job's line."""
+    return output.printable_text((text or "").encode(errors="backslashreplace"), hex_=False)
+
+
+def _time(time: datetime | None) -> str:
+    return "-" if time is None else f"{time:%Y-%m-%d %H:%M:%S}"
