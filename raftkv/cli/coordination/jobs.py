@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import dataclasses
 import json
-import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from raftkv.cli.common.options import Settings, SuggestingGroup, client_command
+from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
 
@@ -57,7 +57,7 @@ def list_(settings: Settings, prefix: str) -> None:
 @client_command
 def show(settings: Settings, name: str) -> None:
     """Show a job and its latest runs, newest first."""
-    job = _call(settings, lambda jobs: jobs.get(os.fsencode(name)))
+    job = _call(settings, lambda jobs: jobs.get(argument_bytes(name)))
     if job is None:
         raise click.ClickException(f"there is no job {name!r}")
     facts = {
@@ -83,7 +83,7 @@ def run(settings: Settings, name: str) -> None:
 
     This does not wait for the run; `raftkv jobs show` has its outcome. A run in progress ends first.
     """
-    _print_change(settings, _call(settings, lambda jobs: jobs.run_now(os.fsencode(name))), "a run is requested")
+    _print_change(settings, _call(settings, lambda jobs: jobs.run_now(argument_bytes(name))), "a run is requested")
 
 
 @jobs.command()
@@ -91,7 +91,7 @@ def run(settings: Settings, name: str) -> None:
 @client_command
 def pause(settings: Settings, name: str) -> None:
     """Skip a job's scheduled times until it is resumed. A run in progress continues."""
-    _print_change(settings, _call(settings, lambda jobs: jobs.pause(os.fsencode(name))), "paused")
+    _print_change(settings, _call(settings, lambda jobs: jobs.pause(argument_bytes(name))), "paused")
 
 
 @jobs.command()
@@ -99,7 +99,7 @@ def pause(settings: Settings, name: str) -> None:
 @client_command
 def resume(settings: Settings, name: str) -> None:
     """Run a paused job again, from its next scheduled time."""
-    _print_change(settings, _call(settings, lambda jobs: jobs.resume(os.fsencode(name))), "resumed")
+    _print_change(settings, _call(settings, lambda jobs: jobs.resume(argument_bytes(name))), "resumed")
 
 
 @jobs.command()
@@ -107,9 +107,9 @@ def resume(settings: Settings, name: str) -> None:
 @client_command
 def remove(settings: Settings, name: str) -> None:
     """Forget a retired job and its history. Stop its processes first."""
-    _call(settings, lambda jobs: jobs.remove(os.fsencode(name)))
-    text = _name(settings, os.fsencode(name))
-    _print(settings, [f"{text}: removed"], {**_name_json(os.fsencode(name)), "removed": True}, ["REMOVED"], [[text]])
+    _call(settings, lambda jobs: jobs.remove(argument_bytes(name)))
+    text = _name(settings, argument_bytes(name))
+    _print(settings, [f"{text}: removed"], {**_name_json(argument_bytes(name)), "removed": True}, ["REMOVED"], [[text]])
 
 
 @jobs.command()
@@ -128,8 +128,8 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
             return [(job.name, job.attention) for job in await _list(jobs, "")]
         results: list[tuple[bytes, str | None]] = []
         for name in names:
-            found = await _list(jobs, name) if prefix else [await jobs.get(os.fsencode(name))]
-            missing = (os.fsencode(name), "no job has this prefix" if prefix else "there is no such job")
+            found = await _list(jobs, name) if prefix else [await jobs.get(argument_bytes(name))]
+            missing = (argument_bytes(name), "no job has this prefix" if prefix else "there is no such job")
             results += [(job.name, job.attention) for job in found if job] or [missing]
         return list(dict.fromkeys(results))
 
@@ -162,7 +162,7 @@ async def _list(jobs: Jobs, prefix: str) -> Sequence[Job]:
     from raftkv.client import PermissionDenied
 
     try:
-        return await jobs.list(os.fsencode(prefix))
+        return await jobs.list(argument_bytes(prefix))
     except PermissionDenied as error:
         raise click.ClickException(f"{error.message}; name a prefix that this user may read in full") from None
 

@@ -19,6 +19,7 @@ from raftkv.client import (
     LockLost,
     LockState,
     NotLeading,
+    QuotaExceeded,
     RaftkvError,
     Text,
 )
@@ -26,7 +27,7 @@ from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.recipes.coordination import leader_task, scheduled_task
-from raftkv.recipes.coordination.job_recorder import Recorder
+from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.names import Named
@@ -133,6 +134,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         self._value = value  # what observers of the election see while this process leads
         self._pause_s = pause_s
         self._keys = JobKeys(name, "leader") if record else None
+        self._expendable = self._keys  # the records that make room if a quota refuses a campaign
         self._leadership: _TaskLeadership | None = None
         self._times_led = 0
         self._client = client
@@ -251,7 +253,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
             except LockLost as loss:
                 leader_task.log_hidden_failure(loss, self._name)
             except RaftkvError as error:
-                if not (results or leader_task.is_outage(error)):
+                if not (results or leader_task.is_outage(error) or (not was_elected and self._made_room(error))):
                     raise
                 if was_elected and not results:
                     LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
@@ -261,6 +263,11 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
             if self._is_stopping or self._stopped.wait(self._pause_s):
                 return None
+
+    def _made_room(self, error: RaftkvError) -> bool:
+        if not isinstance(error, QuotaExceeded) or self._expendable is None:
+            return False
+        return self._client.loop_thread.run(make_room(self._client.async_client, self._expendable))
 
     def _lead(self, leadership: _TaskLeadership, results: list[T]) -> None:
         if self._keys is None:
@@ -315,6 +322,7 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         self._owner = owner
         election = self._schedule.keys.election
         self._leader_task = LeaderTask(client, election, self._run_as_leader, value=owner, ttl=ttl, record=False)
+        self._leader_task._expendable = self._schedule.keys
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""

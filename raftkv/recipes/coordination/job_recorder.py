@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Final
+from typing import Final, TypeVar
 
 from raftkv.client import (
     AsyncClient,
@@ -27,10 +27,43 @@ from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_records import RUNS_MAX, JobKeys, JobRun, Outcome, Record
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 
+T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 WAIT_MAX_S: Final = 2.0  # how long a write of the history may hold up the job
 RETRY_AFTER_OUTAGE_S: Final = 0.5
 RETRY_AFTER_REFUSAL_S: Final = 10.0
+
+
+async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
+    """Delete some of a job's records for a write that a quota has refused. Return False if none are left.
+
+    The older entries go first, then the newest one, and the `record` last.
+    """
+    try:
+        runs = (await client.range(keys.runs, prefix=True, keys_only=True, serializable=False)).items
+        if len(runs) > 1:
+            delete = Delete(keys.runs, runs[-1].key)
+        elif runs or await client.get(keys.record, serializable=False):
+            delete = Delete(runs[0].key if runs else keys.record)
+        else:
+            return False
+        await client.commit(Branches(then=(delete,)))
+    except (Unavailable, OutcomeUnknown):
+        return True  # the caller's next attempt will tell
+    except RaftkvError:
+        return False
+    LOG.warning("raftkv job %r: part of its history was deleted, because a quota is full", keys.name)
+    return True
+
+
+async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awaitable[T]]) -> T:
+    """Call `write`, and repeat it for as long as a quota refuses it and `make_room` helps."""
+    while True:
+        try:
+            return await write()
+        except QuotaExceeded:
+            if not await make_room(client, keys):
+                raise
 
 
 class Recorder:
@@ -124,11 +157,8 @@ class Recorder:
         keys = self._keys
         if self._first_number is None:
             found = await self._client.range(keys.runs, prefix=True, keys_only=True, serializable=False)
-            numbers = [-1]
-            for item in found.items:
-                with contextlib.suppress(ValueError):
-                    numbers.append(int(item.key.removeprefix(keys.runs)))
-            self._first_number, self._stored = max(numbers) + 1, len(found.items)
+            numbers = [number for item in found.items if (number := keys.number_of(item.key)) is not None]
+            self._first_number, self._stored = max(numbers, default=-1) + 1, len(numbers)
         record, runs, oldest = self.record, dict(self._unwritten), self._entries - self._keep
         ops: list[Op] = [] if record == self._written_record else [Put(keys.record, job_records.encode(record))]
         if self._first_number + oldest > 0:

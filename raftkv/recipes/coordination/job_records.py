@@ -155,6 +155,11 @@ class JobKeys:
         """Return the key of an entry in the history."""
         return self.runs + b"%012d" % number
 
+    def number_of(self, key: bytes) -> int | None:
+        """The inverse of `run`. Return None for any other key, which must not pass for the newest entry."""
+        digits = key[len(self.runs) :]
+        return int(digits) if key.startswith(self.runs) and len(digits) == 12 and digits.isdigit() else None
+
 
 def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
     """Return the name and kind of the job whose existence `key` proves, if any."""
@@ -265,7 +270,7 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
         faults.append(f"the key {keys.done!r} does not hold a time; delete it")
 
     leader_fence = candidates[0].create_revision if candidates else None
-    stored = [decode_run(item) for item in items if item.key.startswith(keys.runs)]
+    stored = [decode_run(item) for item in items if keys.number_of(item.key) is not None]
     is_running = bool(stored) and stored[-1][0].outcome == "running" and stored[-1][1] == leader_fence
     running = stored.pop()[0] if is_running else None
     # A process that has lost leadership cannot write, so its last run still says "running".

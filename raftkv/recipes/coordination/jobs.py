@@ -9,6 +9,7 @@ from typing import Final
 from raftkv.client import AsyncClient, Branches, ConditionFailed, ConfigError, Delete, Get, Key, Put, RangeResult, Text
 from raftkv.client.keys import to_bytes
 from raftkv.lock_keys import is_contender
+from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import INFIXES, Job, JobKeys, Kind, job_from, job_of_key
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import commit_with_retries
@@ -64,7 +65,7 @@ class Jobs:
         job, keys = await self._controllable(name)
         if job.runner is None:
             raise ConditionFailed(f"no process is left to run the job {job.name_text!r}", code="NO_RUNNER")
-        await self._client.put(keys.requested, datetime.now(UTC).isoformat())
+        await with_room(self._client, keys, lambda: self._client.put(keys.requested, datetime.now(UTC).isoformat()))
         return await self._existing(name)
 
     async def pause(self, name: Text) -> Job:
@@ -74,8 +75,8 @@ class Jobs:
             ConditionFailed: the job's runner is too old to obey (code OLD_RUNNER).
         """
         _, keys = await self._controllable(name)
-        put = Put(keys.paused, datetime.now(UTC).isoformat())
-        await commit_with_retries(self._client, Branches((Key(keys.paused).version == 0,), (put,)))
+        put = Branches((Key(keys.paused).version == 0,), (Put(keys.paused, datetime.now(UTC).isoformat()),))
+        await with_room(self._client, keys, lambda: commit_with_retries(self._client, put))
         return await self._existing(name)
 
     async def resume(self, name: Text) -> Job:

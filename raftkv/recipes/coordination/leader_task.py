@@ -31,13 +31,14 @@ from raftkv.client import (
     Leadership,
     LockLost,
     OutcomeUnknown,
+    QuotaExceeded,
     RaftkvError,
     Text,
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import to_bytes
-from raftkv.recipes.coordination.job_recorder import Recorder
+from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.background import BackgroundTasks
@@ -117,6 +118,10 @@ async def record_end_of_leadership(
                 await recorder.save()
         else:
             await record_end(recorder, name, error, was_told=was_told, held=held)
+    except asyncio.CancelledError:  # it takes the place of `error`, which no caller will receive
+        if isinstance(error, Exception) and not isinstance(error, LockLost):
+            log_failure(error, WORK_FAILED_LOG_FORMAT, name)
+        raise
     finally:
         await recorder.close()
 
@@ -181,6 +186,7 @@ class LeaderTask(Named, Generic[T]):
         self._election = client.election(name, ttl)
         self._client = client
         self._keys = JobKeys(name, "leader") if record else None
+        self._expendable = self._keys  # the records that make room if a quota refuses a campaign
         self._work = work
         self._candidate: Leadership | None = None
         self._value = value
@@ -268,8 +274,10 @@ class LeaderTask(Named, Generic[T]):
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
+                is_refused = leading_since is None and isinstance(error, QuotaExceeded)
+                has_room = is_refused and self._expendable and await make_room(self._client, self._expendable)
                 # An error in the cleanup of `work` may have replaced a cancellation.
-                if not results and (being_cancelled() or not is_outage(error)):
+                if not results and (being_cancelled() or not (has_room or is_outage(error))):
                     raise
                 if leading_since is not None and not results:
                     LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)

@@ -46,7 +46,6 @@ from raftkv.client import (
     LockLost,
     NotLeading,
     OutcomeUnknown,
-    QuotaExceeded,
     RaftkvError,
     Text,
     Unavailable,
@@ -54,7 +53,7 @@ from raftkv.client import (
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination import job_records, timetables
-from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder
+from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, with_room
 from raftkv.recipes.coordination.job_records import DAMAGE, JobKeys, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, log_failure, record_end
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
@@ -209,7 +208,7 @@ class Shift:
         record = None
         with contextlib.suppress(*DAMAGE):
             record = None if item is None else job_records.decode_record(item.value)
-        runs = [job_records.decode_run(each)[0] for each in found.items]
+        runs = [job_records.decode_run(each)[0] for each in found.items if self._keys.number_of(each.key) is not None]
         times = [run.scheduled for run in runs if run.scheduled and not run.manual]
         if record is not None and record.schedule != self._schedule.settings:
             times.append(now())  # a new schedule has missed nothing yet
@@ -300,11 +299,7 @@ class Shift:
         def put() -> Awaitable[object]:
             return self._client.put(self._keys.done, time.isoformat(), guards=[self._guard])
 
-        try:
-            await self._until_response(put)
-        except QuotaExceeded:  # the history must not take the room that the job needs
-            await self._until_response(lambda: self._client.delete(self._keys.runs, prefix=True, guards=[self._guard]))
-            await self._until_response(put)
+        await with_room(self._client, self._keys, lambda: self._until_response(put))
         self._done = time
 
     async def _read_controls(self) -> None:
@@ -385,6 +380,7 @@ class ScheduledTask(Named):
         self._leader_task: LeaderTask[NoReturn] = LeaderTask(
             client, self._schedule.keys.election, self._run_as_leader, value=owner, ttl=ttl, record=False
         )
+        self._leader_task._expendable = self._schedule.keys
 
     async def __aenter__(self) -> Self:
         await self._leader_task.__aenter__()
