@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import time
 from datetime import UTC, datetime, timedelta
 
@@ -254,6 +255,35 @@ async def test_an_interrupted_run(world, end, at_least_once):
         (120, "succeeded"),
     ]
     assert world.ran == [60, *[60] * at_least_once, 120]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(8))
+async def test_the_history_agrees_with_what_ran_under_faults(world, seed):
+    choose, node, ended = random.Random(seed), world.cluster.members[0], []
+
+    async def work(run):
+        await asyncio.sleep(choose.uniform(0, 4))
+        ended.append((run.time - START).total_seconds())
+
+    for owner in "abc":
+        world.start(owner, work, ttl=4)
+    while time.time() < EPOCH_S + 200:
+        await asyncio.sleep(choose.uniform(0, 10) if choose.random() < 0.5 else 10.002 - time.time() % 10)
+        fault = choose.choice([world.freeze, world.cut_off, None])
+        if fault:
+            fault(choose.choice("abc"), choose.uniform(1, 25))
+        else:
+            await node.crash(keeps_state=False)
+            await asyncio.sleep(choose.uniform(0.1, 3))
+            node.start()
+    job = await world.at(285)
+    assert len(set(world.ran)) == len(world.ran)
+    assert {second for second, outcome in history(job) if outcome == "succeeded"} <= set(ended)
+    assert not {second for second, outcome in history(job) if outcome == "missed"} & set(world.ran)
+    assert set(world.ran) <= {second for second, _ in history(job)}
+    assert len(dict(history(job))) == len(job.history)
+    assert job.attention is None
 
 
 DAMAGED = [

@@ -1,0 +1,160 @@
+"""Jobs in real processes: signals, kills, etcd, and processes of earlier releases."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from datetime import datetime
+from pathlib import Path
+
+import pytest
+
+from raftkv.client import ConditionFailed
+from raftkv.recipes.blocking import Jobs, ScheduledTask
+from tests.support import ROOT
+from tests.support.commands import environment
+from tests.support.released import RELEASED, unpack_once
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
+
+
+class Workers:
+    """Processes of `job_worker.py`. Unless their kind is `tick`, their TTL is longer than any wait of a test."""
+
+    def __init__(self, endpoints, namespace, client, file):
+        self.jobs = Jobs(client)
+        self.processes = []
+        self._arguments = ",".join(endpoints), namespace
+        self._file = file
+        file.touch()
+
+    def start(self, style, kind, code=ROOT, **variables):
+        """Start a process, and wait until it has joined the election."""
+        count = self.candidates()
+        words = [sys.executable, "-P", Path(__file__).with_name("job_worker.py"), *self._arguments, style, kind]
+        process = subprocess.Popen([*words, self._file], env=environment(PYTHONPATH=str(code), **variables))
+        self.processes.append(process)
+        until(lambda: self.candidates() > count, "a candidate")
+        return process
+
+    def candidates(self):
+        job = self.jobs.get("job")
+        return 0 if job is None or job.runner is None else 1 + len(job.standby)
+
+    def events(self):
+        return [(int(pid), event) for pid, event in map(str.split, self._file.read_text().splitlines())]
+
+    def events_of(self, process):
+        return [event for pid, event in self.events() if pid == process.pid]
+
+
+@pytest.fixture
+def endpoints(request):
+    return request.getfixturevalue(getattr(request, "param", "raftkv_cluster")).endpoints
+
+
+@pytest.fixture
+def workers(endpoints, raftkv_namespace, blocking_client, tmp_path):
+    workers = Workers(endpoints, raftkv_namespace, blocking_client, tmp_path / "events")
+    yield workers
+    for process in workers.processes:
+        process.kill()
+        process.wait()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
+@pytest.mark.parametrize("kind", ["leader", "scheduled"])
+@pytest.mark.parametrize("style", ["run", "with", "async run", "async with"])
+def test_a_signal_ends_the_work_and_hands_over(workers, style, kind, number):
+    leader, standby, successor = (workers.start(style, kind) for _ in range(3))
+    until(workers.events)
+    standby.send_signal(number)
+    assert standby.wait(60) == -number
+    leader.send_signal(number)
+    assert leader.wait(60) == -number
+    until(lambda: workers.events_of(successor))
+    assert workers.events() == [(leader.pid, "started"), (leader.pid, "ended"), (successor.pid, "started")]
+    job = until(lambda: (job := workers.jobs.get("job")).running and job)
+    first = next(run for run in reversed(job.history) if run.started)
+    assert (first.outcome, first.runner.rpartition(":")[2]) == ("interrupted", str(leader.pid))
+    assert first.duration_s >= 0.3
+
+
+def test_the_applications_own_handler_stays_in_charge(workers):
+    process = workers.start("own handler", "scheduled")
+    until(workers.events)
+    process.terminate()
+    assert (process.wait(60), workers.events_of(process)) == (0, ["started", "ended"])
+
+
+@pytest.mark.parametrize("style", ["run", "with"])
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_work_that_checks_nothing_dies_after_the_grace_or_a_second_signal(workers, style, is_repeated):
+    process = workers.start(style, "deaf", GRACE_S="600" if is_repeated else "0.5")
+    until(workers.events)
+    process.terminate()
+    if is_repeated:
+        until(lambda: process.terminate() or process.poll())
+    assert process.wait(60) == -signal.SIGTERM
+
+
+def test_the_handler_is_gone_after_the_block(blocking_client):
+    with ScheduledTask(blocking_client, "job", print, cron="@yearly"):
+        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
+    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+
+
+def test_a_blocking_task_joins_although_the_history_fills_its_quota(workers, blocking_client):
+    workers.start("run", "tick")
+    until(lambda: len(workers.jobs.get("job").history) > 3)
+    workers.jobs.pause("job")
+    until(lambda: workers.jobs.get("job").running is None)
+    blocking_client.quotas.set("job/", max_keys=len(blocking_client.range("job/", prefix=True).items))
+    try:
+        workers.start("run", "tick")
+    finally:
+        blocking_client.quotas.delete("job/")
+
+
+@pytest.mark.parametrize("endpoints", ["raftkv_cluster", pytest.param("etcd", marks=pytest.mark.system)], indirect=True)
+@pytest.mark.parametrize("version", RELEASED[1:])  # the first has no ScheduledTask
+def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path_factory):
+    old = unpack_once(version, tmp_path_factory).directory
+    first = workers.start("async run", "tick", old)
+    until(workers.events)
+    job = workers.jobs.get("job")
+    assert (job.runner, job.attention, [run.outcome for run in job.history]) == ("", None, ["unknown"])
+    with pytest.raises(ConditionFailed, match="earlier release"):
+        workers.jobs.pause("job")
+
+    styles = ("run", ROOT), ("run", old), ("async run", ROOT), ("async run", old), ("with", ROOT)
+    queue = [first, *(workers.start(style, "tick", code) for style, code in styles)]
+    # SIGINT hands over within the period of the last run. A leader that was stopped wakes up to find a successor.
+    ends = signal.SIGINT, signal.SIGSTOP, signal.SIGSTOP, signal.SIGTERM, signal.SIGKILL, signal.SIGTERM
+    alive = {process.pid: process for process in queue}
+
+    def leader():
+        pids = [pid for pid, _ in workers.events()[-2:]]
+        return len(pids) == 2 and pids[0] == pids[1] and alive.get(pids[0])
+
+    for number in ends:
+        process = until(leader)
+        process.send_signal(number)
+        if number == signal.SIGSTOP:
+            until(lambda: leader() not in (False, None, process))  # noqa: B023 - called in the loop
+            process.send_signal(signal.SIGCONT)
+        else:
+            del alive[process.pid]
+    for process in queue:
+        process.kill()
+        process.wait()
+
+    ran = {datetime.fromisoformat(time): pid for pid, time in workers.events()}
+    assert len(ran) == len(workers.events())
+    history = workers.jobs.get("job").history
+    succeeded = {run.scheduled: int(run.runner.rpartition(":")[2]) for run in history if run.outcome == "succeeded"}
+    assert succeeded
+    assert succeeded.items() <= ran.items()
+    assert not {run.scheduled for run in history if run.outcome == "missed"} & ran.keys()
