@@ -100,6 +100,10 @@ def world(virtual, monkeypatch):
     virtual.run(world.close())
 
 
+def first_in_gate(first, *others):
+    return [first, *(pytest.param(other, marks=pytest.mark.full) for other in others)]
+
+
 def history(job):
     """Oldest first."""
     return [(run.scheduled and (run.scheduled - START).total_seconds(), run.outcome) for run in reversed(job.history)]
@@ -148,6 +152,7 @@ async def test_a_failure_needs_attention_until_a_run_succeeds(world):
     assert (await world.at(35)).attention is None
 
 
+@pytest.mark.full
 async def test_the_history_is_bounded_across_leaders(world):
     world.start("a", every=1)
     await world.at(35.5)
@@ -177,7 +182,8 @@ async def test_pause_run_now_and_resume(world):
     assert [run.outcome for run in job.history] == ["succeeded"] * 3
 
 
-@pytest.mark.parametrize("at_least_once", [False, True])
+@pytest.mark.parametrize("at_least_once", first_in_gate(False, True))
+@pytest.mark.full
 async def test_requests_wait_for_the_current_run_and_count_once(world, at_least_once):
     world.start("a", lambda _: asyncio.sleep(3), at_least_once=at_least_once)
     await world.at(11)
@@ -214,7 +220,8 @@ async def test_without_a_process_a_job_is_overdue_and_then_has_missed_times(worl
     assert (job.history[1].count, job.attention) == (6, None)
 
 
-@pytest.mark.parametrize("at_least_once", [False, True])
+@pytest.mark.parametrize("at_least_once", first_in_gate(False, True))
+@pytest.mark.full
 async def test_a_run_that_hangs_makes_the_job_overdue(world, at_least_once):
     world.start("a", endless, at_least_once=at_least_once)
     assert (await world.at(79)).attention is None
@@ -232,6 +239,7 @@ async def test_a_run_that_would_start_too_late_is_missed(world):
     assert world.ran == [10, 30]
 
 
+@pytest.mark.full
 async def test_a_new_schedule_has_missed_nothing(world):
     world.start("a", every=3600)
     await world.at(55)
@@ -240,8 +248,8 @@ async def test_a_new_schedule_has_missed_nothing(world):
     assert history(await world.at(65)) == [(50, "succeeded"), (60, "succeeded")]
 
 
-@pytest.mark.parametrize("at_least_once", [False, True])
-@pytest.mark.parametrize("end", [lambda world, owner, _: world.stop(owner), World.freeze, World.cut_off])
+@pytest.mark.parametrize("at_least_once", first_in_gate(False, True))
+@pytest.mark.parametrize("end", first_in_gate(lambda world, owner, _: world.stop(owner), World.freeze, World.cut_off))
 async def test_an_interrupted_run(world, end, at_least_once):
     world.start("a", endless, every=60, ttl=5, at_least_once=at_least_once)
     await world.at(61)
@@ -298,7 +306,7 @@ DAMAGED = [
 ]
 
 
-@pytest.mark.parametrize("value", DAMAGED, ids=range(len(DAMAGED)))
+@pytest.mark.parametrize("value", first_in_gate(*DAMAGED), ids=range(len(DAMAGED)))
 async def test_damaged_records_neither_stop_nor_hide_a_job(world, value):
     world.start("a")
     await world.at(15)
@@ -330,9 +338,11 @@ async def test_members_of_later_releases_are_ignored(world):
     assert (history(job), job.attention) == ([(10, "succeeded")], None)
 
 
-@pytest.mark.parametrize("at_least_once", [False, True])
+@pytest.mark.parametrize("at_least_once", first_in_gate(False, True))
 @pytest.mark.parametrize(
-    "quota", [{"max_keys": 2}, {"max_keys": 3}, {"max_keys": 6}, {"max_bytes": 110}, {"max_bytes": 700}], ids=str
+    "quota",
+    first_in_gate({"max_keys": 2}, {"max_keys": 3}, {"max_keys": 6}, {"max_bytes": 110}, {"max_bytes": 700}),
+    ids=str,
 )
 async def test_a_full_quota_neither_stops_nor_repeats_a_job(world, quota, at_least_once):
     await world.client.quotas.set("job/", **quota)
@@ -345,8 +355,8 @@ async def test_a_full_quota_neither_stops_nor_repeats_a_job(world, quota, at_lea
     assert world.ran == list(range(10, 130, 10))
 
 
-@pytest.mark.parametrize("leader_only", [False, True])
-@pytest.mark.parametrize("spare_keys", [0, 3])
+@pytest.mark.parametrize("leader_only", first_in_gate(True, False))
+@pytest.mark.parametrize("spare_keys", first_in_gate(0, 3))
 async def test_the_history_makes_room_for_another_process(world, leader_only, spare_keys):
     """The quota would be enough for both processes if there were no history."""
     for number in range(spare_keys + 1):
@@ -396,6 +406,7 @@ async def test_a_role_for_the_jobs_prefix_is_enough(world):
         await Jobs(client).remove("job")
 
 
+@pytest.mark.full
 async def test_a_role_for_only_the_keys_of_earlier_releases(world, caplog):
     login = await world.limit_to(PREFIX + "leader/")
     await world.client.auth.grant_permission("app", "readwrite", PREFIX + "done")
@@ -417,6 +428,7 @@ async def test_a_leader_only_job_with_a_role_for_only_its_election(world, caplog
     assert "its history cannot be written" in caplog.text
 
 
+@pytest.mark.full
 async def test_a_leader_only_job(world):
     world.start("a", fail, leader_only=True)
     assert (await world.at(5)).attention == "no process is left to run it; the last run failed: ValueError: no disk"
@@ -432,8 +444,8 @@ async def test_a_leader_only_job(world):
     assert (await world.client.range("job/", prefix=True)).items == ()  # etcd's clients would wait for any key here
 
 
-@pytest.mark.parametrize("leader_only", [False, True])
-@pytest.mark.parametrize("before_loss_s", [0.5, 1.5, 2.5])
+@pytest.mark.parametrize("leader_only", first_in_gate(True, False))
+@pytest.mark.parametrize("before_loss_s", first_in_gate(0.5, 1.5, 2.5))
 async def test_a_failure_that_cannot_be_recorded_is_not_silent(world, caplog, leader_only, before_loss_s):
     async def fail_in_an_outage(given):
         world.cut_off("a", 30)
