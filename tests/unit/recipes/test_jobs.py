@@ -49,7 +49,7 @@ class World:
             async with self.cluster.client(**login or {}) as client:
                 if leader_only:
                     return await LeaderTask(client, "job", note_and_work, value=owner, **options).run()
-                await ScheduledTask(client, "job", note_and_work, owner=owner, **{"every": 10} | options).run()
+                return await ScheduledTask(client, "job", note_and_work, owner=owner, **{"every": 10} | options).run()
 
         self.processes[owner] = Loop(self.cluster.scheduler, owner, self.cluster.network).create_task(main())
         return self.processes[owner]
