@@ -36,6 +36,7 @@ _COMMANDS = {
     "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
     "elect": ("Coordination", "coordination.lock:elect", "Campaign in an election, or observe its leader."),
+    "cron": ("Coordination", "coordination.cron:cron", "Run a command on a schedule, on one of several machines."),
     "auth": ("Access", "admin.auth:auth", "Authentication: enable, disable, status."),
     "user": ("Access", "admin.auth:user", "Users: add, get, list, passwd, grant-role, revoke-role, delete."),
     "role": ("Access", "admin.auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
@@ -71,6 +72,7 @@ _COMMANDS = {
 _NOT_ON_WINDOWS = {
     "lock",
     "elect",
+    "cron",
     "snapshot",
     "recover",
     "lost-writes",

@@ -1,10 +1,10 @@
-"""Runs the user's command as a child process, for `raftkv lock` and `raftkv watch`.
+"""Runs the user's command as a child process, for `raftkv lock`, `raftkv cron` and `raftkv watch`.
 
 If raftkv runs in the foreground of a terminal, the child stays in raftkv's process group so that it can use the
 terminal. Ctrl-C then reaches the child directly, and raftkv forwards only SIGTERM.
 
 If raftkv is not in the foreground, the child gets its own process group. raftkv then forwards signals to the whole
-group, so that they also reach the child's subprocesses.
+group, so that they also reach the child's subprocesses. The same goes for a child that is started without a terminal.
 
 On Linux, the kernel sends SIGTERM to the child if raftkv dies. Without that signal, the child of `raftkv lock` would
 keep running after the lock has expired.
@@ -65,6 +65,18 @@ def check_command(command: str) -> int:
     return NOT_EXECUTABLE if exists else NOT_FOUND
 
 
+def lock_variables(lock_key: bytes, fence: int) -> dict[str, str]:
+    """Return the environment variables that give the command a lock's key and fencing token."""
+    key, fencing_token = os.fsdecode(lock_key), str(fence)
+    return {
+        "RAFTKV_LOCK_KEY": key,
+        "RAFTKV_FENCE": fencing_token,
+        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # for `--guard`, which makes a write depend on the lock
+        "ETCD_LOCK_KEY": key,
+        "ETCD_LOCK_REV": fencing_token,
+    }
+
+
 class Child:
     """The command's process."""
 
@@ -73,16 +85,32 @@ class Child:
         self._has_own_group = has_own_group
 
     @classmethod
-    async def start(cls, command: Sequence[str], environment: Mapping[str, str], *, inherit_stdin: bool = True) -> Self:
-        """Start the command with `environment` added to os.environ. If `inherit_stdin` is false, stdin is empty."""
-        has_own_group = not _is_in_foreground()
+    async def start(
+        cls,
+        command: Sequence[str],
+        environment: Mapping[str, str],
+        *,
+        inherit_stdin: bool = True,
+        inherit_terminal: bool = True,
+        stderr: int | None = None,
+    ) -> Self:
+        """Start the command with `environment` added to os.environ.
+
+        Args:
+            inherit_stdin: if false, stdin is empty.
+            inherit_terminal: if false, the child gets its own session, which has no controlling terminal.
+            stderr: a file descriptor to use instead of raftkv's stderr.
+        """
+        has_own_group = not (inherit_terminal and _is_in_foreground())
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
             *command,
             stdin=None if inherit_stdin else asyncio.subprocess.DEVNULL,
+            stderr=stderr,
             env={**os.environ, **environment},
-            process_group=0 if has_own_group else None,  # 0 creates a new group
+            start_new_session=not inherit_terminal,  # and with it a new group
+            process_group=0 if has_own_group and inherit_terminal else None,  # 0 creates a new group
         )
         return cls(process, has_own_group)
 
@@ -108,6 +136,10 @@ class Child:
         """Send SIGTERM to the child or its group. Send SIGKILL to any process still running after `grace_s`."""
         self.send(signal.SIGTERM)
         self.send(signal.SIGCONT)  # a stopped process handles SIGTERM only when it continues
+        await self.kill_after(grace_s)
+
+    async def kill_after(self, grace_s: float) -> None:
+        """Wait for the child and its group to exit. Send SIGKILL to any process still running after `grace_s`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(grace_s):
                 await self._process.wait()

@@ -29,9 +29,11 @@ _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", 
 # The bare names of all known variables that are not node settings.
 # `raftkv cluster up` sets LIFELINE for the nodes that it starts, so that they exit when their parent process does.
 # `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
-_NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", "LOCK_KEY", "FENCE", "GUARD")
-# These variables hold lock keys or passwords, in which quotes may be part of the value.
-_VERBATIM_VARIABLES = frozenset(("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD"))
+# `raftkv cron` sets these too, and JOB and JOB_TIME.
+_CHILD_VARIABLES = ("LOCK_KEY", "FENCE", "GUARD", "JOB", "JOB_TIME")
+_NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", *_CHILD_VARIABLES)
+# These variables hold keys or passwords, in which quotes may be part of the value.
+_VERBATIM_VARIABLES = ("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_JOB", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD")
 # Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST.
 # This pattern matches the bare names of such variables.
 _GENERATED_NAME = re.compile(

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -24,7 +23,7 @@ import click
 
 from raftkv._pb import kv_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
-from raftkv.cli.common.child import Child
+from raftkv.cli.common.child import Child, lock_variables
 from raftkv.cli.common.errors import print_error
 from raftkv.cli.common.options import Settings  # the options that all client commands share
 from raftkv.cli.printing import fields, output
@@ -162,7 +161,7 @@ async def _run_while_held(
     """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
     await _acquire(lock, signals)
     try:
-        child = await Child.start(command, {**environment, **_lock_variables(lock)})
+        child = await Child.start(command, {**environment, **lock_variables(lock.key, lock.fence)})
         exit_code = await _wait_for_child(child, lock, grace_s, signals)
     finally:
         # `_release` raises LockLost even if the loss is detected only after the child has exited.
@@ -186,18 +185,6 @@ async def _wait_for_child(child: Child, lock: Lock, grace_s: float, signals: Sig
     finally:
         lock_lost.cancel()
         child.kill()  # does nothing if the child has exited
-
-
-def _lock_variables(lock: Lock) -> dict[str, str]:
-    """Return the environment variables that give the child command the lock's key and fencing token."""
-    key, fencing_token = os.fsdecode(lock.key), str(lock.fence)
-    return {
-        "RAFTKV_LOCK_KEY": key,
-        "RAFTKV_FENCE": fencing_token,
-        "RAFTKV_GUARD": f"{key}:{fencing_token}",  # for `--guard`, which makes a write depend on the lock
-        "ETCD_LOCK_KEY": key,
-        "ETCD_LOCK_REV": fencing_token,
-    }
 
 
 # ---- elect --listen ----

@@ -1,0 +1,118 @@
+"""The `cron` command: its arguments and their checks. `cron_runner` does the work."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
+from raftkv.cli.common.ranges import argument_bytes
+from raftkv.durations import parse_seconds
+
+_USAGE = "cron NAME 'SCHEDULE' -- COMMAND …"
+# The arguments of `ScheduledTask` that a ConfigError can name, and what the user knows them as.
+_PARAMETER_OF_FIELD = {"name": "NAME", "cron": "SCHEDULE", "every": "SCHEDULE", "timezone": "--timezone"}
+
+
+class CronCommand(ClientCommand):
+    """Requires `--`, so that no option of COMMAND is taken for one of raftkv's, and no word of SCHEDULE is run."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parse the arguments, and check that exactly COMMAND follows `--`."""
+        try:
+            unparsed = super().parse_args(ctx, list(args))
+        except click.NoSuchOption as error:
+            if "--" in args:
+                raise
+            raise click.UsageError(f"{error.format_message()} COMMAND goes after --: {_USAGE}", ctx) from None
+        if ctx.resilient_parsing:  # shell completion
+            return unparsed
+        if "--" not in args:
+            raise click.UsageError(f"COMMAND goes after --: {_USAGE}", ctx)
+        if list(ctx.params["command"]) != args[args.index("--") + 1 :]:
+            raise click.UsageError(f"exactly NAME and SCHEDULE go before --, so quote the schedule: {_USAGE}", ctx)
+        return unparsed
+
+
+@click.command(cls=CronCommand)
+@click.argument("name")
+@click.argument("schedule")
+@click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND...")
+@click.option("--timezone", metavar="ZONE", help="The time zone of SCHEDULE, such as Europe/Berlin.  [default: UTC]")
+@click.option("--at-least-once", is_flag=True, help="Repeat a run that was interrupted. A failed run is not repeated.")
+@click.option(
+    "--max-lateness",
+    type=Duration(),
+    help="Skip a run that would start more than this long after its time.  [default: run the latest missed time]",
+)
+@click.option("--owner", default="", help="The name of this process in 'raftkv jobs'.  [default: HOST:PID]")
+@click.option(
+    "--ttl",
+    type=TimeToLive(),
+    default="10s",
+    show_default=True,
+    help="Another process takes over if this one is silent for this long. The cluster enforces a minimum.",
+)
+@click.option(
+    "--grace",
+    "grace_s",
+    type=Duration(),
+    default="5s",
+    show_default=True,
+    help="If leadership is lost, COMMAND gets SIGTERM, and SIGKILL after this time.",
+)
+@client_command
+def cron(
+    settings: Settings,
+    name: str,
+    schedule: str,
+    command: tuple[str, ...],
+    timezone: str | None,
+    owner: str,
+    grace_s: float,
+    **options: Any,
+) -> int:
+    """Run COMMAND at each time of SCHEDULE, in only one of the processes that use this NAME.
+
+    SCHEDULE is a quoted crontab expression such as '30 2 * * MON-FRI', a nickname such as @daily, or an interval such
+    as '@every 90s'. The cluster records each run; 'raftkv jobs' shows a failed one with its exit code and the end of
+    its stderr.
+
+    COMMAND runs without a shell, stdin or terminal, and with these environment variables: RAFTKV_JOB (NAME),
+    RAFTKV_JOB_TIME (the scheduled time in UTC), RAFTKV_FENCE (a fencing token that increases with each leader),
+    RAFTKV_GUARD (the value for --guard in put, del and txn), and the others that 'raftkv lock' sets.
+
+    SIGINT, SIGTERM and SIGHUP are forwarded to COMMAND. Once it has ended, another process takes over, and this one
+    exits with 0. The exit code is 126 or 127 if COMMAND cannot be run at the start.
+    """
+    from raftkv.cli.common.child import check_command
+    from raftkv.cli.coordination.cron_runner import run_on_schedule, say
+    from raftkv.client import ConfigError
+    from raftkv.recipes.coordination.scheduled_task import Schedule
+
+    times = _times(schedule, timezone)
+    try:
+        checked = Schedule(argument_bytes(name), offset=0.0, **times)
+    except ConfigError as error:
+        problem = str(error).removeprefix(f"{error.field}: ")
+        raise click.BadParameter(problem, param_hint=_PARAMETER_OF_FIELD.get(error.field)) from None
+    if exit_code := check_command(command[0]):
+        return exit_code
+    next_time = checked.times_around(datetime.now(UTC)).next
+    say(f"{name}: {checked.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
+    run_on_schedule(settings, name, command, grace_s, {**times, **options, "owner": argument_bytes(owner)})
+    return 0
+
+
+def _times(schedule: str, timezone: str | None) -> dict[str, Any]:
+    """Return the arguments of `ScheduledTask` that say when it runs."""
+    words = schedule.split()
+    if not words or words[0].lower() != "@every":
+        return {"every": None, "cron": schedule, "timezone": timezone}
+    if not (every_s := parse_seconds("".join(words[1:2]))) or len(words) != 2:
+        raise click.BadParameter(f"{schedule!r} is not like '@every 90s' or '@every 1h30m'", param_hint="SCHEDULE")
+    if timezone is not None:
+        raise click.BadParameter("does not apply to @every, which counts from 1970 in UTC", param_hint="--timezone")
+    return {"every": every_s, "cron": None, "timezone": None}

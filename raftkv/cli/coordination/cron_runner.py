@@ -1,0 +1,150 @@
+"""Implements `raftkv cron`: a `ScheduledTask` whose work is a child process.
+
+The task is cancelled to stop it, which resigns. While a child runs, a signal goes to the child instead, and the task is
+cancelled only when the child has ended. This process thus leads, and the child's guard stays valid, until then.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raftkv.cli.common.calls import create_client, run_coroutine
+from raftkv.cli.common.child import Child, lock_variables
+from raftkv.cli.common.options import Settings
+from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
+from raftkv.cli.signals import Signals
+from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, RaftkvError
+from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
+from raftkv.recipes.coordination.leader_task import BACKOFF
+from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
+
+STDERR_BYTES_MAX = ERROR_BYTES_MAX - 50  # leaves room for the exit code
+
+
+def say(line: str) -> None:
+    """Print a line on stderr, after the child's output, without blocking."""
+    write_in_background(os.fsencode(line + "\n"))
+
+
+def run_on_schedule(
+    settings: Settings, name: str, command: Sequence[str], grace_s: float, task_options: Mapping[str, Any]
+) -> None:
+    """Take part in the job `name` until a signal arrives.
+
+    Args:
+        grace_s: if leadership is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
+        task_options: keyword arguments for `ScheduledTask`.
+    """
+
+    async def run() -> None:
+        signals = Signals()
+        with signals.handlers_installed():
+            async with create_client(settings) as client:
+                environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
+                runner = _Runner(command, environment, grace_s)
+                await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
+
+    log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
+    log.addHandler(handler)
+    try:
+        run_coroutine(run())
+    finally:
+        log.removeHandler(handler)
+        write_in_background(b"").result()  # so that an error message comes last
+
+
+class _Warnings(logging.Handler):
+    """Prints what the SDK logs, such as a skipped run."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        # The text of JobFailed would repeat the child's stderr.
+        if not any(isinstance(argument, JobFailed) for argument in record.args or ()):
+            say(f"{record.levelname.capitalize()}: {self.format(record)}")
+
+
+class _Runner:
+    """Runs the command for a `ScheduledTask`, and stops both on a signal."""
+
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], grace_s: float) -> None:
+        self._command = command
+        self._environment = environment
+        self._grace_s = grace_s
+        self._task: asyncio.Task[None]
+        self._child: Child | None = None
+        self._is_stopping = False
+
+    async def run_until_signal(
+        self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any], signals: Signals
+    ) -> None:
+        self._task = asyncio.create_task(self._serve(client, name, task_options))
+        signals.on_signal = self._stop
+        if signals.first_signal.done():
+            self._stop(signals.first_signal.result())
+        with contextlib.suppress(asyncio.CancelledError):
+            await self._task
+
+    def _stop(self, signal_number: int) -> None:
+        if self._child is not None:
+            self._child.forward_signal(signal_number)
+            self._child.send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
+        else:
+            self._task.cancel()
+        self._is_stopping = True
+
+    async def _serve(self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any]) -> None:
+        scheduled = ScheduledTask(client, name, self._work, **task_options)
+        while not self._is_stopping:
+            try:
+                await client.get(JobKeys(name, "scheduled").done)  # the task would not mention a wrong endpoint
+                await scheduled.run()
+            except (AuthError, Closed, ConfigError):
+                raise
+            except RaftkvError as error:
+                # An error such as NOSPACE hits all of the job's processes. If they exited, the job would never resume.
+                say(f"Warning: {error}; trying again")
+                if not self._is_stopping:
+                    await asyncio.sleep(BACKOFF.max_s)
+
+    async def _work(self, run: ScheduledRun) -> None:
+        variables = {"RAFTKV_JOB_TIME": run.time.isoformat(), **lock_variables(run.guard.key, run.guard.token)}
+        stderr = StderrRelay()
+        try:
+            self._child = await Child.start(
+                self._command,
+                {**self._environment, **variables},
+                inherit_stdin=False,
+                inherit_terminal=False,  # so that signals reach all of its processes
+                stderr=stderr.write_end,
+            )
+        finally:
+            os.close(stderr.write_end)
+        exit_code = await self._wait(self._child)
+        await stderr.flush()
+        if exit_code:
+            say(f"Error: the run for {run.time:%Y-%m-%d %H:%M:%S} UTC failed with exit code {exit_code}")
+            end = stderr.end_text(STDERR_BYTES_MAX)
+            raise JobFailed(f"exit code {exit_code}: {end}" if end else f"exit code {exit_code}")
+
+    async def _wait(self, child: Child) -> int:
+        """Return the child's exit code. If the child was told to stop, raise CancelledError once it has ended."""
+        try:
+            exit_code = await child.wait()
+            if self._is_stopping:
+                await child.kill_after(self._grace_s)  # its subprocesses must not overlap with the next leader's run
+        except asyncio.CancelledError:
+            say("Warning: leadership was lost; sending SIGTERM to the command")
+            await child.terminate(self._grace_s)
+            raise
+        finally:
+            self._child = None
+            if self._is_stopping:
+                self._task.cancel()
+                await asyncio.sleep(0)  # delivers the cancellation
+        return exit_code

@@ -1,0 +1,210 @@
+"""`raftkv cron` as it is used: real processes, real commands, and the history that the cluster keeps of them."""
+
+from __future__ import annotations
+
+import os
+import pty
+import signal
+import subprocess
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from shlex import join
+
+import pytest
+
+from raftkv.client import Client
+from raftkv.local import LocalCluster
+from raftkv.recipes.blocking import Job, JobRun, Jobs
+from tests.support.commands import RAFTKV, Terminal, runs, wait_gone
+from tests.support.ports import own_port
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+
+LONG_TTL = ("--ttl", "10m")  # longer than any wait here, so a takeover proves that the leader has resigned
+RARELY = "@every 87600h"
+# A shell with a subprocess that ignores SIGTERM. The file `pids` appears when both run.
+STUBBORN = "(trap '' TERM; exec sleep 600) & echo $$ $! > new; mv new pids; wait"
+
+
+class Cron:
+    """One job, and the processes that a test starts for it."""
+
+    def __init__(self, terminal: Terminal, client: Client, name: str) -> None:
+        self.terminal, self.client, self.name = terminal, client, name
+        self.jobs = Jobs(client)
+
+    def start(self, schedule: str, script: str, *options: str) -> subprocess.Popen[str]:
+        return self.terminal.start("cron", self.name, schedule, *LONG_TTL, *options, "--", "sh", "-c", script)
+
+    def job(self, condition=lambda job: job.schedule) -> Job:
+        return until(lambda: (job := self.jobs.get(self.name)) and condition(job) and job, "the job's state")
+
+    def make_due(self) -> None:
+        """Store what a job has stored that last ran long ago."""
+        self.client.put(f"{self.name}/.schedule/done", "2001-01-01T00:00:00+00:00")
+
+    def runs(self, count: int) -> list[JobRun]:
+        """Wait for this many runs to end, and return them, oldest first."""
+        job = self.job(lambda job: sum(run.started is not None for run in job.history) >= count)
+        return [run for run in reversed(job.history) if run.started]
+
+    def take(self, name: str) -> str:
+        """Wait until a command has written this file. Remove it, and return its content."""
+        path = self.terminal.directory / name
+        until(path.exists, name)
+        text = path.read_text()
+        path.unlink()
+        return text
+
+    def pids(self) -> list[int]:
+        return list(map(int, self.take("pids").split()))
+
+
+@pytest.fixture
+def cron(raftkv_cluster: LocalCluster, raftkv_namespace: str, tmp_path: Path) -> Iterator[Cron]:
+    with (
+        Terminal(tmp_path, cwd=tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints)) as terminal,
+        Client(raftkv_cluster.endpoints, timeout=30) as client,
+    ):
+        yield Cron(terminal, client, raftkv_namespace + "job")
+
+
+def stop(process: subprocess.Popen[str], signal_number: int = signal.SIGTERM) -> tuple[str, str]:
+    process.send_signal(signal_number)
+    out, error = process.communicate(timeout=100)
+    assert process.returncode == 0, error
+    assert "Traceback" not in error
+    return out, error
+
+
+def test_a_run_gets_its_variables_and_a_failure_is_recorded_with_the_end_of_stderr(cron: Cron) -> None:
+    script = f"""
+        test -e failed && exec {join(RAFTKV)} put "$RAFTKV_JOB/out" "$RAFTKV_JOB_TIME" --guard "$RAFTKV_GUARD"
+        touch failed; cat; seq 1000 >&2; echo "disk is füll" >&2; exit 3
+    """
+    cron.make_due()
+    process = cron.start("0 0 1 1 *", script, "--timezone", "Asia/Tokyo", "--owner", "ada")
+    (failed,) = cron.runs(1)
+    assert (failed.outcome, failed.runner, f"{failed.scheduled:%m-%d %H}") == ("failed", "ada", "12-31 15")
+    assert failed.error.startswith("exit code 3: ...")
+    assert failed.error.endswith("\n999\n1000\ndisk is füll")
+    cron.jobs.run_now(cron.name)
+    succeeded = cron.runs(2)[1]
+    assert (succeeded.outcome, succeeded.error) == ("succeeded", "")
+    assert cron.client.get(f"{cron.name}/out").text == succeeded.scheduled.isoformat()
+    out, error = stop(process)
+    assert out == "OK\n"
+    assert error.startswith(f"{cron.name}: 0 0 1 1 * (Asia/Tokyo); the next time is ")
+    assert "".join(f"{number}\n" for number in range(1, 1001)) + "disk is füll\nError: the run for " in error
+    assert error.count("disk is füll") == 1
+    assert cron.job().runner is None
+
+
+def test_a_signal_reaches_the_command_and_the_successor_starts_when_it_has_ended(cron: Cron) -> None:
+    script = """
+        test -e go && exit
+        trap 'echo > told; until test -e go; do sleep 0.05; done; exit 0' TERM
+        (trap '' TERM; echo $$ > started; exec sleep 600) & echo $! > new; mv new pids; wait
+    """
+    cron.make_due()
+    first = cron.start(RARELY, script, "--at-least-once", "--grace", "100ms", "--owner", "first")
+    cron.take("started")
+    (subprocess_id,) = cron.pids()
+    cron.start(RARELY, script, "--at-least-once", "--owner", "second")
+    cron.job(lambda job: job.standby)
+    first.terminate()
+    cron.take("told")
+    assert cron.job().runner == "first"
+    (cron.terminal.directory / "go").touch()
+    first.communicate(timeout=100)
+    assert first.returncode == 0
+    wait_gone([subprocess_id])
+    one, two = cron.runs(2)
+    assert [(run.outcome, run.runner) for run in (one, two)] == [("interrupted", "first"), ("succeeded", "second")]
+    assert one.scheduled == two.scheduled
+    assert one.duration_s is not None
+
+
+def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cron) -> None:
+    cron.make_due()
+    script = f"test -e guard && exit; echo $RAFTKV_GUARD > guard; yes >&2 & {STUBBORN}"
+    process = cron.start(RARELY, script, "--ttl", "9s", "--grace", "100ms")
+    pids = cron.pids()
+    guard = (cron.terminal.directory / "guard").read_text().strip()
+    cron.client.delete(guard.rpartition(":")[0])
+    wait_gone(pids)
+    assert "lock lost" in cron.terminal.call("put", f"{cron.name}/out", "late", "--guard", guard, code=1)
+    assert cron.runs(1)[0].outcome == "interrupted"
+    cron.job(lambda job: job.runner)  # it has campaigned again
+    assert "leadership was lost; sending SIGTERM to the command" in stop(process, signal.SIGHUP)[1]
+
+
+def test_a_late_run_is_skipped(cron: Cron) -> None:
+    cron.make_due()
+    process = cron.start(RARELY, "echo ran", "--max-lateness", "1m")
+    job = cron.job(lambda job: job.history and "late" in job.history[0].error)
+    assert job.history[0].outcome == "missed"
+    assert job.next_time > datetime.now(UTC) - timedelta(minutes=1)
+    out, error = stop(process)
+    assert (out, "is skipped: it would have started" in error) == ("", True)
+
+
+@pytest.mark.full
+def test_ctrl_c_on_a_terminal_ends_all_processes_of_the_command(cron: Cron) -> None:
+    cron.make_due()
+    ours, theirs = pty.openpty()
+    words = ["setsid", "--ctty", *RAFTKV, "cron", cron.name, RARELY, *LONG_TTL, "--grace", "100ms"]
+    how = {"env": cron.terminal.environment, "cwd": cron.terminal.directory, "stdin": theirs, "stderr": theirs}
+    with subprocess.Popen([*words, "--", "sh", "-c", STUBBORN], **how) as process:
+        try:
+            pids = cron.pids()
+            os.write(ours, b"\x03")
+            assert process.wait(100) == 0
+        finally:
+            process.kill()
+            os.close(ours)
+            os.close(theirs)
+    wait_gone(pids)
+    job = cron.job()
+    assert (job.runner, job.history[0].outcome) == (None, "interrupted")
+
+
+@pytest.mark.full
+def test_a_daemon_that_keeps_stderr_open_does_not_hold_up_the_job(cron: Cron) -> None:
+    cron.make_due()
+    script = "(until test -e go; do sleep 0.05; done; echo later >&2) & echo $! > new; mv new pids; kill -KILL $$"
+    process = cron.start(RARELY, script)
+    (daemon,) = cron.pids()
+    try:
+        assert cron.runs(1)[0].error == "exit code 137"
+        assert runs(daemon)
+    finally:
+        (cron.terminal.directory / "go").touch()
+    assert "later\n" in process.stderr
+
+
+@pytest.mark.full
+def test_runs_leak_no_descriptors_and_outlive_the_reader_of_stderr(cron: Cron) -> None:
+    process = cron.start("@every 50ms", "echo oops >&2; exit 1")
+    cron.runs(3)
+    process.stderr.close()
+    descriptors = Path(f"/proc/{process.pid}/fd")
+    before = len(list(descriptors.iterdir()))
+    ended = cron.runs(len(cron.runs(3)) + 15)
+    assert len(list(descriptors.iterdir())) < before + 10
+    assert {run.error for run in ended} == {"exit code 1: oops"}
+
+
+@pytest.mark.full
+def test_it_reports_and_waits_out_trouble_with_the_cluster(cron: Cron) -> None:
+    lost = cron.start(RARELY, "true", "--endpoints", f"127.0.0.1:{own_port()}", "--timeout", "200ms")
+    assert any("trying again" in line for line in lost.stderr)
+    stop(lost)
+
+    cron.client.put(f"{cron.name}/.schedule/done", "yesterday")
+    process = cron.start(RARELY, "true")
+    assert any("not a timestamp" in line for line in process.stderr)
+    cron.make_due()
+    assert cron.runs(1)[0].outcome == "succeeded"
