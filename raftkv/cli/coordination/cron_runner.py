@@ -116,7 +116,7 @@ class _Runner:
         variables = {"RAFTKV_JOB_TIME": run.time.isoformat(), **lock_variables(run.guard.key, run.guard.token)}
         stderr = StderrRelay()
         try:
-            self._child = await Child.start(
+            self._child = child = await Child.start(
                 self._command,
                 {**self._environment, **variables},
                 inherit_stdin=False,
@@ -125,12 +125,14 @@ class _Runner:
             )
         finally:
             os.close(stderr.write_end)
-        exit_code = await self._wait(self._child)
+        try:
+            exit_code = await self._wait(child)
+        except asyncio.CancelledError as cancelled:
+            raise cancelled from _describe(await child.wait(), stderr)  # the text of the interrupted run
         await stderr.flush()
         if exit_code:
             say(f"Error: the run for {run.time:%Y-%m-%d %H:%M:%S} UTC failed with exit code {exit_code}")
-            end = stderr.end_text(STDERR_BYTES_MAX)
-            raise JobFailed(f"exit code {exit_code}: {end}" if end else f"exit code {exit_code}")
+            raise _describe(exit_code, stderr)
 
     async def _wait(self, child: Child) -> int:
         """Return the child's exit code. If the child was told to stop, raise CancelledError once it has ended."""
@@ -148,3 +150,8 @@ class _Runner:
                 self._task.cancel()
                 await asyncio.sleep(0)  # delivers the cancellation
         return exit_code
+
+
+def _describe(exit_code: int, stderr: StderrRelay) -> JobFailed:
+    end = stderr.end_text(STDERR_BYTES_MAX)
+    return JobFailed(f"exit code {exit_code}: {end}" if end else f"exit code {exit_code}")

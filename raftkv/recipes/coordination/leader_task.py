@@ -95,7 +95,7 @@ async def record_end(
     if error is None:
         recorder.end("interrupted" if was_told else "succeeded")
     elif was_told and (isinstance(error, LockLost) or not isinstance(error, Exception)):
-        recorder.end("interrupted")
+        recorder.end("interrupted", error_text(error.__cause__) if isinstance(error.__cause__, JobFailed) else "")
     else:
         is_failure = isinstance(error, Exception) and not isinstance(error, LockLost)
         recorder.end("failed" if is_failure else "interrupted", error_text(error))

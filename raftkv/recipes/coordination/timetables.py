@@ -17,6 +17,7 @@ from raftkv.client.options import check_seconds
 
 UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)  # intervals are counted from here
 EVERY_MIN_S: Final = 0.01
+EVERY_MAX_S: Final = 1e10  # over 300 years; a datetime cannot lie much further from 1970
 MISSED_COUNT_MAX: Final = 1000
 NICKNAMES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -100,6 +101,8 @@ def timetable(every: Duration | None, offset: Duration, cron: str | None, timezo
     every_s = check_seconds("every", every)
     if every_s < EVERY_MIN_S:
         raise ConfigError("every", f"{every!r} is less than {EVERY_MIN_S:g} s")
+    if every_s > EVERY_MAX_S:
+        raise ConfigError("every", f"{every!r} is more than {EVERY_MAX_S:.0f} s")
     if offset_s >= every_s:
         raise ConfigError("offset", f"{offset!r} must be at least 0 and less than `every`")
     return partial(_interval_times, UNIX_EPOCH + timedelta(seconds=offset_s), timedelta(seconds=every_s))

@@ -105,7 +105,7 @@ def test_a_run_gets_its_variables_and_a_failure_is_recorded_with_the_end_of_stde
 def test_a_signal_reaches_the_command_and_the_successor_starts_when_it_has_ended(cron: Cron) -> None:
     script = """
         test -e go && exit
-        trap 'echo > told; until test -e go; do sleep 0.05; done; exit 0' TERM
+        trap 'echo > told; until test -e go; do sleep 0.05; done; echo tidied up >&2; exit 0' TERM
         (trap '' TERM; echo $$ > started; exec sleep 600) & echo $! > new; mv new pids; wait
     """
     cron.make_due()
@@ -124,7 +124,7 @@ def test_a_signal_reaches_the_command_and_the_successor_starts_when_it_has_ended
     one, two = cron.runs(2)
     assert [(run.outcome, run.runner) for run in (one, two)] == [("interrupted", "first"), ("succeeded", "second")]
     assert one.scheduled == two.scheduled
-    assert one.duration_s is not None
+    assert one.error == "exit code 0: tidied up"
 
 
 def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cron) -> None:

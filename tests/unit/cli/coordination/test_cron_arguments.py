@@ -26,7 +26,7 @@ from tests.support.ports import own_port
         (["job", "@every", "--", "true"], 2, "SCHEDULE: '@every' is not like '@every 90s'"),
         (["job", "@every 5 m", "--", "true"], 2, "SCHEDULE: '@every 5 m' is not like"),
         (["job", "@every 1ms", "--", "true"], 2, "SCHEDULE: 0.001 is less than 0.01 s"),
-        (["job", "@every 99999999h", "--", "true"], 2, "SCHEDULE: "),
+        (["job", "@every 99999999h", "--", "true"], 2, "is more than 10000000000 s"),
         (["job", "@every 5s", "--timezone", "UTC", "--", "true"], 2, "--timezone: does not apply"),
         (["job", "@daily", "--timezone", "Berlin", "--", "true"], 2, "--timezone: 'Berlin' is not a time zone"),
         (["job", "@daily", "--max-lateness", "soon", "--", "true"], 2, "'--max-lateness': 'soon' is not a duration"),
