@@ -104,7 +104,7 @@ class LiveCluster:
 
     async def _publish_frames(self) -> None:
         while True:
-            await _wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
+            await wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
             await asyncio.sleep(BATCH_DELAY_S)
             self._report_arrived.clear()
             # What the user can choose on the page: the fault actions, and the rate of the test load.
@@ -138,7 +138,7 @@ class LiveCluster:
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
             if not (is_first_read or self._error_text):
-                await _wait_at_most(self._members_changed, MEMBERS_INTERVAL_S)
+                await wait_at_most(self._members_changed, MEMBERS_INTERVAL_S)
 
     def _member_addresses(self) -> list[str]:
         """Return the advertised addresses of the members that are not among the user's endpoints.
@@ -163,7 +163,8 @@ class LiveCluster:
                 self._feed_tasks[address] = tasks.create_task(feed.follow(client, self._on_change))
 
 
-async def _wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
+async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until the event is set or the time is up."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()

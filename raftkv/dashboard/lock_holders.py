@@ -65,6 +65,17 @@ class LockDescriber:
         return list({row["id"]: row for row in rows if row["queue"]}.values())
 
 
+async def read_holders(client: AsyncClient, name: bytes) -> dict[str, bool]:
+    """Read the queue `name`. Return whether each of its first contenders holds, by its lease id in hex."""
+    result = await client.range(name + b"/", prefix=True, sort="create", keys_only=True, limit=1000, serializable=True)
+    queue = [contender_row(item) for item in result.items if item.key == b"%s/%x" % (name, item.lease)]
+    row: Row = {"queue": queue, "more": result.count - len(result.items), "holding": None}
+    row |= await _apply_rules(client, name, row, may_nest=len(queue) < len(result.items))
+    if row["holding"] is None:
+        return {}
+    return {contender["lease"]: place < row["holding"] for place, contender in enumerate(row["queue"])}
+
+
 async def _apply_rules(client: AsyncClient, name: bytes, queue: Row, *, may_nest: bool) -> Row:
     recipe = _RECIPE.fullmatch(name)
     if recipe is None:

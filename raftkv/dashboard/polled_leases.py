@@ -164,6 +164,7 @@ def _lease_row(lease: LeaseInfo, read_at: float) -> dict[str, Any]:
         "ttl": lease.granted_s,
         "ends": read_at + lease.remaining_s,  # when the lease expires unless it is renewed
         "keys": [as_text(key) for key in lease.keys[:KEYS_PER_LEASE]],
+        "keyIds": [key.hex() for key in lease.keys[:KEYS_PER_LEASE]],
         "keyCount": len(lease.keys),
     }
 

@@ -26,8 +26,9 @@ from raftkv.client import AsyncClient, Overloaded, RaftkvError, Unavailable
 from raftkv.client.methods import Method
 from raftkv.dashboard import load, polled_leases, watched_keys
 from raftkv.dashboard.keys import CHANGES_SHOWN, as_text, contender_row, key_row
-from raftkv.dashboard.live import LiveCluster
-from raftkv.dashboard.lock_holders import LockDescriber
+from raftkv.dashboard.lease_holdings import LeaseDescriber
+from raftkv.dashboard.live import LiveCluster, wait_at_most
+from raftkv.dashboard.lock_holders import REUSE_S, LockDescriber
 from raftkv.dashboard.node_feed import RECONNECT_DELAY_S, dashboard_time
 
 FOLLOW = Method("/raftkv.v1.Samples/Follow", SampleRequest.SerializeToString, Sample.FromString)
@@ -72,16 +73,19 @@ async def follow_list(live: LiveCluster, request: SampleRequest) -> AsyncGenerat
     updater = _PageUpdater(live, request)
     task = asyncio.create_task(updater.run())
     task.add_done_callback(lambda _: updater.changed.set())
-    describer = LockDescriber()
+    locks, leases = LockDescriber(), LeaseDescriber()
     live.open_list_count += 1  # counts the browser tabs that show keys, locks or leases
     try:
         while not task.done():
-            await updater.changed.wait()
+            # A waiter can become the holder without any change to its lease.
+            await wait_at_most(updater.changed, REUSE_S if request.subject == SampleRequest.LEASES else None)
             updater.changed.clear()
             if page := dict(updater.page):
+                client = live.best_node_client() or live.client
                 if request.subject == SampleRequest.LOCKS:
-                    client = live.best_node_client() or live.client
-                    page["locks"] = await describer.describe(client, page["locks"], has_next_page=bool(page["next"]))
+                    page["locks"] = await locks.describe(client, page["locks"], has_next_page=bool(page["next"]))
+                elif request.subject == SampleRequest.LEASES:
+                    page["leases"] = await leases.describe(client, page["leases"])
                 yield page
         task.result()
     finally:
@@ -156,6 +160,7 @@ def _lease_row(lease: SampledLease) -> JsonObject:
         # The Unix time at which the lease expires. Only the leader knows the remaining time.
         "ends": dashboard_time() + lease.remaining_s if lease.HasField("remaining_s") else None,
         "keys": [as_text(key) for key in lease.keys],
+        "keyIds": [key.hex() for key in lease.keys],
         "keyCount": lease.key_count,
     }
 

@@ -28,13 +28,52 @@ const PollingLimit = ({ count, shown }) =>
 const Staleness = ({ cluster }) =>
   !cluster.leader && html`<p class="problem">No leader is in sight, so this list may be out of date.</p>`;
 
+// For each kind in `lease_holdings.py`: its title, and the words for a contender that holds and for one that waits.
+const HOLDINGS = {
+  lock: ["Lock or election", "holds", "waits"],
+  job: ["Job", "leads", "stands by"],
+  semaphore: ["Permit of semaphore", "holds", "waits"],
+  share: ["Place in bulkhead", "within its share", "beyond its share"],
+  read: ["Read lock", "holds", "waits"],
+  write: ["Write lock", "holds", "waits"],
+  party: ["Party of double barrier", "inside", "waits"],
+  barrier: ["Closed barrier"],
+  registration: ["Registration in"],
+  consumer: ["Consumer in line for queue"],
+  claim: ["Claimed or delayed item of queue"],
+  work: ["Work in progress of"],
+  results: ["Stored results of"],
+  ids: ["Worker number of ID generator"],
+  cache: ["Change to cache"],
+  breaker: ["Open circuit breaker"],
+  "rate-limit": ["Bucket of rate limit"],
+  keys: ["Plain keys"],
+};
+
+function Holding({ kind, name, holds }) {
+  const [title, holding, waiting] = HOLDINGS[kind];
+  return html`
+    <div class="holding ${holds ? "holder" : ""}">
+      ${title}
+      <strong class="data">${name}</strong>
+      ${holds != null && html`<span class="pill">${holds ? holding : waiting}</span>`}
+    </div>
+  `;
+}
+
 export function Leases({ cluster, mayWrite }) {
   const { leases = [], count, error, polled, pager } = usePagedStream("leases");
+  const owners = ({ holdings }) => [...new Set(holdings.map(({ owner }) => owner).filter(Boolean))];
   const row = (lease) => html`
     <tr key=${lease.id}>
       <td class="data">${lease.id}</td>
-      <td><${TimeLeft} ...${{ lease, cluster }} /></td>
       <td>
+        ${lease.holdings.map((holding) => html`<${Holding} ...${holding} />`)}
+        ${!lease.keyCount && html`<span class="muted">No keys</span>`}
+      </td>
+      <td class="owners">${owners(lease).map((owner) => html`<div class="data">${owner}</div>`)}</td>
+      <td><${TimeLeft} ...${{ lease, cluster }} /></td>
+      <td class="muted">
         ${lease.keys.map((key) => html`<div class="data">${key}</div>`)}
         ${lease.keyCount > lease.keys.length && `and ${lease.keyCount === KEYS_COUNTED ? "at least " : ""}${number(lease.keyCount - lease.keys.length)} more`}
       </td>
@@ -48,7 +87,9 @@ export function Leases({ cluster, mayWrite }) {
       ${
         count === 0
           ? html`<${Empty} title="No leases" command="raftkv lease grant 30">Make one, and watch it run out.<//>`
-          : html`<${Table} columns=${["Lease", "Time left", "Keys", ...(mayWrite ? [""] : [])]}>${leases.map(row)}<//>`
+          : html`<${Table} columns=${["Lease", "Purpose", "Owner", "Time left", "Keys", ...(mayWrite ? [""] : [])]}
+              >${leases.map(row)}<//
+            >`
       }
     <//>
     ${pager} ${polled && html`<${PollingLimit} count=${count} shown=${leases.length} />`}

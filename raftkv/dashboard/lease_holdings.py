@@ -1,0 +1,117 @@
+"""Works out what each lease holds and whose it is, from the names of its first keys.
+
+A *holding* has a "kind" and the "name" of its lock or recipe. It may have an "owner" and, if it stands in a queue,
+"holds": whether it holds or waits. Values are read only from keys in which a lock or recipe publishes its owner.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Awaitable, Callable
+from typing import Any, NamedTuple
+
+from raftkv.client import AsyncClient, RaftkvError
+from raftkv.dashboard.keys import as_text
+from raftkv.dashboard.lock_holders import READ_TIMEOUT_S, REUSE_S, Row, read_holders
+from raftkv.dashboard.node_feed import dashboard_time
+
+REUSE_FACTOR = 20
+"""If reads are slow, their results are reused for this many times as long as they took."""
+
+_Read = tuple[Callable[[AsyncClient, bytes], Awaitable[Any]], bytes]
+"""A function that reads a fact, and the key or name to call it with."""
+
+
+class _Holding(NamedTuple):
+    kind: str
+    name: bytes = b""
+    owner: _Read | None = None
+    queue: _Read | None = None
+
+
+class LeaseDescriber:
+    """Describes the successive states of one page of leases."""
+
+    def __init__(self) -> None:
+        self._recent: dict[_Read, tuple[float, Any]] = {}  # until when each result is reused, and the result
+
+    async def describe(self, client: AsyncClient, leases: list[Row]) -> list[Row]:
+        """Return the leases with their "holdings"."""
+        holdings = {
+            lease["id"]: [_holding(bytes.fromhex(key), lease["id"].encode()) for key in lease["keyIds"]]
+            for lease in leases
+        }
+        reads = {read for each in holdings.values() for one in each for read in (one.owner, one.queue) if read}
+        started = dashboard_time()
+        self._recent = {read: old for read, old in self._recent.items() if read in reads and started < old[0]}
+        missing = list(reads - self._recent.keys())
+        results = await asyncio.gather(*(_attempt(client, read) for read in missing))
+        until = started + max(REUSE_S, REUSE_FACTOR * min(1.0, dashboard_time() - started))
+        self._recent |= {read: (until, result) for read, result in zip(missing, results, strict=True)}
+        return [{**lease, "holdings": self._rows(holdings[lease["id"]], lease["id"])} for lease in leases]
+
+    def _rows(self, holdings: list[_Holding], lease_id: str) -> list[Row]:
+        rows: list[Row] = []
+        for kind, name, owner, queue in holdings:
+            holders = (queue and self._recent[queue][1]) or {}
+            row = {"kind": kind, "name": as_text(name), "owner": owner and self._recent[owner][1]}
+            row["holds"] = holders.get(lease_id)
+            if kind and row not in rows:
+                rows.append(row)
+        return rows
+
+
+def _holding(key: bytes, lease_id: bytes) -> _Holding:
+    folder, _, last = key.rpartition(b"/")
+    name, is_recipe, path = key.partition(b"/.")
+    owner, queue = (_read_owner, key), (read_holders, folder)
+    if not is_recipe:
+        return _Holding("lock", folder, owner, queue) if folder and last == lease_id else _Holding("keys")
+    match path.split(b"/"):
+        case [b"adopted", _] | [*_, b".adopted", _]:  # only counts how often a lock was handed over
+            return _Holding("")
+        case [b"schedule", b"leader", _]:
+            return _Holding("job", name, owner, queue)
+        case [b"semaphore", b"place", _]:
+            return _Holding("semaphore", name, owner, queue)
+        case [b"bulkhead", service, b"place", _]:
+            return _Holding("share", name + b": " + service, owner, queue)
+        case [b"rwlock", b"read" | b"write" as mode, _]:
+            return _Holding(mode.decode(), name, owner, queue)
+        case [b"double-barrier", b"party", _]:
+            return _Holding("party", name, owner, queue)
+        case [b"barrier", b"closed"]:
+            return _Holding("barrier", name, owner)
+        case [b"registry", service, _]:
+            return _Holding("registration", name + b": " + service, (_read_address, key))
+        case [b"queue", b"line" | b"dlq-line", _]:
+            return _Holding("consumer", name, owner)
+        case [b"queue", _, b"claim", *_]:
+            return _Holding("claim", name, owner)
+        case [b"once", b"owners", *_] | [b"saga", b"work", b"owners", *_]:
+            return _Holding("work", name)
+        case [b"once", b"answers", *_] | [b"saga", b"states", *_]:
+            return _Holding("results", name)
+        case [b"ids" | b"cache" | b"breaker" | b"rate-limit" as kind, _, *_]:
+            return _Holding(kind.decode(), name)
+    return _Holding("keys")
+
+
+async def _attempt(client: AsyncClient, read: _Read) -> Any:
+    function, key = read
+    # The key may be unreadable, or somebody may have overwritten it.
+    with contextlib.suppress(RaftkvError, ValueError, KeyError, TypeError, RecursionError):
+        return await function(client.with_options(timeout=READ_TIMEOUT_S), key)
+    return None
+
+
+async def _read_owner(client: AsyncClient, key: bytes) -> str | None:
+    item = await client.get(key, serializable=True)
+    return None if item is None else as_text(item.value)
+
+
+async def _read_address(client: AsyncClient, key: bytes) -> str | None:
+    item = await client.get(key, serializable=True)
+    return None if item is None else as_text(str(json.loads(item.value)["address"]).encode())
