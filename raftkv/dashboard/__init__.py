@@ -7,6 +7,7 @@ The CLI process serves the page, so the page keeps working when any node dies. D
     live            runs the feeds, and sends the changes to each browser tab that shows the page
     sampled_lists   updates a tab's list of keys, locks or leases
     key_routes      answers the key browser, with `key_folders` for lists and `key_edits` for writes
+    job_list        lists and controls jobs
     routes          defines the HTTP API
     server          serves the API, and uses `access` to decide which requests are allowed
     static/         is the page itself: ES modules, without a build step

@@ -46,7 +46,7 @@ class LiveCluster:
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
         self.load_rate = load_rate  # the test load's writes per second, while a page is open
-        self.open_list_count = 0  # how many of the open pages show a list of keys, locks or leases
+        self.open_list_count = 0  # how many of the open pages show a list of keys, jobs, locks or leases
         self._connect = connect
         self._directory = directory
         self._frame: dict[str, Any] = {}
@@ -99,7 +99,7 @@ class LiveCluster:
         return self._node_clients[best_feed.address]
 
     def _shows_only_lists(self) -> bool:
-        """Return whether all open pages show lists of keys, locks or leases. The nodes can then report less often."""
+        """Return whether all open pages show lists, such as keys or jobs. The nodes can then report less often."""
         return self.open_list_count >= max(1, len(self._page_events))
 
     async def _publish_frames(self) -> None:

@@ -18,6 +18,7 @@ from starlette.types import Receive, Scope, Send
 from raftkv._pb.samples_pb2 import SampleRequest
 from raftkv.client import InvalidRequest, PermissionDenied, RaftkvError
 from raftkv.dashboard import load, sampled_lists
+from raftkv.dashboard.job_list import JobList
 from raftkv.dashboard.key_routes import Fields, Handler, hex_field, key_reads, key_writes
 from raftkv.dashboard.live import LiveCluster
 from raftkv.dashboard.story_file import story_file
@@ -36,6 +37,7 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
 
     Without `allows_writes`, each write first checks that the cluster is a local one.
     """
+    jobs = JobList(live, user)
 
     def read_route(path: str, read: Handler) -> Route:
         async def handle(request: Request) -> Response:
@@ -80,6 +82,9 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         pages = sampled_lists.follow_list(live, sample_request)
         return _Stream(pages if query.get("values") == "1" else _without_values(pages))
 
+    async def follow_jobs(request: Request) -> Response:
+        return _Stream(jobs.follow(request.query_params))
+
     async def story(request: Request) -> Response:
         """Return a story as a self-contained HTML file. A *story* records one failover, identified by Raft term."""
         stored_story = live.view.stories.get(request.path_params["term"])
@@ -104,12 +109,13 @@ def live_routes(live: LiveCluster, *, allows_writes: bool, user: str = "") -> li
         _route("GET", "keys", follow_keys),
         _route("GET", "locks", partial(follow_list, SampleRequest.LOCKS)),
         _route("GET", "leases", partial(follow_list, SampleRequest.LEASES)),
+        _route("GET", "jobs", follow_jobs),
         *(read_route(path, read) for path, read in key_reads(live, user).items()),
         _route("GET", "stories/{term:int}", story),
         _route("POST", "faults", run_fault_action),
         _route("POST", "load", set_load),
         write_route("revoke", revoke),
-        *(write_route(path, write) for path, write in key_writes(live.client).items()),
+        *(write_route(path, write) for path, write in (key_writes(live.client) | jobs.writes()).items()),
     ]
 
 

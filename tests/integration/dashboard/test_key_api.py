@@ -58,12 +58,13 @@ def api(cluster: Cluster) -> Iterator[Api]:
 
 
 def writes(key: bytes, revision: int, lease: int) -> dict[str, dict[str, Any]]:
-    """The body of a request for each route that writes. Each one would change `key`."""
+    """The body of a request for each route that writes. Each one would change `key`, or the job of that name."""
     return {
         "put": {"key": key, "value": b"changed", "revision": revision},
         "delete": {"key": key, "revision": revision},
         "delete-prefix": {"prefix": key, "revision": revision},
         "revoke": {"lease": f"{lease:x}"},
+        **{f"{action}-job": {"job": key} for action in ("run", "pause", "resume")},
     }
 
 
@@ -76,6 +77,22 @@ def test_an_overwritten_setting_of_a_recipe_leaves_its_holders_unknown(api: Api,
             assert [lock["kind"] for lock in api.get("locks")["locks"]] == ["unknown"]
         finally:
             client.delete("pool/", prefix=True)
+
+
+def test_jobs_with_overwritten_keys_are_listed_and_refusals_say_why(api: Api, client: Client) -> None:
+    client.put("odd/.schedule/record", "[]")
+    run = f'{{"outcome": "missed", "fence": 1, "count": {10**30}, "error": "\\ud800\\u001b"}}'
+    client.put("odd/.schedule/runs/1", run)
+    try:
+        (job,) = api.get("jobs", prefix=b"odd")["jobs"]
+        assert "is damaged" in job["attention"]
+        assert [run["error"] for run in job["runs"]] == ["\\ud800\\x1b"]
+        assert "no process is left" in api.post("run-job", job=b"odd")["error"]
+        assert "there is no job" in api.post("pause-job", job=b"none")["error"]
+        assert api.post("pause-job", job="odd") == {"status": 400, "error": "job: must be bytes in hex"}
+        assert api.get("jobs", cursor="-1")["error"].startswith("cursor: ")
+    finally:
+        client.delete("odd/", prefix=True)
 
 
 def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
@@ -105,6 +122,8 @@ def test_every_write_needs_the_flag_the_token_the_origin_and_the_right(
         for search in (b"", b"guard"):
             denied = guest.get("folder", search=search)
             assert (denied["denied"], entries(denied)) == (True, [(b"guest/", True)])
+        assert guest.get("jobs")["readable"] == [b"guest/".hex()]
+        assert guest.get("jobs", prefix=b"guest/")["readable"] is None
         assert guest.post("put", key=b"guest/own", value=b"", revision=0)["revision"]
         assert entries(guest.get("folder", prefix=b"guest/")) == [(b"guest/own", False)]
 

@@ -2,6 +2,7 @@
 const whole = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const tenths = new Intl.NumberFormat("en", { minimumFractionDigits: 1, maximumFractionDigits: 1 });
 const timeOfDay = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
+const day = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" });
 const TERM_COLOURS = 6;
 
 export const number = (value) => (value == null ? "–" : whole.format(value));
@@ -9,6 +10,7 @@ export const plural = (count, word) => `${number(count)} ${word}${count === 1 ? 
 export const milliseconds = (value) => (value == null ? "–" : `${(value < 10 ? tenths : whole).format(value)} ms`);
 export const moment = (ms) => `${ms < 0 ? "−" : ""}${tenths.format(Math.abs(ms))} ms`;
 export const clock = (seconds) => timeOfDay.format(seconds * 1000);
+export const dayAndClock = (seconds) => `${day.format(seconds * 1000)}, ${clock(seconds)}`;
 export const exactClock = (seconds) => `${clock(seconds)}.${String(Math.floor(seconds * 1000)).slice(-3)}`;
 export const termClass = (term) => `term-${term % TERM_COLOURS}`;
 export const share = (value, from, to) => (to > from ? Math.min(1, Math.max(0, (value - from) / (to - from))) : 1);

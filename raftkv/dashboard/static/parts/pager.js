@@ -4,13 +4,13 @@ import { html, useMemo, useState } from "../lib/ui.js";
 import { Button } from "./shell.js";
 
 /** Returns the fields of the current page, plus `pager`: the buttons, or false if there is only one page. */
-export function usePagedStream(path, prefix = "") {
-  // `cursors` identifies each page after the first, up to the current one. A new prefix starts at the first page.
-  const listId = useMemo(() => Symbol(), [prefix]);
+export function usePagedStream(path, query = {}) {
+  // `cursors` identifies each page after the first, up to the current one. A new query starts at the first page.
+  const listId = useMemo(() => Symbol(), [JSON.stringify(query)]);
   const [position, setPosition] = useState({});
   const cursors = position.listId === listId ? position.cursors : [];
   const cursor = cursors.at(-1) ?? "";
-  const page = useStream(`${path}?${new URLSearchParams({ prefix, cursor })}`);
+  const page = useStream(`${path}?${new URLSearchParams({ ...query, cursor })}`);
   const goBack = () => setPosition({ listId, cursors: cursors.slice(0, -1) });
   const goForward = () => setPosition({ listId, cursors: [...cursors, page.next] });
   const pager =

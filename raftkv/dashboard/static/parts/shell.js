@@ -82,6 +82,18 @@ export function Empty({ title, command, children }) {
 
 export const Problem = ({ text }) => text && html`<p class="problem" role="alert">${text}</p>`;
 
+export const Staleness = ({ cluster }) =>
+  !cluster.leader && html`<p class="problem">No leader is in sight, so this list may be out of date.</p>`;
+
+export const Facts = ({ facts }) =>
+  html`<dl class="facts">
+    ${Object.entries(facts).map(
+      ([name, value]) =>
+        html`<dt>${name}</dt>
+          <dd>${value || "–"}</dd>`,
+    )}
+  </dl>`;
+
 /** Uses `aria-disabled`, because a button with the `disabled` attribute would lose the keyboard focus. */
 export const Button = ({ enabled, onClick, kind, children }) =>
   html`<button class=${kind} aria-disabled=${!enabled} onClick=${() => enabled && onClick()}>${children}</button>`;

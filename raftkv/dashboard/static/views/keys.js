@@ -1,14 +1,14 @@
 // The key browser: the folder at a prefix, one of its keys, and the changes under that prefix as they happen.
 import { useStream } from "../lib/api.js";
-import { fromEscaped, fromHex, keyText, toHex } from "../lib/bytes.js";
+import { fromHex, toHex } from "../lib/bytes.js";
 import { number, plural } from "../lib/format.js";
-import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "../lib/ui.js";
+import { html, useEffect, useMemo, useRef, useState } from "../lib/ui.js";
+import { AddressField } from "../parts/address_field.js";
 import { KeyDetails, NewKey } from "../parts/keys/details.js";
 import { Folder, shortName } from "../parts/keys/folder.js";
 import { goTo, linkTo, readPlace } from "../parts/keys/place.js";
 import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
 
-const TYPING_PAUSE_MS = 200;
 const CATCH_UP_MS = 5000;
 const CHANGES_SHOWN = 50;
 
@@ -45,37 +45,6 @@ function Changes({ place, live, showsValues }) {
       ${content()}
     <//>
   `;
-}
-
-/** A field for a part of the address. All that is typed in one go is one step for the back button. */
-function AddressField({ label, placeholder, bytes, placeFor }) {
-  const input = useRef();
-  const typing = useRef({}).current;
-  useLayoutEffect(() => {
-    if (bytes === typing.bytes) return;
-    clearTimeout(typing.timer);
-    input.current.value = keyText((typing.bytes = bytes));
-    typing.link = null;
-  }, [bytes]);
-  useEffect(() => () => clearTimeout(typing.timer), []);
-  const apply = () => {
-    const link = linkTo(placeFor((typing.bytes = fromEscaped(input.current.value))));
-    location[location.hash === typing.link ? "replace" : "assign"](link);
-    typing.link = link;
-  };
-  const onInput = () => {
-    clearTimeout(typing.timer);
-    typing.timer = setTimeout(apply, TYPING_PAUSE_MS);
-  };
-  return html`<input
-    type="search"
-    ref=${input}
-    aria-label=${label}
-    placeholder=${placeholder}
-    autocapitalize="off"
-    spellcheck=${false}
-    onInput=${onInput}
-  />`;
 }
 
 /** Returns a number that grows at most `ms` after each change of `value`, and no more often than that. */
@@ -120,13 +89,13 @@ function Browser({ argument, mayWrite }) {
           label="Prefix"
           placeholder="Go to a prefix"
           bytes=${prefix}
-          placeFor=${(bytes) => ({ prefix: bytes })}
+          linkFor=${(bytes) => linkTo({ prefix: bytes })}
         />
         <${AddressField}
           label="Search"
           placeholder=${prefix ? "Search names here" : "Search all names"}
           bytes=${search}
-          placeFor=${(bytes) => ({ prefix, search: bytes })}
+          linkFor=${(bytes) => linkTo({ prefix, search: bytes })}
         />
         ${mayWrite && html`<button class="primary" onClick=${() => goTo({ ...place, key: "" })}>New key</button>`}
       <//>

@@ -3,7 +3,7 @@ import { duration, number, percent, plural } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 import { usePagedStream } from "../parts/pager.js";
 import { Revoke } from "../parts/revoke.js";
-import { Card, Empty, Heading, Problem, Table } from "../parts/shell.js";
+import { Card, Empty, Heading, Problem, Staleness, Table } from "../parts/shell.js";
 
 const KEYS_COUNTED = 100; // a node stops counting the keys of a lease here
 
@@ -24,9 +24,6 @@ function TimeLeft({ lease, cluster: { at: now, leader } }) {
 /** etcd and older versions of raftkv are polled, which covers only some of their leases. */
 const PollingLimit = ({ count, shown }) =>
   count > shown && html`<p class="muted">This page looks at ${number(shown)} of ${plural(count, "lease")}.</p>`;
-
-const Staleness = ({ cluster }) =>
-  !cluster.leader && html`<p class="problem">No leader is in sight, so this list may be out of date.</p>`;
 
 // For each kind in `lease_holdings.py`: its title, and the words for a contender that holds and for one that waits.
 const HOLDINGS = {

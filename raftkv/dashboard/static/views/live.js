@@ -4,6 +4,7 @@ import { html, useHash } from "../lib/ui.js";
 import { Empty, Problem, Shell } from "../parts/shell.js";
 import { Cluster } from "./cluster.js";
 import { Failovers } from "./failovers.js";
+import { Jobs } from "./jobs.js";
 import { Keys } from "./keys.js";
 import { Leases, Locks } from "./leases.js";
 import { Members } from "./members.js";
@@ -12,6 +13,7 @@ const VIEWS = [
   ["cluster", "Cluster", Cluster],
   ["failovers", "Failovers", Failovers],
   ["keys", "Keys", Keys],
+  ["jobs", "Jobs", Jobs],
   ["locks", "Locks", Locks],
   ["leases", "Leases", Leases],
   ["members", "Members", Members],

@@ -1,7 +1,7 @@
 // The members of the cluster: their health, resources, addresses and indexes.
 import { bytes, duration, number, percent, standing } from "../lib/format.js";
 import { html } from "../lib/ui.js";
-import { Card, Heading } from "../parts/shell.js";
+import { Card, Facts, Heading } from "../parts/shell.js";
 
 const CERTIFICATES = {
   cert_file: "client port",
@@ -32,15 +32,6 @@ function certificates(expiries, now) {
   };
   return Object.keys(expiries).length ? Object.entries(expiries).map(line) : "none: no TLS";
 }
-
-const Facts = ({ facts }) =>
-  html`<dl class="facts">
-    ${Object.entries(facts).map(
-      ([name, value]) =>
-        html`<dt>${name}</dt>
-          <dd>${value || "–"}</dd>`,
-    )}
-  </dl>`;
 
 function Member({ member, node, cluster: { links, details, conditions, at } }) {
   const own = details[node.name] ?? {};

@@ -1,38 +1,11 @@
 // The dialogs that confirm a deletion.
-import { post, useAction, useFetched } from "../../lib/api.js";
+import { post, useFetched } from "../../lib/api.js";
 import { fromEscaped, keyText, toHex } from "../../lib/bytes.js";
 import { plural } from "../../lib/format.js";
-import { html, useLayoutEffect, useRef, useState } from "../../lib/ui.js";
-import { Button, Problem } from "../shell.js";
+import { html, useState } from "../../lib/ui.js";
+import { Confirmation } from "../confirmation.js";
+import { Problem } from "../shell.js";
 import { Difference } from "./value.js";
-
-/** `remove` returns the server's answer. */
-function Confirmation({ title, button, enabled = true, remove, onConflict, onDeleted, onClose, children }) {
-  const dialog = useRef();
-  useLayoutEffect(() => dialog.current.showModal(), []);
-  const { run, isBusy, error } = useAction(async () => {
-    const { conflict } = await remove();
-    if (conflict) {
-      dialog.current?.querySelector("button").focus(); // on Cancel, so that a second Enter deletes nothing
-      return onConflict(conflict);
-    }
-    dialog.current?.close();
-    onDeleted();
-  });
-  const confirmOnEnter = (event) =>
-    event.key === "Enter" && event.target.matches("input") && enabled && !isBusy && run();
-  return html`
-    <dialog class="card deletion" ref=${dialog} aria-label=${title} onClose=${onClose} onKeyDown=${confirmOnEnter}>
-      <h2>${title}</h2>
-      ${children}
-      <${Problem} text=${error} />
-      <div class="row">
-        <button onClick=${() => dialog.current.close()}>Cancel</button>
-        <${Button} kind="danger" enabled=${enabled && !isBusy} onClick=${run}>${button}<//>
-      </div>
-    </dialog>
-  `;
-}
 
 export function DeleteKey({ name, version, ...callbacks }) {
   const [seen] = useState(version); // later versions do not count, because the dialog covers them
@@ -45,7 +18,7 @@ export function DeleteKey({ name, version, ...callbacks }) {
     <${Confirmation}
       title="Delete this key?"
       button="Delete key"
-      remove=${remove}
+      act=${remove}
       onConflict=${setConflict}
       ...${callbacks}
     >
@@ -71,7 +44,7 @@ export function DeletePrefix({ prefix, ...callbacks }) {
       title="Delete every key with this prefix?"
       button=${count === undefined ? "Counting…" : `Delete ${plural(count, "key")}`}
       enabled=${count > 0 && fromEscaped(typed) === prefix}
-      remove=${() => post("delete-prefix", { prefix: toHex(prefix), revision })}
+      act=${() => post("delete-prefix", { prefix: toHex(prefix), revision })}
       onConflict=${setConflict}
       ...${callbacks}
     >

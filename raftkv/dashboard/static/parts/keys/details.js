@@ -103,7 +103,7 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
   const tab = chosenTab === "raw" && !hasJson ? "formatted" : chosenTab;
   const endAction = () => setAction("");
   const onSaved = () => (endAction(), onWritten());
-  const onDeleted = () => (goTo({ ...place, key: undefined }), onWritten());
+  const onDone = () => (goTo({ ...place, key: undefined }), onWritten());
   const download = () =>
     saveFile(new Blob([toArray(latest.bytes)]), keyText(name.slice(folderOf(name).length)) || "value");
   const copiedValue = () => (plain.form === "crlf" ? plain.text.replaceAll("\n", "\r\n") : plain.text);
@@ -145,7 +145,7 @@ export function KeyDetails({ place, mayWrite, trigger, onWritten }) {
       <h3 class="data key-name" tabindex="-1" ref=${heading}>${keyText(name)}</h3>
       <${Problem} text=${history.error || latest.error} />
       ${latest.bytes !== undefined && content()}
-      ${action === "delete" && html`<${DeleteKey} name=${name} version=${latest} onDeleted=${onDeleted} onClose=${endAction} />`}
+      ${action === "delete" && html`<${DeleteKey} name=${name} version=${latest} onDone=${onDone} onClose=${endAction} />`}
     <//>
   `;
 }

@@ -132,7 +132,7 @@ export function Folder({ place, live, mayWrite, showsValues, onShowValues, trigg
       >
     </div>
   `;
-  const onDeleted = () => (goTo({ prefix: folderOf(prefix.slice(0, -1)) }), onWritten());
+  const onDone = () => (goTo({ prefix: folderOf(prefix.slice(0, -1)) }), onWritten());
   return html`
     <${Card} title=${search ? "Search results" : "Keys"} kind="folder-list" aside=${aside}>
       <div class="row spread" tabindex="-1" ref=${top}>
@@ -152,7 +152,7 @@ export function Folder({ place, live, mayWrite, showsValues, onShowValues, trigg
           <${Button} enabled=${page.next} onClick=${goForward}>${search ? "Search further" : "Next"}<//>
         </div>`
       }
-      ${isDeleting && html`<${DeletePrefix} key=${prefix} prefix=${prefix} onDeleted=${onDeleted} onClose=${() => setIsDeleting(false)} />`}
+      ${isDeleting && html`<${DeletePrefix} key=${prefix} prefix=${prefix} onDone=${onDone} onClose=${() => setIsDeleting(false)} />`}
     <//>
   `;
 }
