@@ -16,6 +16,7 @@ from raftkv.client import AsyncClient, RaftkvError
 from raftkv.dashboard.keys import as_text
 from raftkv.dashboard.lock_holders import READ_TIMEOUT_S, REUSE_S, Row, read_holders
 from raftkv.dashboard.node_feed import dashboard_time
+from raftkv.recipes.coordination.job_records import JobKeys
 
 REUSE_FACTOR = 20
 """If reads are slow, their results are reused for this many times as long as they took."""
@@ -29,6 +30,7 @@ class _Holding(NamedTuple):
     name: bytes = b""
     owner: _Read | None = None
     queue: _Read | None = None
+    is_job: _Read | None = None
 
 
 class LeaseDescriber:
@@ -43,7 +45,7 @@ class LeaseDescriber:
             lease["id"]: [_holding(bytes.fromhex(key), lease["id"].encode()) for key in lease["keyIds"]]
             for lease in leases
         }
-        reads = {read for each in holdings.values() for one in each for read in (one.owner, one.queue) if read}
+        reads = {read for each in holdings.values() for _, _, *wanted in each for read in wanted if read}
         started = dashboard_time()
         self._recent = {read: old for read, old in self._recent.items() if read in reads and started < old[0]}
         missing = list(reads - self._recent.keys())
@@ -54,10 +56,14 @@ class LeaseDescriber:
 
     def _rows(self, holdings: list[_Holding], lease_id: str) -> list[Row]:
         rows: list[Row] = []
-        for kind, name, owner, queue in holdings:
+        for kind, name, owner, queue, is_job in holdings:
             holders = (queue and self._recent[queue][1]) or {}
-            row = {"kind": kind, "name": as_text(name), "owner": owner and self._recent[owner][1]}
-            row["holds"] = holders.get(lease_id)
+            row = {
+                "kind": "job" if is_job and self._recent[is_job][1] else kind,
+                "name": as_text(name),
+                "owner": owner and self._recent[owner][1],
+                "holds": holders.get(lease_id),
+            }
             if kind and row not in rows:
                 rows.append(row)
         return rows
@@ -68,7 +74,8 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
     name, is_recipe, path = key.partition(b"/.")
     owner, queue = (_read_owner, key), (read_holders, folder)
     if not is_recipe:
-        return _Holding("lock", folder, owner, queue) if folder and last == lease_id else _Holding("keys")
+        is_lock = folder and last == lease_id
+        return _Holding("lock", folder, owner, queue, (_is_leader_job, folder)) if is_lock else _Holding("keys")
     match path.split(b"/"):
         case [b"adopted", _] | [*_, b".adopted", _]:  # only counts how often a lock was handed over
             return _Holding("")
@@ -110,6 +117,11 @@ async def _attempt(client: AsyncClient, read: _Read) -> Any:
 async def _read_owner(client: AsyncClient, key: bytes) -> str | None:
     item = await client.get(key, serializable=True)
     return None if item is None else as_text(item.value)
+
+
+async def _is_leader_job(client: AsyncClient, name: bytes) -> bool:
+    """The election of a `LeaderTask` looks like any other, but has a record next to it."""
+    return bool(await client.range(JobKeys(name, "leader").record, keys_only=True, serializable=True))
 
 
 async def _read_address(client: AsyncClient, key: bytes) -> str | None:

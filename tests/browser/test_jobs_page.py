@@ -20,7 +20,7 @@ from tests.browser.browsers import click, serving
 from tests.support.commands import Terminal, environment
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
 
 NAME = "reports/<img src=x>"
 ERROR = "<script>alert(1)</script>\u202e"

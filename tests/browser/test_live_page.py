@@ -231,7 +231,7 @@ def test_every_view_fits_a_phone(page: Page, url: str, client: Client) -> None:
     client.put("long/" + "k" * 300, "v" * 5000)
     page.set_viewport_size({"width": 360, "height": 740})
     page.goto(url)
-    views = {"Cluster": "Who hears whom", "Keys": "long/", "Members": client.endpoints[0]}
+    views = {"Cluster": "Who hears whom", "Keys": "long/", "Jobs": "No jobs", "Members": client.endpoints[0]}
     for view, text in (views | {"Failovers": "Save as|No failover", "Locks": "No lock", "Leases": "0 leases"}).items():
         page.get_by_role("link", name=view, exact=True).click()
         expect(page.locator("main")).to_contain_text(re.compile(text))
@@ -248,6 +248,7 @@ def test_firefox_shows_a_failover_and_the_other_views(url: str, client: Client, 
         window.wait_for_text("3 of 3 nodes in contact")
         client.put("browser <b>Firefox", "")
         views = {"Failovers": "votes for", "Keys": "<b>Firefox", "Locks": "No lock", "Members": client.endpoints[0]}
+        views["Jobs"] = "No jobs yet"
         for view, text in views.items():
             window.click(view)
             window.wait_for_text(text)

@@ -62,6 +62,7 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
             first.cancel()
 
             job = recipes.ScheduledTask(client, "a/nightly", forever, every=86400, owner="j", ttl=TTL_S)
+            relay = recipes.LeaderTask(client, "relay", forever, value="l", ttl=TTL_S)
             pool, rw = recipes.Semaphore(client, "pool", 1, ttl=TTL_S), recipes.ReadWriteLock(client, "rw", ttl=TTL_S)
             queue, leases = recipes.Queue(client, "mail"), [(await client.grant_lease(TTL_S)).id for _ in range(3)]
             await queue.put("item")
@@ -70,6 +71,7 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
             broken = client.put("bad/.registry/a/b", "[]", lease=leases[2])
             await asyncio.gather(
                 expect(job.run(), "job", "a/nightly", "j", True),
+                expect(relay.run(), "job", "relay", "l", True),
                 expect(hold(pool.permit(owner="s")), "semaphore", "pool", "s", True),
                 expect(hold(rw.read(owner="r")), "read", "rw", "r", True),
                 expect(hold(recipes.DoubleBarrier(client, "round", 2, TTL_S, owner="p")), "party", "round", "p", False),
@@ -81,7 +83,7 @@ async def test_each_lease_says_what_it_holds_and_whose_it_is(kind: str, tmp_path
                 expect(broken, "registration", "bad: a", None, None),
             )
             await eventually(lambda: (*lock, "next", True) in shown, "the waiter to hold")
-            assert len(shown) == 11, shown
+            assert len(shown) == 12, shown
         finally:
             for task in tasks:
                 task.cancel()

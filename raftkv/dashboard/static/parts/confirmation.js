@@ -4,7 +4,17 @@ import { html, useLayoutEffect, useRef } from "../lib/ui.js";
 import { Button, Problem } from "./shell.js";
 
 /** `act` returns the server's answer. */
-export function Confirmation({ title, button, kind = "danger", enabled = true, act, onConflict, onDone, onClose, children }) {
+export function Confirmation({
+  title,
+  button,
+  kind = "danger",
+  enabled = true,
+  act,
+  onConflict,
+  onDone,
+  onClose,
+  children,
+}) {
   const dialog = useRef();
   useLayoutEffect(() => dialog.current.showModal(), []);
   const { run, isBusy, error } = useAction(async () => {

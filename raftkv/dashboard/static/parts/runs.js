@@ -17,7 +17,7 @@ function Details({ run, now }) {
   const facts = {
     Outcome: html`<strong class="outcome-of-run ${run.outcome}">${outcomeOf(run)}</strong>
       ${run.seconds != null && ` after ${length(run.seconds)}`}${isRunning && ` for ${duration(now - run.started)}`}`,
-    [run.manual ? "Requested" : "Scheduled"]: timeOf(run.scheduled),
+    ...(run.scheduled != null && { [run.manual ? "Requested" : "Scheduled"]: timeOf(run.scheduled) }),
     Started: timeOf(run.started),
     Process: run.runner && html`<span class="data">${run.runner}</span>`,
   };

@@ -10,7 +10,8 @@ import { Runs } from "../parts/runs.js";
 import { Button, Card, Choice, Empty, Facts, Heading, Problem, Staleness } from "../parts/shell.js";
 
 const linkFor = (prefix) => `#jobs/${toAddress(prefix)}`;
-const process = (name) => html`<div class=${name ? "data" : "muted"}>${name || "a process of an earlier release"}</div>`;
+const process = (name) =>
+  html`<div class=${name ? "data" : "muted"}>${name || "a process of an earlier release"}</div>`;
 
 function nextTime({ nextTime: time, paused, at }) {
   if (time == null) return paused && "none until it is resumed";
@@ -65,7 +66,9 @@ function Job({ job, mayWrite }) {
     <${Card} title=${job.name} kind="job" aside=${html`<div class="row">${pills}</div>`}>
       ${job.attention && html`<p class="attention">${job.attention}</p>`}
       <div class="columns">
-        <div class="stack"><${Facts} facts=${facts} />${mayWrite && isScheduled && html`<${Actions} job=${job} />`}</div>
+        <div class="stack">
+          <${Facts} facts=${facts} />${mayWrite && isScheduled && html`<${Actions} job=${job} />`}
+        </div>
         <${Runs} runs=${job.runs} now=${job.at} />
       </div>
     <//>
@@ -115,6 +118,9 @@ function List({ prefix, mayWrite }) {
 
 /** The list is not drawn again for each of the cluster's frames. */
 export function Jobs({ cluster, argument = "", mayWrite }) {
-  const list = useMemo(() => html`<${List} prefix=${fromAddress(argument)} mayWrite=${mayWrite} />`, [argument, mayWrite]);
+  const list = useMemo(
+    () => html`<${List} prefix=${fromAddress(argument)} mayWrite=${mayWrite} />`,
+    [argument, mayWrite],
+  );
   return html`<${Staleness} cluster=${cluster} />${list}`;
 }
