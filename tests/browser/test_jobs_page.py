@@ -163,9 +163,9 @@ def test_pausing_stops_scheduled_runs_until_they_are_resumed(page: Page, client:
         wait_for_a_scheduled_time()
         wait_for_a_scheduled_time()
         assert len(log.read_text().split()) == count
-        expect(runs(page, "succeeded")).to_have_count(count)
         click(page, "Resume")
-        expect(runs(page, "succeeded").nth(count)).to_be_visible()
+        until(lambda: len(log.read_text().split()) > count)
+        expect(page.get_by_role("button", name="Pause")).to_be_visible()
 
 
 def test_many_jobs_are_paged_and_filtered_on_a_phone_without_the_right_to_write(

@@ -82,7 +82,7 @@ def test_an_overwritten_setting_of_a_recipe_leaves_its_holders_unknown(api: Api,
 def test_jobs_with_overwritten_keys_are_listed_and_refusals_say_why(api: Api, client: Client) -> None:
     client.put("odd/.schedule/record", "[]")
     run = f'{{"outcome": "missed", "fence": 1, "count": {10**30}, "error": "\\ud800\\u001b"}}'
-    client.put("odd/.schedule/runs/1", run)
+    client.put("odd/.schedule/runs/000000000001", run)
     try:
         (job,) = api.get("jobs", prefix=b"odd")["jobs"]
         assert "is damaged" in job["attention"]
