@@ -46,7 +46,7 @@ class LiveCluster:
         self.view = ClusterView()
         self.faults = LocalFaults(directory, self.client.endpoints, self.view)
         self.load_rate = load_rate  # the test load's writes per second, while a page is open
-        self.open_list_count = 0  # how many of the open pages show a list of keys, locks or leases
+        self.open_list_count = 0  # how many of the open pages show a list of keys, jobs, locks or leases
         self._connect = connect
         self._directory = directory
         self._frame: dict[str, Any] = {}
@@ -99,12 +99,12 @@ class LiveCluster:
         return self._node_clients[best_feed.address]
 
     def _shows_only_lists(self) -> bool:
-        """Return whether all open pages show lists of keys, locks or leases. The nodes can then report less often."""
+        """Return whether all open pages show lists, such as keys or jobs. The nodes can then report less often."""
         return self.open_list_count >= max(1, len(self._page_events))
 
     async def _publish_frames(self) -> None:
         while True:
-            await _wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
+            await wait_at_most(self._report_arrived, FRAME_INTERVAL_MAX_S)
             await asyncio.sleep(BATCH_DELAY_S)
             self._report_arrived.clear()
             # What the user can choose on the page: the fault actions, and the rate of the test load.
@@ -138,7 +138,7 @@ class LiveCluster:
                 self._set_feeds({*self.client.endpoints, *(() if is_first_read else self._member_addresses())}, tasks)
             await asyncio.sleep(MEMBERS_INTERVAL_MIN_S)
             if not (is_first_read or self._error_text):
-                await _wait_at_most(self._members_changed, MEMBERS_INTERVAL_S)
+                await wait_at_most(self._members_changed, MEMBERS_INTERVAL_S)
 
     def _member_addresses(self) -> list[str]:
         """Return the advertised addresses of the members that are not among the user's endpoints.
@@ -163,7 +163,8 @@ class LiveCluster:
                 self._feed_tasks[address] = tasks.create_task(feed.follow(client, self._on_change))
 
 
-async def _wait_at_most(event: asyncio.Event, timeout_s: float) -> None:
+async def wait_at_most(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait until the event is set or the time is up."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
             await event.wait()
