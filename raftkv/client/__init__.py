@@ -10,11 +10,12 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
+from raftkv.client.last_resort import LastResort as _LastResort
+
 if TYPE_CHECKING:
     from raftkv.client.public import *  # noqa: F403
 
-# Without a handler, Python prints the SDK's warnings to stderr in every program that has not configured logging.
-logging.getLogger("raftkv").addHandler(logging.NullHandler())
+logging.getLogger("raftkv").addHandler(_LastResort())
 
 if not TYPE_CHECKING:  # a type checker would accept every misspelt name
 

@@ -1,8 +1,9 @@
-"""Callbacks for the loss of a lease, a lock or leadership."""
+"""Calls the user's callbacks, such as those for the loss of a lease, a lock or leadership."""
 
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable
 from typing import Final
 
@@ -40,7 +41,16 @@ class Callbacks:
 
 def call_and_log_errors(callback: Callable[[], None]) -> None:
     """Call `callback` and log its exception, if any."""
+    call_logged("raftkv client: the callback %r for a lost lease, lock or leadership failed", callback, callback)
+
+
+def call_logged(text: str, subject: object, callback: Callable[..., object], *arguments: object) -> None:
+    """Call `callback` with `arguments`. If it raises, log `text % subject`."""
     try:
-        callback()
+        callback(*arguments)
     except Exception:
-        LOG.exception("raftkv client: the callback %r for a lost lease, lock or leadership failed", callback)
+        LOG.exception(text, subject)
+    except SystemExit:
+        if threading.current_thread() is threading.main_thread():
+            raise
+        LOG.exception("%s: sys.exit ends a process only in its main thread", text % (subject,))

@@ -402,7 +402,11 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
     async def _run_before_close(self) -> None:
         while self._before_close and self._context.pool.loop in (None, asyncio.get_running_loop()):
             callback, _ = self._before_close.popitem()
-            await callback()
+            try:
+                await callback()
+            except Exception:
+                await self._run_before_close()  # another callback may have writes to flush
+                raise
 
     def delay_close(self, task: asyncio.Task[Any], timeout: Duration) -> None:
         """Make `close` wait up to `timeout` seconds for `task`. The client and its leases stay usable meanwhile."""

@@ -431,7 +431,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.serve:
         lifeline.attach()
-        logging.getLogger("raftkv").setLevel(logging.ERROR)  # lost leases are the plan here
+        logging.getLogger("raftkv").addHandler(logging.NullHandler())  # failures are the plan here
         descriptor, bank_port, endpoints = options.serve
         asyncio.run(serve(socket.socket(fileno=int(descriptor)), int(bank_port), endpoints))
         return 0

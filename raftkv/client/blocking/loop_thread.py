@@ -16,6 +16,7 @@ from concurrent.futures import CancelledError
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
+from raftkv.client.callbacks import LOG
 from raftkv.client.errors import Closed, RaftkvError
 
 if TYPE_CHECKING:
@@ -130,7 +131,11 @@ class _SharedThread:
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
         try:
-            self.loop.run_forever()
+            while True:
+                try:
+                    return self.loop.run_forever()
+                except (SystemExit, KeyboardInterrupt):  # asyncio lets these through, but all clients need the loop
+                    LOG.exception("raftkv client: a callback tried to end the process, which only the main thread can")
         finally:
             self.has_ended = True
 
@@ -156,7 +161,9 @@ class _SharedThread:
         abandoned_calls = [asyncio.ensure_future(call.wait()) for call in self.running_calls if call.abandoned]
         if abandoned_calls:
             await asyncio.wait(abandoned_calls, timeout=CANCEL_TIMEOUT_S)
-        await asyncio.gather(*(client.close() for client in tuple(self.clients)))
+        for error in await asyncio.gather(*(client.close() for client in tuple(self.clients)), return_exceptions=True):
+            if error is not None:
+                LOG.error("raftkv client: closing a client at exit failed", exc_info=error)
 
 
 class LoopThread:

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import did_you_mean_hint
 from raftkv.client.errors import ConfigError
 
 if TYPE_CHECKING:
     from raftkv.client.connections.breaker import BreakerState
     from raftkv.client.connections.pool import ConnectionState
-
-LOG: Final = logging.getLogger("raftkv")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,7 +85,4 @@ class Hooks:
     def fire(self, event: str, details: object) -> None:
         """Call the callbacks of `event` with its `details`, an instance of the event's class."""
         for callback in self._by_event.get(event, ()):
-            try:
-                callback(details)
-            except Exception:
-                LOG.exception("raftkv client: the hook for %r failed", event)
+            call_logged("raftkv client: the hook for %r failed", event, callback, details)

@@ -32,6 +32,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn
 
 from raftkv._pb import common_pb2
+from raftkv.client.callbacks import call_logged
 from raftkv.client.connections.addresses import proxy_variable
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import Endpoint
@@ -580,10 +581,7 @@ class Pool:
             return
         self.state = state
         for listener in tuple(self._listeners):
-            try:
-                listener(state)
-            except Exception:
-                LOG.exception("raftkv client: a connection listener failed")
+            call_logged("raftkv client: the connection listener %r failed", listener, listener, state)
         self.hooks.fire("connection", ConnectionChanged(state))
 
     def _breaker_changed(self, endpoint: Endpoint, state: BreakerState) -> None:

@@ -23,6 +23,7 @@ from raftkv.recipes.blocking.context_adapter import blocking_context
 from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.caches.cache_entries import V
+from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 from raftkv.shield import shield
 
@@ -31,20 +32,36 @@ THREADS_MAX: Final = 64  # how many of a `Cache`'s functions run at once, not co
 _this_thread: Final = threading.local()  # `pool` is set in the threads of a `_Pool`
 
 
+def _call_without_exit(function: Callable[..., T], *args: object) -> T:
+    try:
+        return call_synchronous(function, *args)
+    except (SystemExit, KeyboardInterrupt) as error:  # asyncio would let these stop the event loop
+        raise RuntimeError(f"{function!r} raised {error!r} in a thread of the cache") from error
+
+
 class _Pool:
     """Runs functions in threads. One that waits for a cache gives up its slot, which the awaited load may need."""
 
     def __init__(self, loop_thread: LoopThread) -> None:
         self._loop_thread = loop_thread
         self._slots = asyncio.Semaphore(THREADS_MAX)
+        self._failures = FailureLog()
         self.executor = ThreadPoolExecutor(THREADS_MAX**2, "raftkv-cache", lambda: setattr(_this_thread, "pool", self))
 
     async def run(self, function: Callable[..., T], *args: object) -> T:
         context = contextvars.copy_context()
         await self._slots.acquire()
-        future = asyncio.wrap_future(self._submit(partial(context.run, call_synchronous, function, *args)))
+        future = asyncio.wrap_future(self._submit(partial(context.run, _call_without_exit, function, *args)))
         future.add_done_callback(self._release)
-        return await shield(future)  # a cancelled function goes on running, so it keeps its slot
+        try:
+            return await shield(future)  # a cancelled function goes on running, so it keeps its slot
+        except asyncio.CancelledError:
+            future.add_done_callback(partial(self._log_late_error, function))
+            raise
+
+    def _log_late_error(self, function: object, future: asyncio.Future[Any]) -> None:
+        if not future.cancelled() and (error := future.exception()) is not None:
+            self._failures.add(error, "raftkv cache: %r failed after its caller had left", function)
 
     def _submit(self, job: Callable[[], T]) -> Future[T]:
         future: Future[T] = Future()

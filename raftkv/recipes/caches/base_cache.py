@@ -48,6 +48,7 @@ from raftkv.client.options import check_seconds
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -84,6 +85,7 @@ class WriteBehind(Generic[V]):
         self._client = client
         self._flush_mutex = asyncio.Lock()  # prevents two writes of the same key from being reordered
         self._delayed_flush_task: asyncio.Task[None] | None = None
+        self._failures = FailureLog()
         self.is_reported = False  # whether the program learns by other means that writes are still pending
         # A permanently rejected write is dropped. `flush` raises its error later.
         self._dropped_write_error: InvalidRequest | None = None
@@ -146,7 +148,7 @@ class WriteBehind(Generic[V]):
             await asyncio.sleep(self._delay_s if error is None else max(self._delay_s, RETRY_DELAY_S))
             error = await self._write_all()
             if error is not None:
-                LOG.warning("raftkv cache: %d writes are still pending: %r", len(self.pending.by_key), error)
+                self._failures.add(error, "raftkv cache: %d writes are still pending", len(self.pending.by_key))
 
     @cancel_on_caller_deadline  # raises a TimeoutError when the caller's deadline passes
     async def _write_all(self) -> Exception | None:
@@ -212,10 +214,11 @@ class CacheStats:
     pending_writes: int
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Flight(Generic[V]):
     task: asyncio.Task[V | None]
     revision: int  # the load began after all changes up to this revision
+    waiters: int = 0
 
 
 def key_text(key: Text) -> str:
@@ -291,6 +294,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._watch_started_or_failed = asyncio.Event()
         self._watch_wait_deadline = 0.0  # after this `monotonic()` time, loads proceed without the watch
         self._closed = False
+        self._failures = FailureLog()
         self._hits = self._loads = self._stale_answers = 0
         register_for_fork(self)  # a forked child process calls `_after_fork`
 
@@ -345,8 +349,13 @@ class BaseCache(abc.ABC, Generic[V]):
                 self._ensure_flight(key)
             await asyncio.sleep(0)  # yield, so that a caller's tight loop cannot starve the load
         else:
-            task = self._ensure_flight(key)
-            await asyncio.wait((task,))  # with `await task`, a cancelled caller would cancel the shared load
+            flight = self._ensure_flight(key)
+            task = flight.task
+            flight.waiters += 1
+            try:
+                await asyncio.wait((task,))  # with `await task`, a cancelled caller would cancel the shared load
+            finally:
+                flight.waiters -= 1
             if task.cancelled():
                 raise Closed("the load was cancelled, or the cache was closed")
             stale_entry = self._stale_entry(key)
@@ -360,14 +369,17 @@ class BaseCache(abc.ABC, Generic[V]):
         entry = self._lookup(key)
         return entry if entry is not None and monotonic() < entry.stale_until else None
 
-    def _ensure_flight(self, key: str) -> asyncio.Task[V | None]:
+    def _ensure_flight(self, key: str) -> _Flight[V]:
         if key not in self._flights:
-            task = self._tasks.start(self._load(key))
-            # Retrieve the exception, or asyncio would log it if all callers have been cancelled.
-            task.add_done_callback(lambda _: task.cancelled() or task.exception())
             # `client.revision` is the highest revision that the client has seen.
-            self._flights[key] = _Flight(task, self._client.revision)
-        return self._flights[key].task
+            flight = self._flights[key] = _Flight(self._tasks.start(self._load(key)), self._client.revision)
+            flight.task.add_done_callback(lambda _: self._log_unreceived_error(key, flight))
+        return self._flights[key]
+
+    def _log_unreceived_error(self, key: str, flight: _Flight[V]) -> None:
+        error = None if flight.task.cancelled() else flight.task.exception()
+        if error is not None and not flight.waiters and self._stale_entry(key) is None:  # `_load` logs stale entries
+            self._failures.add(error, "raftkv cache: loading %r failed, and no caller waits for it", key)
 
     async def _load(self, key: str) -> V | None:
         # Yield, so that `_ensure_flight` can register this task even under `asyncio.eager_task_factory`.
@@ -383,7 +395,7 @@ class BaseCache(abc.ABC, Generic[V]):
         except Exception as error:
             if (stale_entry := self._stale_entry(key)) is not None:
                 if stale_entry.failed_at is None:
-                    LOG.warning("raftkv cache: serving a stale value for %r because reloading failed: %r", key, error)
+                    self._failures.add(error, "raftkv cache: serving a stale value for %r, as reloading failed", key)
                 stale_entry.failed_at = monotonic()
             raise
         finally:

@@ -33,6 +33,7 @@ from raftkv.recipes.resilience.wrapping import (
     exception_predicate,
     wrap_in_context,
 )
+from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import is_async
 
@@ -80,6 +81,7 @@ class SafeMode:
         self._bad_call_times: deque[float] = deque(maxlen=check_count("bad_calls", bad_calls, BAD_CALLS_MAX))
         self._good_since = math.inf  # when the current run of good calls began; infinite if there is none
         self._next_probe_at = 0.0
+        self._failures = FailureLog()
         self._active = False
 
     def __call__(self, function: FunctionT) -> FunctionT:
@@ -148,7 +150,7 @@ class SafeMode:
     def _log_or_reraise(self, error: Exception) -> None:
         if not self._is_failure(error):
             raise error
-        LOG.warning("raftkv safe mode %r: using the fallback after %r", self.name, error)
+        self._failures.add(error, "raftkv safe mode %r: using the fallback after a failure", self.name)
 
     def _begin(self, call: DualContextManager) -> None:
         with self._lock:

@@ -13,11 +13,13 @@ from types import TracebackType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
+from raftkv.client.callbacks import call_logged
 from raftkv.client.functions import deferring_kind
 from raftkv.recipes.support.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")
 FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+
 LOG: Final = logging.getLogger("raftkv")
 
 ExceptionFilter: TypeAlias = type[Exception] | tuple[type[Exception], ...] | Callable[[Exception], bool]
@@ -115,7 +117,4 @@ class Listeners(Generic[T]):
     def notify(self, state: T) -> None:
         """Call all listeners."""
         for listener in tuple(self._listeners.values()):
-            try:
-                listener(state)
-            except Exception:
-                LOG.exception("raftkv: the listener %r failed", listener)
+            call_logged("raftkv: the listener %r failed", listener, listener, state)

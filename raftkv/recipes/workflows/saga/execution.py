@@ -23,6 +23,7 @@ from raftkv.client import ConfigError, InvalidRequest, LeaseNotFound
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import check_seconds
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
+from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.ownership import Ownership
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.transactions import pause_after_conflict
@@ -54,6 +55,7 @@ class Execution:
         retention_leases: RetentionLeases,
         call_step: StepCaller,
         sleep: Sleep,
+        failures: FailureLog,
     ) -> None:
         self._ownership = ownership  # this worker's exclusive right to write the saga's state
         self._keys = keys
@@ -61,6 +63,7 @@ class Execution:
         self._retention_leases = retention_leases  # these leases make finished sagas expire
         self._call_step = call_step
         self._sleep = sleep
+        self._failures = failures
         # None for a new saga. `ownership.record` is the value of the saga's state key.
         self.stored_state = None if ownership.record is None else saga_state.from_json(ownership.record)
 
@@ -93,7 +96,7 @@ class Execution:
                 raise asyncio.CancelledError  # this task was cancelled, but the step suppressed that in order to finish
             state = await self._run_current_step(state, self._steps[state.step])
         if not state.finished:
-            LOG.warning("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
+            LOG.error("saga %r needs an operator at step %r: %r", state.id, state.step, state.history[-1].detail)
         return state
 
     async def _run_current_step(self, state: SagaState, step: Step) -> SagaState:
@@ -109,6 +112,9 @@ class Execution:
             outcome = await self._attempt(state, function)
             if isinstance(outcome, SagaState):
                 return outcome
+            if not isinstance(outcome, (StepRefused, NeedsPerson)):
+                text, number = "saga %r: attempt %d of %d at step %r failed", state.failures + 1
+                self._failures.add(outcome, text, state.id, number, step.attempts, step.name, source=step.name)
             new_state = _state_after_failure(state, step, outcome)
         await self._save(new_state)
         return new_state
@@ -195,7 +201,6 @@ def _state_after_failure(state: SagaState, step: Step, error: Exception) -> Saga
     state = replace(saga_state.with_history_entry(state, "failed", text), failures=state.failures + 1)
     if state.failures < step.attempts:
         return state
-    LOG.warning("saga %r: the last attempt at step %r failed", state.id, state.step, exc_info=error)
     if state.undoing or (step.external and step.compensate is None):
         return saga_state.mark_stuck(state, text)
     # The side effects of an external step may have happened even though the step failed. So compensation starts with

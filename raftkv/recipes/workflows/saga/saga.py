@@ -56,6 +56,7 @@ from raftkv.client.keys import prefix_end
 from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.names import Named, check_count, id_as_text
 from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
@@ -189,6 +190,7 @@ class Saga(Named):
         self._keys = SagaKeys(name)
         self._ttl_s = ttl
         self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
+        self._failures = FailureLog()
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -380,7 +382,9 @@ class Saga(Named):
         if isinstance(ownership, NotOwned):
             return ownership
         try:
-            execution = Execution(ownership, self._keys, self._steps, self._retention_leases, call_step, sleep)
+            execution = Execution(
+                ownership, self._keys, self._steps, self._retention_leases, call_step, sleep, self._failures
+            )
             state = execution.stored_state or new_state
             if state is None:
                 raise LookupError("its state was deleted")

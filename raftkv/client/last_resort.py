@@ -1,0 +1,22 @@
+"""Prints the SDK's errors to stderr in a program that has not configured logging."""
+
+from __future__ import annotations
+
+import logging
+
+
+class LastResort(logging.Handler):
+    """Like having no handler, except that warnings are not printed: an ordinary failover causes some."""
+
+    def __init__(self) -> None:
+        super().__init__(logging.ERROR)
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Print `record`, unless it reaches another handler."""
+        logger: logging.Logger | None = logging.getLogger(record.name)
+        while logger is not None:
+            if any(handler is not self for handler in logger.handlers):
+                return
+            logger = logger.parent if logger.propagate else None
+        if logging.lastResort is not None:
+            logging.lastResort.handle(record)
