@@ -8,6 +8,7 @@ A command's module is imported only when the command is used, so that `raftkv --
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 from importlib import import_module
@@ -147,6 +148,7 @@ def cli() -> None:
 def main(arguments: list[str] | None = None) -> NoReturn:
     """Run the CLI and exit with its code."""
     standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
+    logging.getLogger("raftkv").addHandler(logging.NullHandler())  # a command reports its own errors, in one line
     if arguments is None:
         process_title.hide_arguments()  # keeps keys and passwords out of `ps`
     sys.exit(run(arguments))

@@ -37,10 +37,12 @@ async def resolve_host(host: str) -> list[str]:
         lookup.add_done_callback(_mark_exception_retrieved)
         try:
             threading.Thread(target=_look_up, args=(loop, host, lookup), name="raftkv-dns", daemon=True).start()
-        except RuntimeError as error:  # the process has reached its thread limit
-            lookup.cancel()
-            del _lookups_in_flight[loop, host]
-            raise OSError(f"cannot resolve {host}: {error}") from error
+        except RuntimeError as error:
+            if "interpreter shutdown" not in str(error):  # the process has reached its thread limit
+                lookup.cancel()
+                del _lookups_in_flight[loop, host]
+                raise OSError(f"cannot resolve {host}: {error}") from error
+            _look_up(loop, host, lookup)  # Python 3.12 starts no thread in an `atexit` function
     return list(await shield(lookup))  # each caller gets its own copy to modify
 
 

@@ -12,7 +12,6 @@ import asyncio
 import atexit
 import contextlib
 import functools
-import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -28,8 +27,6 @@ if TYPE_CHECKING:
     from raftkv.client import AsyncClient
 
 T = TypeVar("T")
-
-logging.getLogger("raftkv").addHandler(logging.NullHandler())  # a command reports its own errors, in one line
 
 
 def create_client(settings: Settings) -> AsyncClient:

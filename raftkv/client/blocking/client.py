@@ -308,7 +308,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
 
     def close(self, *, grace_s: float = 0.0) -> None:
         """See `AsyncClient.close`. In a forked child this does nothing, because the parent owns the connections."""
-        if self._loop_thread.pid in (0, os.getpid()):
+        if not self._loop_thread.is_inherited:
             self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
 
     def __enter__(self) -> Self:

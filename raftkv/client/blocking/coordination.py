@@ -22,11 +22,11 @@ from __future__ import annotations
 import asyncio
 import functools
 import threading
-import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from types import TracebackType
 from typing import Any, Final, ParamSpec, Self, TypeVar
 
+from raftkv.client.blocking.blocks import Block
 from raftkv.client.blocking.loop_thread import LoopThread
 from raftkv.client.blocking.lost_event import LostEvent, lost_event_of
 from raftkv.client.blocking.twins import Wrapper
@@ -47,10 +47,8 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class BlockingLease(Wrapper, twin=Lease):
+class BlockingLease(Block, twin=Lease):
     """A blocking `Lease`. Use `with client.lease(10) as lease:` or `client.lease(10).grant()`."""
-
-    _release_finalizer: weakref.finalize[..., BlockingLease] | None = None  # set by `__enter__`
 
     def __init__(self, twin: Lease, call: LoopThread) -> None:
         self._wrapped = twin
@@ -124,24 +122,16 @@ class BlockingLease(Wrapper, twin=Lease):
         self._loop_thread.run(as_coroutine(self._wrapped.let_run_out))
 
     def __enter__(self) -> Self:
-        # For an `__exit__` that a signal handler cuts short; see `BlockingBaseLock.__enter__`.
-        self._release_finalizer = weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped.abandon)
-        self._release_finalizer.atexit = False
+        self._release_if_dropped(self._wrapped, self._wrapped.abandon, is_open=self._wrapped.remaining)
         return self if self.id else self.grant()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        try:
-            if self._release_finalizer is not None:
-                self._release_finalizer.detach()
-            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
-        except BaseException as failure:
-            self._loop_thread.schedule_release(self._wrapped.abandon, failure)
-            raise
+        self._exit(lambda: self._wrapped.__aexit__(kind, error, traceback), self._wrapped.abandon)
 
 
-class BlockingWatch(Wrapper, twin=Watch):
+class BlockingWatch(Block, twin=Watch):
     """A blocking `Watch`. Use `with client.watch("config/", prefix=True) as watch:`, and iterate over `watch`."""
 
     def __init__(self, twin: Watch, call: LoopThread) -> None:
@@ -178,7 +168,7 @@ class BlockingWatch(Wrapper, twin=Watch):
 
     def batches(self) -> Iterator[WatchBatch]:
         """See `Watch.batches`."""
-        return self._loop_thread.iterate(self._wrapped.batches())
+        yield from self._loop_thread.iterate(self._wrapped.batches())  # a generator keeps `self` alive
 
     def close(self) -> None:
         """Close the watch. If another thread is iterating over it, that iteration stops."""
@@ -189,13 +179,15 @@ class BlockingWatch(Wrapper, twin=Watch):
             yield event
 
     def __enter__(self) -> Self:
-        self._loop_thread.run(self._wrapped.__aenter__(), undo=lambda _: self._wrapped.stop())
+        watch = self._wrapped
+        self._release_if_dropped(watch, watch.stop, is_open=lambda: watch._queue.failure is None)
+        self._loop_thread.run(watch.__aenter__(), undo=lambda _: watch.stop())
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        self.close()
+        self._exit(self._wrapped.aclose, self._wrapped.stop)
 
 
 async def as_coroutine(function: Callable[[], T]) -> T:
@@ -203,10 +195,8 @@ async def as_coroutine(function: Callable[[], T]) -> T:
     return function()
 
 
-class BlockingBaseLock(Wrapper, twin=BaseLock):
+class BlockingBaseLock(Block, twin=BaseLock):
     """A blocking `BaseLock`, the base class of locks, leaderships and everything else that is held under a lease."""
-
-    _release_finalizer: weakref.finalize[..., BlockingBaseLock] | None = None  # set by `__enter__`
 
     def __init__(self, twin: BaseLock[Any], call: LoopThread) -> None:
         self._wrapped = twin
@@ -292,23 +282,16 @@ class BlockingBaseLock(Wrapper, twin=BaseLock):
         return call
 
     def __enter__(self) -> Self:
-        # A signal handler can raise an exception just before the first statement of `__exit__`, which skips the
-        # release. In that case this finalizer releases the lock when the object is garbage collected.
-        self._release_finalizer = weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped.abandon)
-        self._release_finalizer.atexit = False
+        self._release_if_dropped(self._wrapped, self._wrapped.abandon, is_open=self._wrapped.remaining)
         self._acquire(self._wrapped.acquire)
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        try:
-            if self._release_finalizer is not None:
-                self._release_finalizer.detach()
-            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
-        except BaseException as failure:
-            self._loop_thread.schedule_release(self._wrapped.abandon, failure)
-            raise
+        self._exit(lambda: self._wrapped.__aexit__(kind, error, traceback), self._wrapped.abandon)
+        if error is None and self._loop_thread.is_inherited and self._wrapped.state is LockState.LOST:
+            self._wrapped.check()  # the block has run in a forked child, without the lock
 
 
 class BlockingLock(BlockingBaseLock, twin=Lock):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import contextlib
+import functools
 import os
 import threading
 import weakref
@@ -125,8 +127,18 @@ class _SharedThread:
         self.has_ended = False
         self.loop: Final = asyncio.new_event_loop()
         self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
-        self.thread.start()
-        atexit.register(self.shut_down)
+        self.is_threadless = False  # if so, the loop runs in its caller's thread, and only during calls
+        try:
+            self.thread.start()
+        except RuntimeError as error:
+            if "interpreter shutdown" not in str(error):  # Python 3.12 starts no thread in an `atexit` function
+                raise
+            self.is_threadless = True
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in the event loop."""
+        return self.loop.is_running() if self.is_threadless else threading.get_ident() == self.thread.ident
 
     def _run(self) -> None:
         asyncio.set_event_loop(self.loop)
@@ -143,12 +155,18 @@ class _SharedThread:
         """Close the clients that are still open and stop the thread. Runs at process exit."""
         if self.pid != os.getpid() or self.has_ended:
             return
-        jobs = self.exit_jobs = SimpleQueue()
         has_work = any(client.root._before_close for client in tuple(self.clients))
+        timeout_s = EXIT_WORK_TIMEOUT_S if has_work else EXIT_TIMEOUT_S
+        if self.is_threadless:
+            with contextlib.suppress(TimeoutError):
+                self.loop.run_until_complete(asyncio.wait_for(self._close_clients(), timeout_s))
+            self.has_ended = True
+            return
+        jobs = self.exit_jobs = SimpleQueue()
         future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
         future.add_done_callback(lambda _: jobs.put(None))
         try:
-            while (job := jobs.get(timeout=EXIT_WORK_TIMEOUT_S if has_work else EXIT_TIMEOUT_S)) is not None:
+            while (job := jobs.get(timeout=timeout_s)) is not None:
                 job()
         except Empty:
             future.cancel()
@@ -177,6 +195,23 @@ class LoopThread:
         """`client` is closed when the process exits."""
         self._client = None if client is None else weakref.ref(client)
         self._shared: _SharedThread | None = None
+        _register_shutdown()
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether this process was forked from the one that has made the first call."""
+        return self.pid not in (0, os.getpid())
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs in the loop thread."""
+        return (shared := self._thread_if_running()) is not None and shared.is_current
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the client is in use in this process, and not closed."""
+        client = self._client and self._client()
+        return self._thread_if_running() is not None and not (client and client._context.pool.closed)
 
     @property
     def pid(self) -> int:
@@ -227,6 +262,8 @@ class LoopThread:
             shared = self._usable_thread()
             call = _Call(coroutine, undo)
             shared.loop.call_soon_threadsafe(call.start, shared.running_calls)
+            if shared.is_threadless:
+                shared.loop.run_until_complete(call.wait())
             return call.result()
         except BaseException:
             if call is None:
@@ -257,7 +294,7 @@ class LoopThread:
                 f"this client belongs to process {shared.pid} and this process ({os.getpid()}) was forked from "
                 "it; create a new client here, or one that the parent does not use"
             )
-        if threading.get_ident() == shared.thread.ident:
+        if shared.is_current:
             raise RaftkvError("a blocking client cannot be used in a raftkv callback, because it would deadlock")
         if shared.has_ended:
             raise Closed("this client was closed because the process is exiting")
@@ -290,7 +327,7 @@ class LoopThread:
         close: Callable[[], Coroutine[Any, Any, None]] | None = getattr(source, "aclose", None)
         if close is None or (shared := self._thread_if_running()) is None:
             return
-        if threading.get_ident() == shared.thread.ident:
+        if shared.is_current:
             asyncio.run_coroutine_threadsafe(_close_after_anext(close, anext_lock), self.loop)
         else:
             self(_close_after_anext(close, anext_lock))
@@ -312,6 +349,12 @@ async def _close_after_anext(close: Callable[[], Coroutine[Any, Any, None]], ane
 
 _startup_lock = threading.Lock()
 _shared_thread: _SharedThread | None = None
+
+
+@functools.cache
+def _register_shutdown() -> None:
+    # `atexit` calls the newest function first, so those that are registered from now on can still use clients.
+    atexit.register(lambda: _shared_thread and _shared_thread.shut_down())
 
 
 def _reset_startup_lock() -> None:

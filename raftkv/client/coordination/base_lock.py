@@ -444,6 +444,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
             cancelled_by_others = body_task is None or not self._cancelled_body or body_task.uncancel() > 0
             if cancelled and cancelled_by_others:
                 return  # another cancellation takes precedence over the loss
+            if isinstance(error, (KeyboardInterrupt, SystemExit, GeneratorExit)):
+                return  # a caller that handles LockLost would go on, although it was told to stop
             if self._loss_reported and not cancelled:
                 return
             raise acquisition.not_held_error() from (None if cancelled else error)

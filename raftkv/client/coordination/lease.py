@@ -9,6 +9,8 @@ A `Lease` object is in one of three states:
     AT_RISK    no renewal has been confirmed for ttl/2; a confirmed renewal makes the lease HELD again
     LOST       the deadline has passed, or the server has reported that the lease is gone; this state is final
 
+In a forked child, which does not learn when its parent gives a lease up, the lease is LOST.
+
 The client's clock keeps running during a system suspend. The state is computed from that clock on every access, so it
 is correct even after the process was stopped or its event loop was blocked.
 
@@ -26,6 +28,7 @@ import asyncio
 import contextlib
 import enum
 import math
+import os
 import secrets
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
@@ -222,6 +225,7 @@ class Lease:
         # The id that the lease will have. The client chooses it in advance, so that a put can refer to the lease while
         # the grant is still in flight.
         self.chosen: Final = id or secrets.randbits(62) + 1
+        self._pid = os.getpid()  # the process that holds the lease
         self.id = 0  # 0 if not granted yet
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
@@ -237,6 +241,7 @@ class Lease:
             raise ConfigError("lease", "has already been granted")
         context = self._context
         context.pool.ensure_open()
+        self._pid = os.getpid()
         renewer = keepalive_of(context)
         if self._is_adopted:
             await self._take_over(budget, renewer)
@@ -313,7 +318,7 @@ class Lease:
     def state(self) -> LeaseState:
         """The current state, computed locally without blocking. It is LOST until the lease is granted."""
         now = clock.now()
-        if self._lost_reason or not self.id or now >= self.deadline:
+        if self._lost_reason or not self.id or now >= self.deadline or self._pid != os.getpid():
             return LeaseState.LOST
         return LeaseState.AT_RISK if now >= self.confirmed + self.ttl_s / 2 else LeaseState.HELD
 
@@ -322,6 +327,8 @@ class Lease:
         """Why the lease is lost; empty if it is not lost."""
         if self._lost_reason or self.state is not LeaseState.LOST:
             return self._lost_reason
+        if self.id and self._pid != os.getpid():
+            return f"it belongs to process {self._pid}, from which this process was forked"
         renewal_error = keepalive_of(self._context).failure if self.id and self._keep_alive else ""
         return f"no renewal was confirmed within {self.ttl_s:g} s" + (f": {renewal_error}" if renewal_error else "")
 
@@ -368,8 +375,8 @@ class Lease:
         """Mark the lease lost, and call the callbacks of `on_lost`."""
         if self.lost.is_set():
             return
-        if reason == REVOKED_REASON and self.id and clock.now() >= self.deadline and self._first_renewal is None:
-            reason = self.why_lost  # it has expired, which the cluster does not tell from a revocation
+        if self.id and self._first_renewal is None:
+            reason = self.why_lost or reason  # if the deadline has passed, that came first
         self._lost_reason = self._lost_reason or reason
         self.lost.set()
         self._wake_first_renewal_waiter()
@@ -431,7 +438,7 @@ class Lease:
         """Stop renewing the lease without revoking it, so that it expires."""
         if self.id:
             keepalive_of(self._context).remove(self)
-            self.end(self.why_lost or "it was left to expire")
+            self.end("it was left to expire")
 
     @contextlib.contextmanager
     def _provisionally(self) -> Iterator[None]:
@@ -447,7 +454,7 @@ class Lease:
 
     def _revoke_in_background(self) -> None:
         pool = self._context.pool
-        if not self._revoking and not pool.closed:
+        if not self._revoking and not pool.closed and self._pid == os.getpid():
             self._revoking = True
             pool.spawn_awaited_by_close(self._revoke_quietly(self.chosen), f"revoke {self.chosen:x}")
 

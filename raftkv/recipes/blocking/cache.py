@@ -17,9 +17,9 @@ from functools import partial
 from typing import Any, Final, Generic, Self, TypeVar, Unpack
 
 from raftkv.client import Client, Duration, Text
+from raftkv.client.blocking.blocks import Block
 from raftkv.client.blocking.loop_thread import LoopThread
-from raftkv.client.blocking.twins import Wrapper
-from raftkv.recipes.blocking.context_adapter import blocking_context
+from raftkv.recipes.blocking.context_adapter import BlockingContext
 from raftkv.recipes.caches import cache, key_cache
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, CacheStats, key_text
 from raftkv.recipes.caches.cache_entries import V
@@ -78,8 +78,15 @@ class _Pool:
         try:
             return self.executor.submit(job)
         except RuntimeError as error:
-            future.set_exception(error)
-            return future
+            if "interpreter shutdown" not in str(error):
+                future.set_exception(error)
+                return future
+        # The main thread has ended, and executors with it. Other threads and `atexit` functions still use the cache.
+        try:
+            threading.Thread(target=run_job, name="raftkv-cache").start()
+        except RuntimeError:  # Python 3.12
+            run_job()
+        return future
 
     def _release(self, future: asyncio.Future[Any]) -> None:
         self._slots.release()
@@ -94,7 +101,7 @@ class _Pool:
             await self._slots.acquire()
 
 
-class BlockingBaseCache(Wrapper, Generic[V]):
+class BlockingBaseCache(Block, Generic[V]):
     """A blocking wrapper for `BaseCache`. `V` is the type of the cached values."""
 
     def __init__(self, client: Client, async_cache: BaseCache[V]) -> None:
@@ -123,10 +130,13 @@ class BlockingBaseCache(Wrapper, Generic[V]):
         self._loop_thread.run(self._wrapped.close())
 
     def __enter__(self) -> Self:
+        twin = self._wrapped
+        self._release_if_dropped(twin, twin._abandon, is_open=lambda: not twin._closed)
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        if self._begin_exit(self._wrapped._abandon):
+            self.close()
 
 
 class KeyCache(BlockingBaseCache[bytes]):
@@ -208,7 +218,7 @@ class Cache(BlockingBaseCache[V]):
 
     def changing(self, key: Text) -> AbstractContextManager[None]:
         """Return a context manager for code that changes `key` at the source. The key is invalidated afterwards."""
-        return blocking_context(self._client, self._wrapped.changing(key))
+        return BlockingContext(self._client, self._wrapped.changing(key), f"changing({key_text(key)})")
 
     def invalidate(self, key: Text) -> None:
         """Notify all caches with this name that a key has changed at the source."""

@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, contextmanager
-from typing import TypeVar
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from typing import Generic, TypeVar
 
 from raftkv.client import Client
+from raftkv.client.blocking.blocks import Block
+from raftkv.recipes.support.shared_leases import in_background
 
 T = TypeVar("T")
 
 
-@contextmanager
-def blocking_context(client: Client, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
-    """Enter and exit `manager` in the client's event-loop thread.
+class BlockingContext(Block, Generic[T]):
+    """Enters and exits `manager` in the client's event-loop thread. `manager` does not see the body's exceptions."""
 
-    `manager` does not see exceptions from the `with` body.
-    """
-    stack = AsyncExitStack()
-    # An interruption such as Ctrl-C can end this thread's wait in `run`, while the event loop goes on to enter
-    # `manager`. In that case the `finally` below never runs, so `undo` exits `manager`.
-    value = client.loop_thread.run(
-        stack.enter_async_context(manager), undo=lambda _: asyncio.ensure_future(stack.aclose())
-    )
-    try:
-        yield value
-    finally:
-        client.loop_thread.run(stack.aclose())
+    def __init__(self, client: Client, manager: AbstractAsyncContextManager[T], description: str) -> None:
+        self._loop_thread = client.loop_thread
+        self._manager = manager
+        self._description = description
+        stack = self._stack = AsyncExitStack()
+        self._abandon = lambda: in_background(stack.aclose())
+
+    def __enter__(self) -> T:
+        # `undo` exits `manager` if an interruption such as Ctrl-C ends this thread's wait.
+        value = self._loop_thread.run(self._stack.enter_async_context(self._manager), undo=lambda _: self._abandon())
+        self._release_if_dropped(self._description, self._abandon, is_open=lambda: True)
+        return value
+
+    def __exit__(self, *_: object) -> None:
+        self._exit(self._stack.aclose, self._abandon)

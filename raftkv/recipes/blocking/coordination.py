@@ -15,7 +15,6 @@ Common parameters:
 from __future__ import annotations
 
 import copy
-import weakref
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import ClassVar, Self
@@ -33,6 +32,7 @@ from raftkv.client import (
     Text,
     TimeoutArg,
 )
+from raftkv.client.blocking.blocks import Block
 from raftkv.client.blocking.coordination import BlockingBaseLock
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.options import Default
@@ -268,7 +268,7 @@ class Counter(Wrapper, twin=counter.Counter):
         self._loop_thread.run(self._wrapped.set(value, guards=guards, timeout=timeout))
 
 
-class Registration(Wrapper, twin=registry.Registration):
+class Registration(Block, twin=registry.Registration):
     """See `raftkv.recipes.Registration`."""
 
     def __init__(self, client: Client, twin: registry.Registration) -> None:
@@ -283,7 +283,7 @@ class Registration(Wrapper, twin=registry.Registration):
     @property
     def registered(self) -> bool:
         """Whether the instance is known to be registered now."""
-        return self._wrapped.registered.is_set()
+        return self._wrapped._is_registered()
 
     @property
     def lost(self) -> bool:
@@ -305,9 +305,7 @@ class Registration(Wrapper, twin=registry.Registration):
         self._loop_thread.run(self._wrapped.update(address=address, metadata=metadata))
 
     def __enter__(self) -> Self:
-        # A signal handler can raise an exception just before the first statement of `__exit__`. The instance would
-        # then stay registered for ever, so this finalizer unregisters it when the object is garbage collected.
-        weakref.finalize(self, self._loop_thread.schedule_release, self._wrapped._abandon).atexit = False
+        self._release_if_dropped(self._wrapped.instance, self._wrapped._abandon, is_open=self._wrapped._is_registered)
         # `undo` unregisters the instance if this thread is interrupted, for example by Ctrl-C.
         self._loop_thread.run(self._wrapped.__aenter__(), undo=lambda _: self._wrapped._abandon())
         return self
@@ -315,12 +313,7 @@ class Registration(Wrapper, twin=registry.Registration):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        try:
-            self._loop_thread.run(self._wrapped.__aexit__(kind, error, traceback))
-        except BaseException as failure:
-            # If this thread was interrupted, for example by Ctrl-C, unregister the instance in the background.
-            self._loop_thread.schedule_release(self._wrapped._abandon, failure)
-            raise
+        self._exit(lambda: self._wrapped.__aexit__(kind, error, traceback), self._wrapped._abandon)
 
 
 class Registry(Wrapper, twin=registry.Registry):

@@ -11,12 +11,13 @@ from time import perf_counter
 from typing import Self
 
 from raftkv.client import Client, Duration, Text
-from raftkv.client.blocking.twins import Wrapper
+from raftkv.client.blocking.blocks import Block
 from raftkv.recipes import ids
+from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 
 
-class Ids(Wrapper):
+class Ids(Block):
     """Blocking version of `raftkv.recipes.Ids`. Instances are thread-safe.
 
     Args:
@@ -30,7 +31,8 @@ class Ids(Wrapper):
     ) -> None:
         check_client(client, Client)  # rejects an async client
         self._loop_thread = client.loop_thread
-        self._wrapped = ids.Ids(client.async_client, name, ttl=ttl, epoch=epoch)
+        generator = self._wrapped = ids.Ids(client.async_client, name, ttl=ttl, epoch=epoch)
+        self._abandon = lambda: in_background(generator.close())
 
     @property
     def worker(self) -> int | None:
@@ -63,8 +65,10 @@ class Ids(Wrapper):
         self._loop_thread.run(self._wrapped.close())
 
     def __enter__(self) -> Self:
-        self._loop_thread.run(self._wrapped.__aenter__())
+        generator = self._wrapped
+        self._release_if_dropped(generator, self._abandon, is_open=lambda: generator.worker is not None)
+        self._loop_thread.run(generator.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
+        self._exit(self._wrapped.close, self._abandon)

@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager
 
 from raftkv.client import Client, Duration, KeyValue, Text
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.recipes.blocking.context_adapter import blocking_context
+from raftkv.recipes.blocking.context_adapter import BlockingContext
 from raftkv.recipes.blocking.coordination import BlockingHolding
 from raftkv.recipes.coordination import bulkhead
 from raftkv.recipes.resilience import rate_limit, shared_breaker
@@ -104,4 +104,6 @@ def share_breaker(client: Client, breaker: CircuitBreaker) -> AbstractContextMan
     When a shared breaker opens in one process, all shared breakers of the same name open too.
     """
     check_client(client, Client)
-    return blocking_context(client, shared_breaker.share_breaker(client.async_client, breaker))
+    return BlockingContext(
+        client, shared_breaker.share_breaker(client.async_client, breaker), f"share_breaker({breaker.name})"
+    )

@@ -16,11 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 from queue import Empty, SimpleQueue
 from typing import Any, Final
 
-from raftkv.client import Client, Duration, Text
+from raftkv.client import Client, Closed, Duration, LockLost, Text
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
+from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background  # starts a task that may outlive its caller
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
@@ -31,6 +32,7 @@ from raftkv.recipes.workflows.saga.state import SagaState
 from raftkv.recipes.workflows.saga.steps import Step, StepAttempt
 
 POLL_MAX_S: Final = 3600.0  # `SimpleQueue.get` rejects an infinite timeout
+RELEASE_WAIT_S: Final = 2.0  # how long `work` waits at its end until other workers can have its sagas
 
 
 class Saga(Wrapper):
@@ -59,6 +61,7 @@ class Saga(Wrapper):
         for step in steps:
             check_synchronous("steps", step.action)
             check_synchronous("steps", step.compensate or step.action)  # `compensate` may be None
+        self._is_stopping = False
         self._stopped = asyncio.Event()  # used only in the loop thread
 
     def start(self, id: SagaId, data: object = None) -> bool:
@@ -99,9 +102,13 @@ class Saga(Wrapper):
         return tasks[0].result()
 
     def work(self, *, concurrency: int = 16) -> None:
-        """Run sagas that no worker owns, until `stop` is called. The steps run in up to `concurrency` new threads."""
+        """Run sagas that no worker owns, until `stop` is called. The steps run in up to `concurrency` new threads.
+
+        Ctrl-C ends this call like `stop`, and so does SIGTERM if the application does not handle it.
+        """
         check_count("concurrency", concurrency, saga.CONCURRENCY_MAX)
-        with ThreadPoolExecutor(concurrency, thread_name_prefix="raftkv-saga") as executor:
+        tasks: list[asyncio.Task[None]] = []  # holds the worker's task once the loop thread has created it
+        with sigterm.stopping_with(self.stop), ThreadPoolExecutor(concurrency, "raftkv-saga") as executor:
 
             async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
                 job = _Job(function, attempt)
@@ -112,18 +119,41 @@ class Saga(Wrapper):
                 # A thread cannot be cancelled, so ignore cancellation until the step finishes. This worker then still
                 # owns the saga, and can store the step's result.
                 while not job_future.done():
-                    with contextlib.suppress(asyncio.CancelledError):
+                    try:
                         await asyncio.wait([job_future])
+                    except asyncio.CancelledError:
+                        attempt._is_stopping = True
                 # `job.run` lets SystemExit through. Wrap the exception, so that it cannot stop the client's event loop.
-                if job_future.exception() is not None:
-                    raise RuntimeError(f"the step raised {job_future.exception()!r}")
-                return await job.result
+                if (error := job_future.exception()) is not None:
+                    raise RuntimeError(f"the step raised {error!r}") from error
+                try:
+                    return await job.result
+                except LockLost:
+                    if attempt._is_stopping:  # the step has obeyed `check`, which is no failure
+                        raise asyncio.CancelledError from None
+                    raise
 
-            self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step)))
+            try:
+                self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step), tasks))
+            finally:
+                if tasks:
+                    with contextlib.suppress(Closed):
+                        self._loop_thread.run(self._wind_down(tasks))
+
+    async def _wind_down(self, tasks: list[asyncio.Task[None]]) -> None:
+        """Wait until the results of the last steps are stored, and the sagas are released. The process may end next."""
+        await asyncio.wait(tasks)
+        if self._wrapped._releases:
+            await asyncio.wait(self._wrapped._releases, timeout=RELEASE_WAIT_S)
 
     @cancel_on_caller_deadline
-    async def _until_stopped(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    async def _until_stopped(
+        self, work: Callable[[], Coroutine[Any, Any, None]], tasks: list[asyncio.Task[None]]
+    ) -> None:
+        if self._is_stopping:
+            return
         work_task, stop_task = in_background(work()), in_background(self._stopped.wait())
+        tasks.append(work_task)
         try:
             await asyncio.wait([work_task, stop_task], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -134,8 +164,12 @@ class Saga(Wrapper):
             work_task.result()
 
     def stop(self) -> None:
-        """Stop `work` permanently. Callable from any thread. `work` returns once the running steps have finished."""
-        self._loop_thread.run(as_coroutine(self._stopped.set))
+        """Stop `work` permanently. Callable from any thread, and from a signal handler.
+
+        `work` returns once the running steps have ended. They learn of the stop from `StepAttempt.check`.
+        """
+        self._is_stopping = True
+        self._loop_thread.schedule_release(self._stopped.set)
 
     def state(self, id: SagaId) -> SagaState | None:
         """Return a saga's state, or None if the saga does not exist."""

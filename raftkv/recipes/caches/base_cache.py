@@ -51,6 +51,7 @@ from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.failures import FailureLog
 from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import check_count
+from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.shield import shield
 
@@ -535,6 +536,18 @@ class BaseCache(abc.ABC, Generic[V]):
                 await self.flush()
         finally:
             await self._tasks.stop()
+
+    def _abandon(self) -> None:
+        """Close the cache in the background."""
+
+        async def close() -> None:
+            try:
+                await self.close()
+            except Exception as error:  # noqa: BLE001 - it is logged
+                LOG.error("raftkv cache: %d buffered writes are lost: %r", len(self._pending_writes.by_key), error)
+
+        if not self._closed:
+            self._client.delay_close(in_background(close()), CLOSE_TIMEOUT_S)
 
     async def __aenter__(self) -> Self:
         return self

@@ -408,6 +408,11 @@ class _ClaimAcquisition(RecipeAcquisition):
         await self._end(has_failed=True, timeout=timeout)
 
     async def release_after_body(self, error: BaseException | None) -> None:
+        if isinstance(error, (KeyboardInterrupt, SystemExit)):  # the worker is stopping; the item is not to blame
+            self._stop_holding()
+            with contextlib.suppress(RaftkvError):
+                await self._end(has_failed=False, timeout=RELEASE_TIMEOUT_S)
+            return None
         if not isinstance(error, asyncio.CancelledError):
             return await super().release_after_body(error)
         self._stop_holding()

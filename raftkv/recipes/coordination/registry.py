@@ -16,6 +16,7 @@ value and is bound to a lease. If the lease is lost, the client registers the in
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import logging
 import secrets
@@ -46,12 +47,13 @@ from raftkv.client import (
     Text,
     TimeoutArg,
 )
-from raftkv.client.coordination.base_lock import KEY_GONE_REASON
+from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
+from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 
@@ -186,6 +188,18 @@ class Registration:
         self.lost: Final = asyncio.Event()
         self.losses = 0
         self.failure: RaftkvError | None = None
+        register_for_fork(self)
+
+    def _is_registered(self) -> bool:
+        """Like `registered`, but true to the clock even while the event loop is blocked."""
+        acquisition = self._acquisition
+        return acquisition is not None and acquisition.state in (LockState.HELD, LockState.AT_RISK)
+
+    def _after_fork(self) -> None:
+        if self.registered.is_set():
+            self.registered.clear()
+            with contextlib.suppress(RuntimeError):  # from waking the parent's tasks, whose loop does not run here
+                self.lost.set()
 
     @property
     def instance(self) -> Instance:

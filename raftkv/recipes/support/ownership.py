@@ -218,12 +218,13 @@ class Ownership:
             raise self.lost_error()
         return 0
 
-    def release_in_background(self) -> None:
-        """Release the ownership in the background. Do nothing if it is already released."""
+    def release_in_background(self) -> asyncio.Task[None] | None:
+        """Release the ownership in the background. Return the task that does so, if anything is left to do."""
         if not self._is_released:
             self._mark_released()
             if self._worker_lease.lease.remaining():
-                in_background(self._delete_owner_key())
+                return in_background(self._delete_owner_key())
+        return None
 
     def _mark_released(self) -> None:
         if not self._is_released:

@@ -129,7 +129,7 @@ class Execution:
                 raise self._ownership.lost_error()
             raise_if_expired()  # raises if the caller's deadline has passed
             # A write with `ownership.guard` takes effect only while this worker owns the saga.
-            attempt = StepAttempt(state, self._ownership.guard)
+            attempt = StepAttempt(state, self._ownership.guard, lambda: self._ownership.held)
             try:
                 try:
                     result = await self._call_step(function, attempt)

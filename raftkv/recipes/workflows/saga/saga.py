@@ -191,6 +191,7 @@ class Saga(Named):
         self._ttl_s = ttl
         self._retention_leases = RetentionLeases(client, keep)  # leases that delete finished sagas after `keep`
         self._failures = FailureLog()
+        self._releases: set[asyncio.Task[None]] = set()  # these hand unfinished sagas to other workers
         self._steps: dict[str, Step] = {}
         for step in steps:
             if not isinstance(step, Step):
@@ -390,7 +391,9 @@ class Saga(Named):
                 raise LookupError("its state was deleted")
             return await execution.run(state)
         finally:
-            ownership.release_in_background()
+            if (release := ownership.release_in_background()) is not None:
+                self._releases.add(release)
+                release.add_done_callback(self._releases.discard)
 
     @cancel_on_caller_deadline
     async def _work(self, concurrency: int, call_step: StepCaller) -> None:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass
 from typing import Any, Final
 
-from raftkv.client import ConfigError, Duration, Guard
+from raftkv.client import ConfigError, Duration, Guard, LockLost
 from raftkv.client.options import check_seconds
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.sync_async_checks import check_runs_when_called
@@ -44,7 +44,7 @@ class StepAttempt(Attempt):
         results: the return values of the completed actions, by step name.
     """
 
-    def __init__(self, state: SagaState, guard: Guard) -> None:
+    def __init__(self, state: SagaState, guard: Guard, is_owner: Callable[[], bool] = lambda: True) -> None:
         """`state` is the saga's stored progress. `guard` is the condition that this worker still owns the saga."""
         self.action_id = state.action_id
         undoing = state.status == "compensating"
@@ -55,6 +55,17 @@ class StepAttempt(Attempt):
         # would see that mutation, while attempts on other workers would not.
         self.data: Any = copy.deepcopy(state.data)
         self.results: dict[str, Any] = copy.deepcopy(state.results)
+        self._is_owner = is_owner
+        self._is_stopping = False
+
+    def check(self) -> None:
+        """Raise LockLost if this worker is stopping, or no longer owns the saga. Does not block.
+
+        Let the error end the step. It does not count as a failed attempt, and another worker runs the step again.
+        """
+        if self._is_stopping or not self._is_owner():
+            reason = "is stopping" if self._is_stopping else "no longer owns it"
+            raise LockLost(f"saga {self.saga_id!r} is left to others: this worker {reason}", code="LOCK_LOST")
 
 
 @dataclass(frozen=True, slots=True)
