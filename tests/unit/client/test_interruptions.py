@@ -89,6 +89,7 @@ def register(client: Client) -> None:
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # the interruption came before the call began
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # it came while an object was freed
+@pytest.mark.filterwarnings("ignore:raftkv. .* was dropped")  # it came at the very start of `__exit__`
 @pytest.mark.parametrize("work", [hold, acquire_and_release, lead, keep_lease, register])
 def test_an_interruption_at_any_moment_leaves_nothing_behind(
     work: Callable[[Client], None],
@@ -106,6 +107,7 @@ def test_an_interruption_at_any_moment_leaves_nothing_behind(
         except TimeLimitError:
             interrupted += 1
     assert interrupted
+    gc.collect()
     until(lambda: not node.cluster.leases)
     work(client)
 
@@ -147,8 +149,9 @@ def test_a_block_that_was_left_without_its_exit_is_released(create, client: Clie
     block = create(client)
     block.__enter__()
     assert node.cluster.leases
-    del block
-    gc.collect()
+    with pytest.warns(RuntimeWarning, match="dropped"):  # noqa: PT031
+        del block
+        gc.collect()
     until(lambda: not node.cluster.leases)
 
 

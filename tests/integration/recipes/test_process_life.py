@@ -1,0 +1,256 @@
+"""What a program learns of failures in its own code, and what a fork, a signal or its exit does to what it holds."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import logging
+import signal
+import subprocess
+import sys
+import textwrap
+import threading
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from raftkv import AsyncClient, Client, LockLost, NoLeader, recipes
+from raftkv.recipes import CircuitBreaker, SafeMode, Step, StepAttempt, StepRefused, blocking
+from tests.support.waiting import eventually, until
+
+pytestmark = pytest.mark.integration
+
+PRELUDE = """
+import atexit, logging, os, signal, sys, threading, time
+import raftkv
+from raftkv.recipes.blocking import *
+client = raftkv.Client(sys.argv[1], namespace=sys.argv[2], timeout=30)
+"""
+Start = Callable[[str], "subprocess.Popen[str]"]
+
+
+@pytest.fixture
+def start(endpoints: tuple[str, ...], raftkv_namespace: str) -> Iterator[Start]:
+    with contextlib.ExitStack() as stack:
+
+        def start(program: str) -> subprocess.Popen[str]:
+            command = [sys.executable, "-u", "-W", "ignore::DeprecationWarning", "-c"]
+            command += [PRELUDE + textwrap.dedent(program), ",".join(endpoints), raftkv_namespace]
+            process = stack.enter_context(
+                subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
+            )
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_errors_reach_stderr_once_and_warnings_do_not(start: Start) -> None:
+    printed, complaints = start("""
+        async def hook():
+            raise ValueError("at exit")
+
+        logging.getLogger("raftkv").warning("a failover")
+        with client.lease(600) as lease:
+            lease.on_lost(lambda: sys.exit("in a callback"))
+        try:
+            Cache(client, "c", sys.exit).get("in a loader")
+        except RuntimeError as error:
+            print(error.__cause__)
+        client.put("k", "the loop is alive")
+
+        handler = logging.StreamHandler(sys.stdout)
+        logging.root.addHandler(handler)
+        logging.getLogger("raftkv").error("configured")
+        logging.root.removeHandler(handler)
+        client.async_client.before_close(hook)
+        """).communicate(timeout=100)
+    assert printed.splitlines() == ["in a loader", "configured"]
+    assert complaints.count("SystemExit: in a callback") == complaints.count("ValueError: at exit") == 1
+    assert "a failover" not in complaints
+    assert "configured" not in complaints
+
+
+@pytest.mark.parametrize(("error", "count"), [(ValueError("bug"), 1), (NoLeader("outage"), 0), (StepRefused("no"), 0)])
+def test_a_failing_step_or_guarded_call_is_an_error_unless_expected(
+    blocking_client: Client, caplog: pytest.LogCaptureFixture, error: Exception, count: int
+) -> None:
+    def fail(_: object) -> None:
+        raise error
+
+    assert blocking.Saga(blocking_client, "s", [Step(fail, attempts=3, pause=0.001)]).run(1).status == "compensated"
+    guarded = SafeMode("m", on=(ValueError, NoLeader)).fallback(str)(fail)
+    for _ in range(2):
+        with contextlib.suppress(StepRefused):
+            guarded(1)
+    assert [repr(error) in text for text in errors(caplog)] == [True] * 2 * count
+
+
+async def test_cache_failures_are_errors_if_no_caller_gets_them(
+    client: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    loads: list[str] = []
+    caller_left = asyncio.Event()
+
+    async def load(key: str) -> str:
+        loads.append(key)
+        if key == "left":
+            await caller_left.wait()
+        elif key == "stale" and loads.count(key) == 1:
+            return "old"
+        raise ValueError(f"bug in {key}")
+
+    async def store(key: str, _: object) -> None:
+        if "stored" not in loads:
+            loads.append("stored")
+            raise ValueError("bug in store")
+
+    async with recipes.Cache(client, "c", load, store=store, ttl=0.001, stale_ttl=600, write_behind=0.001) as cache:
+        with pytest.raises(ValueError, match="received"):
+            await cache.get("received")
+        while not cache.stats().stale_answers:
+            assert await cache.get("stale") == "old"
+        getting = asyncio.create_task(cache.get("left"))
+        await eventually(lambda: "left" in loads)
+        getting.cancel()
+        await asyncio.wait([getting])
+        caller_left.set()
+        await cache.put("k", "v")
+        await eventually(lambda: len(errors(caplog)) >= 3)
+    assert sorted(text.split("bug in ")[1][:-2] for text in errors(caplog)) == ["left", "stale", "store"]
+
+
+def test_a_forked_child_holds_nothing_and_releases_nothing(start: Start) -> None:
+    printed, complaints = start("""
+        def beliefs():
+            print(lock.held, leadership.held, permit.held, lease.remaining() > 0, instance.registered,
+                  not lock.lost.is_set(), not lease.lost.is_set(), not instance.lost)
+
+        try:
+            with (
+                client.lock("l", ttl=600) as lock,
+                client.election("e", ttl=600).campaign() as leadership,
+                Semaphore(client, "s", 1, 600).permit() as permit,
+                client.lease(600) as lease,
+                Registry(client).register("service", "a:1", ttl=600) as instance,
+                client.watch("k"),
+                Ids(client),
+                KeyCache(client, "k"),
+            ):
+                if child := os.fork():
+                    os.waitpid(child, 0)
+                    client.put("k", "v", lease=lease, guards=[lock.guard(), leadership.guard(), permit.guard()])
+                beliefs()
+        except raftkv.LockLost as error:
+            print("forked" in str(error))
+        """).communicate(timeout=100)
+    assert (printed.splitlines(), complaints) == ([" ".join(["False"] * 8), "True", " ".join(["True"] * 8)], "")
+
+
+@pytest.mark.parametrize("has_threads", [True, False])
+def test_an_atexit_function_can_use_an_older_client(start: Start, has_threads: bool) -> None:
+    printed, complaints = start(f"""
+        def refuse(thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        @atexit.register
+        def last_words():
+            if not {has_threads}:  # as in Python 3.12
+                threading.Thread.start = refuse
+            client.put("k", "v")
+            print(Cache(client, "c", str.upper).get("k"))
+
+        if {has_threads}:
+            client.connect()
+        """).communicate(timeout=100)
+    assert (printed, complaints) == ("K\n", "")
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda client: client.lock("l", ttl=600),
+        lambda client: client.lease(600),
+        lambda client: client.watch("k"),
+        lambda client: blocking.Registry(client).register("service", "a:1", ttl=600),
+        lambda client: blocking.Ids(client, ttl=600),
+        lambda client: blocking.KeyCache(client, "k"),
+        lambda client: blocking.Cache(client, "c", str, writer_ttl=600).changing("k"),
+        lambda client: blocking.share_breaker(client, CircuitBreaker("b")),
+    ],
+    ids=["lock", "lease", "watch", "registration", "ids", "cache", "changing", "breaker"],
+)
+def test_a_dropped_block_is_released_with_a_warning(blocking_client: Client, create: Callable) -> None:
+    with create(blocking_client):  # a warning would fail the test
+        pass
+    block = create(blocking_client)
+    block.__enter__()
+    with pytest.warns(RuntimeWarning, match="because it was dropped") as caught:  # noqa: PT031
+        del block
+        gc.collect()
+    assert len(caught) == 1
+    until(lambda: not any(item.lease for item in blocking_client.range("", prefix=True)))
+
+
+@pytest.mark.parametrize("stop", [KeyboardInterrupt, SystemExit])
+def test_a_stop_is_neither_a_lost_lock_nor_failed_work(blocking_client: Client, stop: type[BaseException]) -> None:
+    with pytest.raises(stop), blocking_client.lock("l", ttl=600) as lock:  # noqa: PT012
+        lock._loop_thread.loop.call_soon_threadsafe(lock._wrapped._acquisition.mark_lost, "a test")
+        assert lock.lost.wait(60)
+        raise stop
+    queue = blocking.Queue(blocking_client, "q", retry_delay=600, max_deliveries=2)
+    queue.put("job")
+    with pytest.raises(stop), queue.take(ttl=600):
+        raise stop
+    with queue.take(timeout=30) as claim:
+        assert claim.value == b"job"
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_signal_lets_steps_end_and_hands_their_sagas_over(start: Start, blocking_client: Client, number: int) -> None:
+    worker = start("""
+        def first(step):
+            sys.stdout.write("running\\n")
+            try:
+                while True:
+                    step.check()
+                    time.sleep(0.01)
+            except raftkv.LockLost:
+                if step.saga_id == "obeys":
+                    raise
+            return "worker"
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        Saga(client, "s", [Step(first, attempts=1), Step(os._exit, name="second")], ttl=600).work()
+        """)
+    steps = [Step(lambda _: "successor", name="first"), Step(lambda _: None, name="second")]
+    saga = blocking.Saga(blocking_client, "s", steps)
+    for id in "obeys", "finishes":
+        saga.start(id)
+        assert worker.stdout.readline() == "running\n"
+    worker.send_signal(number)
+    assert worker.wait(100) == -number
+    with recipes.deadline(100):
+        assert [saga.run(id).results["first"] for id in ("obeys", "finishes")] == ["successor", "worker"]
+
+
+def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
+    attempts: list[StepAttempt] = []
+    saga = blocking.Saga(blocking_client, "s", [Step(lambda step: attempts.append(step) or step.check(), name="a")])
+    assert saga.run(1).status == "completed"
+    with pytest.raises(LockLost, match="no longer owns"):
+        attempts[0].check()
+
+
+def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(endpoints: tuple[str, ...]) -> None:
+    with Client(endpoints) as client:
+        saga = blocking.Saga(client, "s", [Step(print)])
+        saga.stop()
+        worker = threading.Thread(target=saga.work)
+        worker.start()
+        until(lambda: not worker.is_alive())
