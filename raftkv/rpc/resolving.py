@@ -43,7 +43,7 @@ async def resolve_host(host: str) -> list[str]:
                 del _lookups_in_flight[loop, host]
                 raise OSError(f"cannot resolve {host}: {error}") from error
             _look_up(loop, host, lookup)  # Python 3.12 starts no thread in an `atexit` function
-    return list(await shield(lookup))  # each caller gets its own copy to modify
+    return (await shield(lookup)).copy()  # each caller may modify its own
 
 
 def _mark_exception_retrieved(lookup: asyncio.Future[list[str]]) -> None:

@@ -111,7 +111,7 @@ class Job:
             went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
             needs_process = not self.paused
         else:  # being interrupted is how such a job ordinarily moves to another process
-            since = self.running and self.running.started
+            since = self.running.started if self.running else None
             recovered = since is not None and self.as_of - since > RECOVERED_AFTER
             went_wrong = last is not None and last.outcome == "failed" and not recovered
             needs_process = last is None or last.outcome != "succeeded"
@@ -154,6 +154,11 @@ class JobKeys:
     def run(self, number: int) -> bytes:
         """Return the key of an entry in the history."""
         return self.runs + b"%012d" % number
+
+    def number_of(self, key: bytes) -> int | None:
+        """The inverse of `run`. Return None for any other key, which must not pass for the newest entry."""
+        digits = key[len(self.runs) :]
+        return int(digits) if key.startswith(self.runs) and len(digits) == 12 and digits.isdigit() else None
 
 
 def job_of_key(key: bytes) -> tuple[bytes, Kind] | None:
@@ -243,7 +248,7 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
 
 def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:
     """Return an entry for the time `done`, if the history does not account for it."""
-    known = [record and record.done, *(run.scheduled for run in runs if not run.manual)]
+    known = [record.done if record else None, *(run.scheduled for run in runs if not run.manual)]
     if done is None or any(time is not None and time >= done for time in known):
         return None
     return JobRun("unknown", done)
@@ -265,7 +270,7 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
         faults.append(f"the key {keys.done!r} does not hold a time; delete it")
 
     leader_fence = candidates[0].create_revision if candidates else None
-    stored = [decode_run(item) for item in items if item.key.startswith(keys.runs)]
+    stored = [decode_run(item) for item in items if keys.number_of(item.key) is not None]
     is_running = bool(stored) and stored[-1][0].outcome == "running" and stored[-1][1] == leader_fence
     running = stored.pop()[0] if is_running else None
     # A process that has lost leadership cannot write, so its last run still says "running".
