@@ -354,7 +354,12 @@ _shared_thread: _SharedThread | None = None
 @functools.cache
 def _register_shutdown() -> None:
     # `atexit` calls the newest function first, so those that are registered from now on can still use clients.
-    atexit.register(lambda: _shared_thread and _shared_thread.shut_down())
+    atexit.register(_shut_down)
+
+
+def _shut_down() -> None:
+    if _shared_thread is not None:
+        _shared_thread.shut_down()
 
 
 def _reset_startup_lock() -> None:

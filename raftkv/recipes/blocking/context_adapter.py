@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import Generic, TypeVar
 
@@ -20,7 +21,7 @@ class BlockingContext(Block, Generic[T]):
         self._manager = manager
         self._description = description
         stack = self._stack = AsyncExitStack()
-        self._abandon = lambda: in_background(stack.aclose())
+        self._abandon: Callable[[], object] = lambda: in_background(stack.aclose())
 
     def __enter__(self) -> T:
         # `undo` exits `manager` if an interruption such as Ctrl-C ends this thread's wait.

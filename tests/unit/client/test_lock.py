@@ -592,3 +592,9 @@ async def test_a_holder_that_lost_the_lock_does_not_shorten_the_delay(
 async def test_invalid_lock_delays_are_refused(bad: Any, client: AsyncClient) -> None:
     with pytest.raises(ConfigError, match=r"lock_delay: .* is not a number of seconds from 0 to 60"):
         client.lock("x", lock_delay=bad)
+
+
+async def test_an_expiry_is_not_reported_as_the_revocation_that_follows_it(client: AsyncClient, clock: Clock) -> None:
+    with pytest.raises(LockLost, match="no renewal was confirmed within 9 s"):
+        async with client.lock("x", ttl=9):
+            clock.advance(9)  # as if the body had blocked the event loop
