@@ -30,11 +30,9 @@ from raftkv.client import (
     Duration,
     Leadership,
     LockLost,
-    OutcomeUnknown,
     QuotaExceeded,
     RaftkvError,
     Text,
-    Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import to_bytes
@@ -42,6 +40,7 @@ from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
@@ -50,18 +49,11 @@ T = TypeVar("T")
 BACKOFF: Final = Backoff(0.1, 5.0, jitter=0.5)
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
 LEAVE_TIMEOUT_S: Final = 2.0
-WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
-"""The codes of timeouts in which the cluster did answer."""
 LOG: Final = logging.getLogger("raftkv")
 WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
 WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
-
-
-def is_outage(error: RaftkvError) -> bool:
-    """Return whether `error` says that the cluster did not answer, which may be over at the next attempt."""
-    return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
 
 
 def candidate_value(value: Text) -> bytes:

@@ -18,9 +18,13 @@ REPEAT_AFTER_S: Final = 60.0
 WAIT_CODES: Final = ("LOCK_TIMEOUT", "QUEUE_EMPTY", "BARRIER_CLOSED", "CONTENDED", "RATE_LIMITED")
 
 
+def is_outage(error: BaseException) -> bool:
+    """Return whether `error` says that the cluster did not answer, which may be over at the next attempt."""
+    return isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
+
+
 def _is_failover(error: BaseException) -> bool:
-    is_outage = isinstance(error, (Unavailable, OutcomeUnknown)) and error.code not in WAIT_CODES
-    return is_outage or isinstance(error, (LockLost, LeaseLost, Closed))
+    return is_outage(error) or isinstance(error, (LockLost, LeaseLost, Closed))
 
 
 class FailureLog:
