@@ -68,6 +68,13 @@ nav:
           - build/cache.md
           - build/rate-limits.md
           - build/retries.md
+      - Integrations:
+          - build/on-etcd.md
+          - build/etcd3.md
+          - build/celery.md
+          - build/apscheduler.md
+          - build/torchrun.md
+          - build/web.md
       - Testing: [build/testing.md, build/faults.md, build/chaos.md]
       - Without Python: [build/cli.md, build/http.md]
   - Operate:
