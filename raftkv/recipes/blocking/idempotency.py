@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar, cast
 
 from raftkv.client import Client, Duration, Text
+from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 from raftkv.recipes.workflows.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
@@ -53,6 +54,17 @@ def once(
     """
     check_client(client, Client)
 
+    def run_and_store(request: Request, function: Callable[[], object]) -> bytes:
+        try:
+            with request.running():
+                record = request.encode(function())
+        except Exception:
+            if sigterm.received():  # the process ends next
+                client.loop_thread.run(request.end_and_wait())
+            raise
+        client.loop_thread.run(request.store(record, wait=wait_until_stored or sigterm.received()))
+        return record
+
     def decorate(function: Callable[P, R]) -> Callable[P, R]:
         check_synchronous("function", function)
         config = OnceConfig(client.async_client, function, key, name, fingerprint, keep, ttl, timeout, codec)
@@ -65,11 +77,10 @@ def once(
                 # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
                 record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    # In this block, the function can queue writes with `current_attempt().write`. They are committed
-                    # together with the result.
-                    with request.running():
-                        record = request.encode(call_synchronous(function, *args, **kwargs))
-                    client.loop_thread.run(request.store(record, wait=wait_until_stored))
+                    with sigterm.stopping_with(
+                        lambda: None
+                    ):  # the function has nothing to check, so it runs to its end
+                        record = run_and_store(request, lambda: call_synchronous(function, *args, **kwargs))
             except BaseException:
                 client.loop_thread.schedule_release(request.end)  # releases the claim, without waiting
                 raise

@@ -82,7 +82,18 @@ class Saga(Wrapper):
         async def call_step(function: Callable[[StepAttempt], object], attempt: StepAttempt) -> object:
             job = _Job(function, attempt)
             jobs.put(job)
-            return await job.result
+            try:
+                await asyncio.wait([job.result])
+            except asyncio.CancelledError:
+                if not sigterm.received():
+                    job.result.cancel()
+                    raise
+                attempt._is_stopping = True
+                await asyncio.wait([job.result])
+            return await job.outcome()
+
+        def cancel() -> None:
+            self._loop_thread.schedule_release(lambda: [task.cancel() for task in tasks])
 
         def start_saga_task() -> None:
             tasks.append(in_background(self._wrapped._run(initial_state, call_step)))
@@ -92,13 +103,17 @@ class Saga(Wrapper):
             self._loop_thread.run(as_coroutine(start_saga_task))
             # After a successful step, allow time to store its result even if the caller's deadline has passed.
             step_succeeded = False
-            while (job := _next_job(jobs, min_wait_s=STORE_RESULT_WAIT_S if step_succeeded else 0.0)) is not None:
-                raise_if_expired()
-                step_succeeded = job.run()
+            with sigterm.stopping_with(cancel):
+                while (job := _next_job(jobs, min_wait_s=STORE_RESULT_WAIT_S if step_succeeded else 0.0)) is not None:
+                    raise_if_expired()
+                    step_succeeded = job.run()
+                if sigterm.received():
+                    self._loop_thread.run(self._wind_down(tasks))
         except BaseException:
-            # Cancel the task in the loop thread, without waiting.
-            self._loop_thread.schedule_release(lambda: [task.cancel() for task in tasks])
+            cancel()
             raise
+        if tasks[0].cancelled() and sigterm.received():  # the process still waits for other work
+            raise LockLost(f"saga {id!r} is left to others: this worker is stopping", code="LOCK_LOST")
         return tasks[0].result()
 
     def work(self, *, concurrency: int = 16) -> None:
@@ -126,12 +141,7 @@ class Saga(Wrapper):
                 # `job.run` lets SystemExit through. Wrap the exception, so that it cannot stop the client's event loop.
                 if (error := job_future.exception()) is not None:
                     raise RuntimeError(f"the step raised {error!r}") from error
-                try:
-                    return await job.result
-                except LockLost:
-                    if attempt._is_stopping:  # the step has obeyed `check`, which is no failure
-                        raise asyncio.CancelledError from None
-                    raise
+                return await job.outcome()
 
             try:
                 self._loop_thread.run(self._until_stopped(lambda: self._wrapped._work(concurrency, call_step), tasks))
@@ -230,6 +240,15 @@ class _Job:
             call_in_loop(self._set_outcome, None, error)
             return False
         return True
+
+    async def outcome(self) -> object:
+        """Return the step's result, or raise its error."""
+        try:
+            return await self.result
+        except LockLost:
+            if self._attempt._is_stopping:  # the step has obeyed `check`, which is no failure
+                raise asyncio.CancelledError from None
+            raise
 
     def _set_outcome(self, result: object, error: Exception | None) -> None:
         if self.result.cancelled():

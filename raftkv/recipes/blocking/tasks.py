@@ -150,7 +150,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         if self._thread is not None:
             raise ConfigError("task", f"{self._name!r} has already been started")
         self._thread = threading.Thread(target=self._run_until_done, name="raftkv-leader-task", daemon=True)
-        sigterm.install()
+        sigterm.install(self)
         self._thread.start()
         return self
 
@@ -158,7 +158,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         assert self._thread is not None
         self.stop()
         self._thread.join()
-        sigterm.uninstall()
+        sigterm.uninstall(self)
 
     def _run_until_done(self) -> None:
         while True:

@@ -16,6 +16,7 @@ GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after whic
 
 # No lock guards these, because a signal handler must not wait for one.
 _stops: Final[dict[object, Callable[[], object]]] = {}
+_users: Final[set[object]] = set()  # those that need the handler
 _received = False
 
 
@@ -24,16 +25,18 @@ def received() -> bool:
     return _received
 
 
-def install() -> None:
+def install(user: object) -> None:
     """Handle SIGTERM, if nothing else does. Only the main thread can."""
+    _users.add(user)
     if not _received and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
         with contextlib.suppress(ValueError):
             signal.signal(signal.SIGTERM, _handle)
 
 
-def uninstall() -> None:
-    """Undo `install` unless a task still runs. A handler that stays behind acts like the default."""
-    if not _stops and signal.getsignal(signal.SIGTERM) is _handle:
+def uninstall(user: object) -> None:
+    """Undo `install` unless it has another user. A handler that stays behind acts like the default."""
+    _users.discard(user)
+    if not _users and signal.getsignal(signal.SIGTERM) is _handle:
         with contextlib.suppress(ValueError):
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
@@ -44,7 +47,7 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
     key = object()
     _stops[key] = stop
     try:
-        install()
+        install(key)
         if _received:
             stop()
         yield
@@ -52,7 +55,7 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
         _stops.pop(key, None)
         if _received and not _stops:
             _die()
-        uninstall()
+        uninstall(key)
 
 
 def _handle(*_: object) -> None:
@@ -80,7 +83,8 @@ def _forget_parent() -> None:
     global _received
     _received = False
     _stops.clear()
-    uninstall()
+    _users.clear()
+    uninstall(None)
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork

@@ -335,9 +335,14 @@ class Request:
         if self._must_release:
             self._release()
 
-    def _release(self) -> None:
+    async def end_and_wait(self) -> None:
+        """Release the id that this call has claimed, and wait until others can have it."""
+        if (release := self._release()) is not None:
+            await asyncio.wait([release])
+
+    def _release(self) -> asyncio.Task[None] | None:
         self._attempt._close_and_release_locks()
-        self._ownership.release_in_background()
+        return self._ownership.release_in_background()
 
 
 def _default_name(function: Callable[..., object]) -> str:

@@ -254,3 +254,39 @@ def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(endpoints: t
         worker = threading.Thread(target=saga.work)
         worker.start()
         until(lambda: not worker.is_alive())
+
+
+@pytest.mark.parametrize(("ending", "result"), [("raise", "successor"), ("return 'worker'", "worker")])
+def test_sigterm_ends_a_saga_in_the_calling_thread(
+    start: Start, blocking_client: Client, ending: str, result: str
+) -> None:
+    worker = start(f"""
+        def first(step):
+            os.kill(os.getpid(), signal.SIGTERM)
+            try:
+                while True:
+                    step.check()
+                    time.sleep(0.01)
+            except raftkv.LockLost:
+                {ending}
+
+        Saga(client, "s", [Step(first, attempts=1), Step(os._exit, name="second")], ttl=600).run("id")
+        """)
+    assert worker.wait(100) == -signal.SIGTERM
+    steps = [Step(lambda _: "successor", name="first"), Step(lambda _: None, name="second")]
+    with recipes.deadline(100):
+        assert blocking.Saga(blocking_client, "s", steps).run("id").results["first"] == result
+
+
+@pytest.mark.parametrize(("ending", "result"), [("raise OSError", "successor"), ("return 'worker'", "worker")])
+def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client, ending: str, result: str) -> None:
+    worker = start(f"""
+        @once(client, key="id", name="pay", ttl=600, wait_until_stored=False)
+        def pay(id):
+            os.kill(os.getpid(), signal.SIGTERM)
+            {ending}
+
+        pay("a")
+        """)
+    assert worker.wait(100) == -signal.SIGTERM
+    assert blocking.once(blocking_client, key="id", name="pay", timeout=0)(lambda id: "successor")("a") == result
