@@ -39,7 +39,7 @@ from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.support import sigterm
-from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
 from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
@@ -285,14 +285,17 @@ class LeaderTask(Named, Generic[T]):
             failures += 1
 
     async def _lead(self, leadership: Leadership, results: list[T]) -> None:
-        if self._keys is None:
+        async def work() -> None:
             results.append(await self._work(leadership))
+
+        if self._keys is None:
+            await call_in_own_task(work)
             return
         recorder = Recorder(self._client, self._keys, leadership.guard(), candidate_value(self._value))
         error: BaseException | None = None
         try:
             await recorder.start()
-            results.append(await self._work(leadership))
+            await call_in_own_task(work)
         except BaseException as raised:
             error = raised
             raise

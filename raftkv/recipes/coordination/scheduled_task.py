@@ -29,6 +29,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
+from functools import partial
 from typing import Final, NoReturn, Self, TypeVar
 
 from raftkv.client import (
@@ -56,7 +57,7 @@ from raftkv.recipes.coordination import job_records, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, with_room
 from raftkv.recipes.coordination.job_records import DAMAGE, JobKeys, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, log_failure, record_end
-from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
@@ -411,7 +412,7 @@ class ScheduledTask(Named):
             while True:
                 run = await shift.next_run()
                 try:
-                    await self._work(run)
+                    await call_in_own_task(partial(self._work, run))
                 except GeneratorExit:
                     raise
                 except BaseException as error:

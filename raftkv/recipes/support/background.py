@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -34,6 +34,28 @@ class BackgroundTasks:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
+
+
+async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:
+    """Like `await function()`, except that the function cannot make `being_cancelled` true for the caller.
+
+    Before Python 3.13, a TaskGroup in which a task fails can leave a cancellation request on the task that owns it.
+    """
+    errors: list[BaseException] = []
+
+    async def call() -> None:
+        try:
+            await function()
+        except (Exception, asyncio.CancelledError, BaseExceptionGroup, KeyboardInterrupt, SystemExit) as error:
+            errors.append(error)  # the last two would otherwise stop the loop before the caller has cleaned up
+
+    try:
+        await asyncio.create_task(call())  # passes a cancellation on, and waits for the function to end
+    except asyncio.CancelledError:
+        if not errors:
+            raise
+    if errors:
+        raise errors.pop()
 
 
 async def wait_until_set(event: asyncio.Event, timeout_s: float) -> None:

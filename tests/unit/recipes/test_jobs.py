@@ -152,6 +152,24 @@ async def test_a_failure_needs_attention_until_a_run_succeeds(world):
     assert (await world.at(35)).attention is None
 
 
+@pytest.mark.parametrize(("is_handled", "outcome"), [(True, "succeeded"), (False, "failed")])
+async def test_a_failure_in_a_task_group_is_not_taken_for_a_stop(world, is_handled, outcome):
+    async def work(run):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail(run))
+        except* ValueError:
+            if not is_handled:
+                raise
+
+    world.start("a", work)
+    assert history(await world.at(25)) == [(10, outcome), (20, outcome)]
+    async with LeaderTask(world.client, "other", work) as task:
+        await world.at(32)
+    job = await world.jobs.get("other")
+    assert (task.times_led, job.history[0].outcome) == (1 if is_handled else 2, outcome)
+
+
 @pytest.mark.full
 async def test_the_history_is_bounded_across_leaders(world):
     world.start("a", every=1)
