@@ -6,12 +6,14 @@ The process still dies of SIGTERM: when the last task has ended, after `GRACE_S`
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final
 
+LOG: Final = logging.getLogger("raftkv")
 GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
 
 # No lock guards these, because a signal handler must not wait for one.
@@ -48,6 +50,10 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
         if _received:
             stop()
         yield
+    except Exception:
+        if _received:  # the process may die before a caller receives it
+            LOG.exception("raftkv: a task failed while SIGTERM was stopping it")
+        raise
     finally:
         _stops.pop(key, None)
         if _received and not _stops:

@@ -239,6 +239,21 @@ def test_a_signal_lets_steps_end_and_hands_their_sagas_over(start: Start, blocki
         assert [saga.run(id).results["first"] for id in ("obeys", "finishes")] == ["successor", "worker"]
 
 
+def test_work_that_fails_after_sigterm_is_not_silent(start: Start) -> None:
+    worker = start("""
+        def work(leadership):
+            print("leading")
+            leadership.lost.wait()
+            raise ValueError("in the cleanup")
+
+        LeaderTask(client, "t", work, ttl=600).run()
+        """)
+    assert worker.stdout.readline() == "leading\n"
+    worker.terminate()
+    assert "ValueError: in the cleanup" in worker.communicate(timeout=100)[1]
+    assert worker.returncode == -signal.SIGTERM
+
+
 def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
     attempts: list[StepAttempt] = []
     saga = blocking.Saga(blocking_client, "s", [Step(lambda step: attempts.append(step) or step.check(), name="a")])
