@@ -286,7 +286,8 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         finally:
             # Work that polls `stopped` returns early too.
             was_told, held = leadership.was_told or self._was_stop_seen, leadership.is_really_held
-            in_loop(leader_task.record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=held))
+            if not self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+                in_loop(leader_task.record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=held))
 
 
 class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
@@ -355,6 +356,8 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
                 try:
                     call_synchronous(self._work, run)
                 except BaseException as error:
+                    if self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+                        raise
                     was_told = leadership.was_told
                     is_complete = in_loop(shift.end_run(run, error, was_told=was_told, held=leadership.is_really_held))
                     if not is_complete and not (was_told and isinstance(error, Exception)):
@@ -362,4 +365,5 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
                 else:
                     in_loop(shift.end_run(run, None, was_told=leadership.was_told, held=leadership.is_really_held))
         finally:
-            in_loop(shift.close())
+            if not self._client.loop_thread.is_inherited:
+                in_loop(shift.close())

@@ -19,6 +19,7 @@ GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after whic
 # No lock guards these, because a signal handler must not wait for one.
 _stops: Final[dict[object, Callable[[], object]]] = {}
 _received = False
+_forking: Final = threading.local()
 
 
 def received() -> bool:
@@ -82,12 +83,24 @@ def _die() -> None:
     os._exit(128 + signal.SIGTERM)  # the first process of a container survives the signal
 
 
+def _before_fork() -> None:
+    # A child would lose a SIGTERM that arrives while it still has the handler, so the signal has to wait.
+    is_handled = signal.getsignal(signal.SIGTERM) is _handle
+    _forking.blocks = is_handled and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _after_fork() -> None:
+    if getattr(_forking, "blocks", False):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 def _forget_parent() -> None:
     global _received
     _received = False
     _stops.clear()
     uninstall()
+    _after_fork()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_forget_parent)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_forget_parent)

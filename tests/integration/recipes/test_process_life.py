@@ -254,6 +254,27 @@ def test_work_that_fails_after_sigterm_is_not_silent(start: Start) -> None:
     assert worker.returncode == -signal.SIGTERM
 
 
+@pytest.mark.parametrize("create", ["LeaderTask", "lambda *a, **k: ScheduledTask(*a, every=0.1, **k)"])
+def test_the_forked_children_of_work_end_as_usual(start: Start, create: str) -> None:
+    printed, complaints = start(f"""
+        def work(_):
+            for _ in range(5):
+                if not (child := os.fork()):
+                    time.sleep(15)
+                    os._exit(0)
+                os.kill(child, signal.SIGTERM)  # as `multiprocessing` does, perhaps before the child has run
+                print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            if not (child := os.fork()):
+                sys.exit(3)
+            print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            task.stop()
+
+        task = ({create})(client, "t", work, ttl=600)
+        task.run()
+        """).communicate(timeout=100)
+    assert (printed.split(), "Traceback" in complaints) == (["-15"] * 5 + ["3"], False)
+
+
 def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
     attempts: list[StepAttempt] = []
     saga = blocking.Saga(blocking_client, "s", [Step(lambda step: attempts.append(step) or step.check(), name="a")])
