@@ -49,8 +49,10 @@ def _as_own_class(record: Any, round_trip: Callable[[Any, Any], Any]) -> Any:
         return None
     except ValueError:
         if hasattr(record, "model_dump"):  # a model may leave fields out
-            raise
-        return None  # its annotations are loose, as in `note: str = None`, but every field is stored
+            stored = round_trip(record, Any)
+            if not isinstance(stored, dict) or len(stored) < len(_fields(record) or ()):
+                raise
+        return None  # every field is stored, but loosely annotated as in `note: str = None`, or under another name
 
 
 def _are_equal_records(items: Any, round_trip: Callable[[Any, Any], Any]) -> bool:

@@ -48,6 +48,19 @@ def test_conversions_that_lose_nothing_are_accepted():
     assert Json().dumps(Receipt("free")) == b'{"cents":"free","note":null}'  # annotations bind only typed readers
 
 
+def test_a_model_that_is_only_written_must_store_all_its_fields():
+    class Renamed(pydantic.BaseModel):
+        user_id: int = pydantic.Field(serialization_alias="userId")
+
+    class Partial(Renamed):
+        token: str = pydantic.Field(exclude=True)
+
+    assert Json().dumps(Renamed(user_id=1)) == b'{"userId":1}'
+    for codec, value in (Json(Renamed), Renamed(user_id=1)), (Json(), Partial(user_id=1, token="t")):
+        with pytest.raises(ValueError, match="Field required"):
+            codec.dumps(value)
+
+
 async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
     async def typed(id) -> Receipt:
         return Receipt(5)
