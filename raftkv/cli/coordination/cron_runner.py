@@ -136,6 +136,9 @@ class _Runner:
 
     async def _wait(self, child: Child) -> int:
         """Return the child's exit code. If the child was told to stop, raise CancelledError once it has ended."""
+        # Ctrl-Z does not reach the child, which would run on next to the command of the next leader.
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
             exit_code = await child.wait()
             if self._is_stopping:
@@ -145,6 +148,7 @@ class _Runner:
             await child.terminate(self._grace_s)
             raise
         finally:
+            loop.remove_signal_handler(signal.SIGTSTP)
             self._child = None
             if self._is_stopping:
                 self._task.cancel()

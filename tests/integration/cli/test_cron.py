@@ -172,6 +172,15 @@ def test_ctrl_c_on_a_terminal_ends_all_processes_of_the_command(cron: Cron) -> N
 
 
 @pytest.mark.full
+def test_ctrl_z_does_not_leave_the_command_without_its_leader(cron: Cron) -> None:
+    cron.make_due()
+    process = cron.start(RARELY, "echo $$ > new; mv new pids; exec sleep 600")
+    cron.pids()
+    process.send_signal(signal.SIGTSTP)
+    assert "not suspended" in stop(process)[1]
+
+
+@pytest.mark.full
 def test_a_daemon_that_keeps_stderr_open_does_not_hold_up_the_job(cron: Cron) -> None:
     cron.make_due()
     script = "(until test -e go; do sleep 0.05; done; echo later >&2) & echo $! > new; mv new pids; kill -KILL $$"
