@@ -46,8 +46,8 @@ async def call_in_own_task(function: Callable[[], Awaitable[object]]) -> None:
     async def call() -> None:
         try:
             await function()
-        except (Exception, asyncio.CancelledError, BaseExceptionGroup, KeyboardInterrupt, SystemExit) as error:
-            errors.append(error)  # the last two would otherwise stop the loop before the caller has cleaned up
+        except BaseException as error:  # noqa: BLE001 - SystemExit would stop the loop before the caller has cleaned up
+            errors.append(error)
 
     try:
         await asyncio.create_task(call())  # passes a cancellation on, and waits for the function to end
