@@ -6,18 +6,21 @@ The process still dies of SIGTERM: when the last task has ended, after `GRACE_S`
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import signal
 import threading
 from collections.abc import Callable, Iterator
 from typing import Final
 
+LOG: Final = logging.getLogger("raftkv")
 GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
 
 # No lock guards these, because a signal handler must not wait for one.
 _stops: Final[dict[object, Callable[[], object]]] = {}
 _users: Final[set[object]] = set()  # those that need the handler
 _received = False
+_forking: Final = threading.local()
 
 
 def received() -> bool:
@@ -51,6 +54,10 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
         if _received:
             stop()
         yield
+    except Exception:
+        if _received:  # the process may die before a caller receives it
+            LOG.exception("raftkv: a task failed while SIGTERM was stopping it")
+        raise
     finally:
         _stops.pop(key, None)
         if _received and not _stops:
@@ -79,13 +86,25 @@ def _die() -> None:
     os._exit(128 + signal.SIGTERM)  # the first process of a container survives the signal
 
 
+def _before_fork() -> None:
+    # A child would lose a SIGTERM that arrives while it still has the handler, so the signal has to wait.
+    is_handled = signal.getsignal(signal.SIGTERM) is _handle
+    _forking.blocks = is_handled and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _after_fork() -> None:
+    if getattr(_forking, "blocks", False):
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
 def _forget_parent() -> None:
     global _received
     _received = False
     _stops.clear()
     _users.clear()
     uninstall(None)
+    _after_fork()
 
 
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_forget_parent)
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_forget_parent)
