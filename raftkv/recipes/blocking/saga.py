@@ -150,7 +150,7 @@ class Saga(Wrapper):
                     with contextlib.suppress(Closed):
                         self._loop_thread.run(self._wind_down(tasks))
 
-    async def _wind_down(self, tasks: list[asyncio.Task[None]]) -> None:
+    async def _wind_down(self, tasks: list[asyncio.Task[Any]]) -> None:
         """Wait until the results of the last steps are stored, and the sagas are released. The process may end next."""
         await asyncio.wait(tasks)
         if self._wrapped._releases:

@@ -64,7 +64,7 @@ def candidate_value(value: Text) -> bytes:
 def log_failure(error: BaseException, text: str, *arguments: object) -> None:
     """Log an error of the user's code that no caller receives."""
     if isinstance(error, JobFailed):
-        LOG.error("%s: %s", text % arguments, error_text(error))
+        LOG.error("%s: %s", text % arguments, JobFailed(error_text(error)))  # `raftkv cron` looks for the class
     else:
         LOG.error(text, *arguments, exc_info=error)
 
