@@ -30,6 +30,7 @@ from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support import sigterm
+from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
@@ -150,7 +151,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         if self._thread is not None:
             raise ConfigError("task", f"{self._name!r} has already been started")
         self._thread = threading.Thread(target=self._run_until_done, name="raftkv-leader-task", daemon=True)
-        sigterm.install()
+        sigterm.install(self)
         self._thread.start()
         return self
 
@@ -158,7 +159,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         assert self._thread is not None
         self.stop()
         self._thread.join()
-        sigterm.uninstall()
+        sigterm.uninstall(self)
 
     def _run_until_done(self) -> None:
         while True:
@@ -253,7 +254,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
             except LockLost as loss:
                 leader_task.log_hidden_failure(loss, self._name)
             except RaftkvError as error:
-                if not (results or leader_task.is_outage(error) or (not was_elected and self._made_room(error))):
+                if not (results or is_outage(error) or (not was_elected and self._made_room(error))):
                     raise
                 if was_elected and not results:
                     LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
@@ -286,7 +287,8 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         finally:
             # Work that polls `stopped` returns early too.
             was_told, held = leadership.was_told or self._was_stop_seen, leadership.is_really_held
-            in_loop(leader_task.record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=held))
+            if not self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+                in_loop(leader_task.record_end_of_leadership(recorder, self._name, error, was_told=was_told, held=held))
 
 
 class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
@@ -355,6 +357,8 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
                 try:
                     call_synchronous(self._work, run)
                 except BaseException as error:
+                    if self._client.loop_thread.is_inherited:  # a child that the work has forked records nothing
+                        raise
                     was_told = leadership.was_told
                     is_complete = in_loop(shift.end_run(run, error, was_told=was_told, held=leadership.is_really_held))
                     if not is_complete and not (was_told and isinstance(error, Exception)):
@@ -362,4 +366,5 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
                 else:
                     in_loop(shift.end_run(run, None, was_told=leadership.was_told, held=leadership.is_really_held))
         finally:
-            in_loop(shift.close())
+            if not self._client.loop_thread.is_inherited:
+                in_loop(shift.close())

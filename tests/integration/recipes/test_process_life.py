@@ -239,6 +239,42 @@ def test_a_signal_lets_steps_end_and_hands_their_sagas_over(start: Start, blocki
         assert [saga.run(id).results["first"] for id in ("obeys", "finishes")] == ["successor", "worker"]
 
 
+def test_work_that_fails_after_sigterm_is_not_silent(start: Start) -> None:
+    worker = start("""
+        def work(leadership):
+            print("leading")
+            leadership.lost.wait()
+            raise ValueError("in the cleanup")
+
+        LeaderTask(client, "t", work, ttl=600).run()
+        """)
+    assert worker.stdout.readline() == "leading\n"
+    worker.terminate()
+    assert "ValueError: in the cleanup" in worker.communicate(timeout=100)[1]
+    assert worker.returncode == -signal.SIGTERM
+
+
+@pytest.mark.parametrize("create", ["LeaderTask", "lambda *a, **k: ScheduledTask(*a, every=0.1, **k)"])
+def test_the_forked_children_of_work_end_as_usual(start: Start, create: str) -> None:
+    printed, complaints = start(f"""
+        def work(_):
+            for _ in range(5):
+                if not (child := os.fork()):
+                    time.sleep(15)
+                    os._exit(0)
+                os.kill(child, signal.SIGTERM)  # as `multiprocessing` does, perhaps before the child has run
+                print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            if not (child := os.fork()):
+                sys.exit(3)
+            print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            task.stop()
+
+        task = ({create})(client, "t", work, ttl=600)
+        task.run()
+        """).communicate(timeout=100)
+    assert (printed.split(), "Traceback" in complaints) == (["-15"] * 5 + ["3"], False)
+
+
 def test_a_step_learns_that_its_saga_is_lost(blocking_client: Client) -> None:
     attempts: list[StepAttempt] = []
     saga = blocking.Saga(blocking_client, "s", [Step(lambda step: attempts.append(step) or step.check(), name="a")])
@@ -254,3 +290,39 @@ def test_a_saga_that_was_stopped_before_its_first_call_does_no_work(endpoints: t
         worker = threading.Thread(target=saga.work)
         worker.start()
         until(lambda: not worker.is_alive())
+
+
+@pytest.mark.parametrize(("ending", "result"), [("raise", "successor"), ("return 'worker'", "worker")])
+def test_sigterm_ends_a_saga_in_the_calling_thread(
+    start: Start, blocking_client: Client, ending: str, result: str
+) -> None:
+    worker = start(f"""
+        def first(step):
+            os.kill(os.getpid(), signal.SIGTERM)
+            try:
+                while True:
+                    step.check()
+                    time.sleep(0.01)
+            except raftkv.LockLost:
+                {ending}
+
+        Saga(client, "s", [Step(first, attempts=1), Step(os._exit, name="second")], ttl=600).run("id")
+        """)
+    assert worker.wait(100) == -signal.SIGTERM
+    steps = [Step(lambda _: "successor", name="first"), Step(lambda _: None, name="second")]
+    with recipes.deadline(100):
+        assert blocking.Saga(blocking_client, "s", steps).run("id").results["first"] == result
+
+
+@pytest.mark.parametrize(("ending", "result"), [("raise OSError", "successor"), ("return 'worker'", "worker")])
+def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client, ending: str, result: str) -> None:
+    worker = start(f"""
+        @once(client, key="id", name="pay", ttl=600, wait_until_stored=False)
+        def pay(id):
+            os.kill(os.getpid(), signal.SIGTERM)
+            {ending}
+
+        pay("a")
+        """)
+    assert worker.wait(100) == -signal.SIGTERM
+    assert blocking.once(blocking_client, key="id", name="pay", timeout=0)(lambda id: "successor")("a") == result
