@@ -212,7 +212,8 @@ class OutcomeUnknown(RaftkvError):
 
     If `code` is `RESULT_NOT_KEPT`, the write was executed exactly once, and only its result is lost.
 
-    To learn the outcome, read the affected keys. Conditional writes (`if_revision`, `txn`) are safe to retry.
+    The write may also be executed later, so a read does not settle the outcome. Make the write conditional
+    (`if_revision`, `txn`) and repeat it with the same condition: at most one of the copies then takes effect.
     """
 
 

@@ -51,7 +51,8 @@ class Timeout:
     """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
 
     The timeout doubles with each attempt, so that a slow read still succeeds. It applies only if the read can switch to
-    another endpoint that is connected or, for the first attempt, still connecting. It never applies to writes.
+    another endpoint that is connected or, for the first attempt, still connecting. It does not apply to your writes.
+    On etcd, the writes that locks, leases and recipes can repeat get twice this time.
     """
     connect: float | None = None
     """How long a call waits for a connected endpoint. The wait also counts towards `total`."""
@@ -62,6 +63,11 @@ class Timeout:
             # A lock makes four of these objects, so a valid float skips the general check.
             if value is not None and not (type(value) is float and 0 < value < math.inf):
                 object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RepeatableTimeout(Timeout):
+    """The timeouts of a write that its caller repeats after OutcomeUnknown. On etcd, `attempt` applies to it too."""
 
 
 TimeoutArg: TypeAlias = Duration | Timeout | Default | None

@@ -28,5 +28,7 @@ def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch:
     # A node that is out of service says so through its health, which may have reported its return already.
     elif kind is FaultKind.STOPPING and fault.code != "OUT_OF_SERVICE":
         pool.on_shutting_down(endpoint)
-    elif kind in (FaultKind.NO_LEADER, FaultKind.LEADER_CHANGED):
+    elif kind is FaultKind.NO_LEADER:
+        pool.record_no_leader(endpoint)
+    elif kind is FaultKind.LEADER_CHANGED:
         pool.find_leader()  # starts a search in the background

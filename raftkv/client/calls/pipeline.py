@@ -332,6 +332,7 @@ class Pipeline:
     def _on_stream_broken(self, endpoint: Endpoint, connection_epoch: int, broken: StreamBroken) -> None:
         if broken.code is grpc.StatusCode.UNIMPLEMENTED and not self._has_ever_responded:
             self.unsupported = True
+            self._pool.is_etcd = not self._pool.is_raftkv_cluster
             return
         update_routing_after_fault(self._pool, endpoint, connection_epoch, broken.fault)
         for call in (*self._queue, *self._reads):

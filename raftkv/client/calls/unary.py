@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from raftkv.client.calls.faults import (
     Fault,
@@ -34,9 +34,12 @@ from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
-from raftkv.client.options import Timeout
+from raftkv.client.options import RepeatableTimeout, Timeout
 from raftkv.rpc.channel import CONNECTING
 from raftkv.rpc.grpc_library import grpc, rpc_errors
+
+# With this header, an etcd node that has no leader refuses a write. Without it, the write hangs for 7 s there.
+REQUIRE_LEADER: Final = (("hasleader", "true"),)
 
 
 class _RetryState:
@@ -96,6 +99,11 @@ async def invoke(
                 timeout_s = timeout.total if deadline is None else deadline - loop.time()
             else:
                 timeout_s = _next_timeout_s(pool, endpoint, is_mutation, timeout, deadline, retry_state)
+            more_metadata: tuple[tuple[str, str], ...] = trace_metadata
+            if pool.is_etcd and purpose is RoutingPurpose.WRITE:
+                more_metadata += REQUIRE_LEADER
+                if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
+                    timeout_s = timeout.attempt if timeout_s is None else min(timeout_s, timeout.attempt)
             # The epoch increases on each reconnect, so that the breaker can ignore results from earlier connections.
             connection_epoch = endpoint.breaker.connection_epoch
             if pool.monitor.is_idle:
@@ -103,7 +111,7 @@ async def invoke(
             metadata = pool.login.metadata if needs_token else ()
             endpoint.unary_calls_in_flight += 1
             try:
-                response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + trace_metadata)
+                response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + more_metadata)
             except rpc_errors() as error:
                 failure = error
             except asyncio.CancelledError:

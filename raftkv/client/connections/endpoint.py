@@ -103,10 +103,12 @@ class Endpoint:
         "health_check",
         "health_watch",
         "is_in_other_cluster",
+        "is_leaderless",
         "is_learner",
         "member_id",
         "open_streams",
         "proxy",
+        "reports_progress",
         "response_count",
         "suspect",
         "tls_settings",
@@ -154,6 +156,8 @@ class Endpoint:
         self.unary_calls_in_flight = 0
         self.response_count = 0  # the total number of responses and stream messages received
         self.is_learner = False  # a non-voting member, which refuses most requests
+        self.is_leaderless = False  # an etcd node has refused a request for lack of a leader, and has named none since
+        self.reports_progress = False  # an etcd node that can be asked how far a watch has got
         self.open_streams: dict[Cancellable, None] = {}  # including the long calls of `open_call`
         self.member_id = 0  # 0 if not known yet
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`

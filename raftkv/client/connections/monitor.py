@@ -24,6 +24,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
@@ -58,6 +59,15 @@ DISCOVERY_PAUSE_S: Final = 0.05  # the delay between rounds, which is about the 
 DISCOVERY_BACKOFF: Final = Backoff(DISCOVERY_PAUSE_S, 2.0)  # between rounds that find no leader
 # The gRPC codes with which a node rejects a status request whose auth token is expired or missing.
 BAD_TOKEN_CODES: Final = ("UNAUTHENTICATED", "INVALID_ARGUMENT")
+
+
+def orders_progress(etcd_version: str) -> bool:
+    """Return whether this etcd answers a progress request only after the events before it, as Kubernetes requires too.
+
+    Earlier releases may send the answer first, and a watch that relied on it would skip those events.
+    """
+    version = tuple(map(int, re.findall(r"[0-9]{1,9}", etcd_version)[:3]))
+    return version >= (3, 5, 13) or (3, 4, 31) <= version < (3, 5)
 
 
 def status_from_members(response: MemberListResponse) -> StatusResponse:
@@ -345,7 +355,12 @@ class ClusterMonitor:
             endpoint.is_learner = status.isLearner
             pool.router.clear_route_cache()
         if (status.leader or has_hidden_leader) and not header.leader and not pool.is_raftkv_cluster:
-            pool.router.set_etcd(is_etcd=True)  # etcd's headers never name the leader
+            pool.is_etcd = True  # etcd's headers never name the leader
+            pool.router.set_etcd(is_etcd=True)
+            endpoint.reports_progress = has_hidden_leader or orders_progress(status.version)  # only recent ones hide it
+            if endpoint.is_leaderless:
+                endpoint.is_leaderless = False
+                pool.router.clear_route_cache()
         pool.record_response_header(endpoint, header)
         pool.record_leader(max(status.raftTerm, header.raft_term), status.leader)
         if header.raft_term >= pool.router.term:

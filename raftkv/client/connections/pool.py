@@ -133,6 +133,7 @@ class Pool:
         self._rpc_tls: ClientTls | None = None  # `tls`, converted for the `raftkv.rpc` transport
         self._pid = 0  # the process that opened the pool; 0 if not open yet
         self.is_raftkv_cluster = False  # set once a response header names the leader, which etcd never does
+        self.is_etcd = False  # set once the nodes have shown that they are etcd; at first, neither is set
         self.shared_objects: dict[str, Any] = {}  # named objects shared with clones, such as the lease renewer
         # `close` runs these callbacks first, while calls are still possible.
         self.close_start_callbacks: list[Callable[[], None]] = []
@@ -413,7 +414,7 @@ class Pool:
             endpoint.member_id = member_id
             self.router.clear_route_cache()
         if header.leader and not self.is_raftkv_cluster:
-            self.is_raftkv_cluster = True
+            self.is_raftkv_cluster, self.is_etcd = True, False
             self.router.set_etcd(is_etcd=False)
         term = header.raft_term
         router = self.router
@@ -462,6 +463,13 @@ class Pool:
                     self.monitor.probe_unproven_nodes()
                 else:
                     self.monitor.probe_after_failover()  # immediate probes could slow down an election
+
+    def record_no_leader(self, endpoint: Endpoint) -> None:
+        """Record that a node has no leader. Unlike raftkv, etcd does not report that through its health."""
+        if self.is_etcd and not endpoint.is_leaderless:
+            endpoint.is_leaderless = True
+            self.router.start_new_generation()
+        self.find_leader()
 
     def all_nodes_not_serving(self) -> bool:
         """Return whether every connected node reports NOT_SERVING."""

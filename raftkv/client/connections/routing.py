@@ -20,7 +20,8 @@ frozen. Its open connections make such a node look like a healthy follower.
 **etcd.** etcd's followers keep forwarding writes to a dead leader until they notice its death. Those writes hang for
 seconds, so the client sends writes directly to etcd's leader. If the leader is unreachable, the client *holds* (delays)
 writes until the next leader is known. If etcd hides its leader from the client's user, any node that fails may have
-been the leader, so writes are held until a linearizable request has succeeded since.
+been the leader, so writes are held until a linearizable request has succeeded since. A partitioned etcd node passes
+health checks, so it is avoided once it has refused a request for lack of a leader.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ class EndpointRouter:
             # An endpoint whose member id is not known yet may be the leader.
             candidates = [leader] if leader is not None else [node for node in self._endpoints if not node.member_id]
             self.is_awaiting_etcd_leader = not self.leader_id or any(
-                node.suspect or not node.is_ready() for node in candidates
+                node.suspect or node.is_leaderless or not node.is_ready() for node in candidates
             )
         return self.is_awaiting_etcd_leader
 
@@ -172,7 +173,7 @@ class EndpointRouter:
             endpoint.alive_generation = self.generation
             self._cached_choices.clear()
         if self.is_awaiting_etcd_leader and endpoint is self.leader() and endpoint.is_ready() and not endpoint.suspect:
-            self.is_awaiting_etcd_leader = False
+            self.is_awaiting_etcd_leader = endpoint.is_leaderless
 
     def leader(self) -> Endpoint | None:
         """Return the leader, if it is known and among the endpoints."""
@@ -251,6 +252,7 @@ class EndpointRouter:
                 not endpoint.breaker.would_admit(),
                 endpoint.suspect,
                 endpoint.is_learner,
+                endpoint.is_leaderless,
                 self._health_rank(endpoint, any_not_serving),
                 self._role_rank(endpoint, is_leader, prefers_leader),
             )

@@ -6,7 +6,7 @@ fencing token (`fence`). The key format is etcd's, so `etcdctl lock`, `etcdctl e
 share the same queue.
 
 Acquiring a free lock takes one round trip, because two requests are sent together. The first grants the lease. The
-second is a transaction that puts the contender's key and reads the oldest key.
+second is a transaction that puts the contender's key and reads the oldest key. On etcd, the second waits for the first.
 
 If another contender holds the lock, the client calls the `raftkv.v1.Lock` RPC. That RPC returns when our contender is
 first in the queue. If the cluster runs etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd
@@ -167,7 +167,7 @@ class Contender(Acquisition):
         timeouts = self._context.timeout  # `total` is the timeout of a whole call, including its retries
         if timeout_s and (timeouts.total is None or timeout_s < timeouts.total):
             timeouts = replace(timeouts, total=timeout_s)
-        budget = TimeoutBudget(timeouts)
+        budget = TimeoutBudget(timeouts, patience_s=timeout_s)
         deadline = None if timeout_s is None else asyncio.get_running_loop().time() + timeout_s
         try:
             is_first = await self._await_unless_lease_lost(self._join_queue(budget, if_free=timeout_s == 0))
@@ -315,6 +315,11 @@ class Contender(Acquisition):
             budget: the timeout shared by all requests.
             if_free: put the key only if the queue is empty.
         """
+        if not self._context.pool.is_raftkv_cluster:
+            # Otherwise, late copies of both requests could put us into the queue again after the release.
+            await self.lease._grant(budget)
+            self.key = self.prefix + b"%x" % self.lease.id
+            return await self._put_key(budget, if_free)
         grant_task = asyncio.ensure_future(self.lease._grant(budget))
         try:
             await asyncio.sleep(0)  # let the grant go first: requests on one stream stay in order

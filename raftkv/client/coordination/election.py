@@ -20,12 +20,14 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON
 from raftkv.client.coordination.contender import Contender, read_holder
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.coordination.lock import Lock
+from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WatchCalls
 from raftkv.client.errors import Compacted, ConfigError, NotLeading
-from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
+from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.methods import TXN
-from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT`: use the client's own timeout
+from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
+from raftkv.client.txn import Key
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -134,15 +136,24 @@ class Leadership(Lock):
         """
         contender = self._leading_contender()
         put = kv_pb2.PutRequest(key=contender.key, value=to_bytes(value, "value"), lease=contender.lease.id)
-        # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
-        request = kv_pb2.TxnRequest(
-            compare=[contender.guard().compare()],
-            success=[kv_pb2.RequestOp(request_put=put)],
-        )
-        response = await self._context.call(TXN, request, RoutingPurpose.WRITE, timeout)
-        if not response.succeeded:
-            contender.mark_lost(KEY_GONE_REASON)
-            raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
+        context = self._context
+        budget = TimeoutBudget(timeout_from(timeout, context.timeout))
+        while True:
+            # `guard().compare()` is a comparison that holds only while the key that won the election still exists.
+            request = kv_pb2.TxnRequest(
+                compare=[contender.guard().compare()],
+                success=[kv_pb2.RequestOp(request_put=put)],
+                failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=contender.key, keys_only=True))],
+            )
+            if not context.pool.is_raftkv_cluster:  # a late copy must not replace a later value
+                unchanged = Key(contender.key).mod_revision <= context.pool.highest_revision
+                request.compare.append(unchanged.to_pb(Namespace(b"")))
+            response = await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)
+            if response.succeeded:
+                return
+            if not any(kv.create_revision == contender.fence for kv in response.responses[0].response_range.kvs):
+                contender.mark_lost(KEY_GONE_REASON)
+                raise NotLeading(f"this candidate is no longer the leader of {self._name!r}", code="LOCK_LOST")
 
     async def resign(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Give up leadership. Do nothing if it is already lost. Same as etcd's `Resign`."""

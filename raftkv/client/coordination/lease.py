@@ -60,6 +60,7 @@ if TYPE_CHECKING:
 
 TTL_MAX_S: Final = 9_000_000_000  # etcd's limit
 REVOKE_TIMEOUT_S: Final = 2.0  # the timeout for revoking in the background or when leaving an `async with`
+REVOKE_PATIENCE_S: Final = 10.0  # the same after a lost response on etcd, whose election alone may take 2 s
 # The timeout of the query in `why_key_is_gone`. It is short, because the query delays the report of a lost lock.
 REASON_TIMEOUT_S: Final = 0.25
 
@@ -145,7 +146,8 @@ class LeaseCalls:
         """
         ttl = check_ttl(ttl)
         # A `TimeoutBudget` is one timeout that several consecutive calls share.
-        return await grant(self._context, ttl, TimeoutBudget(timeout_from(timeout, self._context.timeout)), id)
+        budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
+        return await grant(self._context, ttl, budget, id, is_id_fixed=id != 0)
 
     async def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke a lease and delete its keys, in one revision.
@@ -223,8 +225,8 @@ class Lease:
         self._revoking = False  # whether a background revocation has started
         self._first_renewal: asyncio.Future[None] | None = None  # not None while `grant` waits for the first renewal
         # The id that the lease will have. The client chooses it in advance, so that a put can refer to the lease while
-        # the grant is still in flight.
-        self.chosen: Final = id or secrets.randbits(62) + 1
+        # the grant is still in flight. That is for raftkv only: on etcd, a repeated grant gets another id.
+        self.chosen = id or _random_id()
         self._pid = os.getpid()  # the process that holds the lease
         self.id = 0  # 0 if not granted yet
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
@@ -250,10 +252,16 @@ class Lease:
         sent_at = clock.now()
         try:
             with renewer.granting(self):  # closing the client during the grant revokes this lease
-                lease_grant = await grant(context, self._requested_ttl_s + self._linger_s, budget, self.chosen)
+                lease_grant = await grant(
+                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=False
+                )
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
             raise
+        if lease_grant.id != self.chosen:
+            self.chosen, self._revoking = lease_grant.id, False
+            if self.lost.is_set():  # that has revoked the earlier id
+                self._revoke_in_background()
         self.id, self.ttl_s = lease_grant.id, lease_grant.ttl_s - self._linger_s
         self.confirmed = sent_at
         if self.lost.is_set():  # revoked while the grant was in flight
@@ -391,19 +399,22 @@ class Lease:
             Unavailable, OutcomeUnknown: the cluster did not confirm the revocation. If the retries fail too, the lease
                 expires.
         """
+        await self._revoke(timeout)
+
+    async def _revoke(self, timeout: TimeoutArg, patience_s: float | None = None) -> None:
         if not self._needs_revoke:  # no grant was sent, or a takeover has not finished
             self.abandon()  # stops an unfinished takeover, without revoking
             return
         keepalive_of(self._context).remove(self)
         self.end("it was revoked")
         try:
-            await self._revoke(timeout)
+            await self._send_revocation(timeout, patience_s)
         except BaseException:
             self._revoke_in_background()  # otherwise, waiters for a lock would be blocked until the lease expires
             raise
 
-    async def _revoke(self, timeout: TimeoutArg) -> None:
-        budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
+    async def _send_revocation(self, timeout: TimeoutArg, patience_s: float | None) -> None:
+        budget = TimeoutBudget(timeout_from(timeout, self._context.timeout), patience_s)
         request = lease_pb2.LeaseRevokeRequest(ID=self.chosen)
         # This is cleanup, so it must run even if an enclosing deadline has passed.
         with no_deadline(), contextlib.suppress(LeaseNotFound):
@@ -460,8 +471,9 @@ class Lease:
 
     async def _revoke_quietly(self, id: int) -> None:
         request = lease_pb2.LeaseRevokeRequest(ID=id)
+        budget = TimeoutBudget(timeout_from(REVOKE_TIMEOUT_S, self._context.timeout), REVOKE_PATIENCE_S)
         try:
-            await self._context.call(LEASE_REVOKE, request, RoutingPurpose.WRITE, REVOKE_TIMEOUT_S)
+            await call_repeatable(self._context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
         except RaftkvError:
             return  # the lease is no longer renewed, so it will expire anyway
 
@@ -478,7 +490,7 @@ class Lease:
             self.abandon()
             return
         try:
-            await self.revoke(timeout=REVOKE_TIMEOUT_S)
+            await self._revoke(REVOKE_TIMEOUT_S, REVOKE_PATIENCE_S)
         except Closed:
             return
         except RaftkvError:
@@ -509,16 +521,20 @@ def check_ttl(ttl: Duration, field: str = "ttl") -> float:
     return ttl
 
 
-async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:
-    """Grant a lease.
+def _random_id() -> int:
+    return secrets.randbits(62) + 1
 
-    A request with an unknown outcome is retried. The client chooses the lease id, so a retry cannot create a second
-    lease.
+
+async def grant(
+    context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0, *, is_id_fixed: bool = True
+) -> LeaseGrant:
+    """Grant a lease. A request with an unknown outcome is retried.
 
     Args:
         id: 0 chooses a random id.
+        is_id_fixed: if False, a retry on etcd asks for another id, so that a late copy cannot revive the lease.
     """
-    lease_id = id or secrets.randbits(62) + 1
+    lease_id = id or _random_id()
     try:
         request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=lease_id, ttl_ms=math.ceil(ttl_s * 1000))
     except ValueError as error:
@@ -528,11 +544,14 @@ async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id:
     with track_unknown_outcomes() as unknown_outcomes:
         for _ in range(ATTEMPTS_MAX):
             try:
-                response = await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, budget.remaining())
+                timeout = budget.for_write(context, len(unknown_outcomes))
+                response = await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, timeout)
             except OutcomeUnknown as error:
                 unknown_outcomes.append(error)
-                if budget.is_expired:
+                if not budget.allows_retry(context):
                     break
+                if context.pool.is_etcd and not is_id_fixed:
+                    request.ID = lease_id = _random_id()
             except ConditionFailed as error:
                 if error.code != "LEASE_EXISTS" or not unknown_outcomes:
                     raise

@@ -1,6 +1,10 @@
 """Retries for idempotent lease and lock calls.
 
-The client chooses the lease ids and lock keys itself, so a retry cannot create a second lease or key.
+etcd does not deduplicate requests, and an attempt that got no response may still be executed long after its retry, for
+example when a frozen leader wakes up. Such a *late copy* must do no harm:
+
+- A lease whose grant is in doubt is never used. The retry asks for another id, so a late grant creates an empty lease.
+- A lock's key is put only after its lease was granted. Once that lease has ended, a late put fails.
 """
 
 from __future__ import annotations
@@ -8,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftkv.client.calls.faults import closed_in_flight_error
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, OutcomeUnknown, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
-from raftkv.client.options import Timeout
+from raftkv.client.options import RepeatableTimeout, Timeout
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -23,11 +28,26 @@ ATTEMPTS_MAX: Final = 20  # bounds the retries even with `timeout=None`
 REMAINING_MIN_S: Final = 0.001  # the shortest timeout that a call is given, because a timeout of 0 is invalid
 
 
+def repeatable_timeout(timeout: Timeout, unknown_count: int) -> RepeatableTimeout:
+    """Return the timeouts for a write that can be repeated, after `unknown_count` attempts with an unknown outcome.
+
+    A write that has reached a frozen leader of etcd hangs, even after an election. So one attempt must not get all the
+    time. Its limit doubles, so that a slow write still succeeds.
+    """
+    attempt_s = None if timeout.attempt is None else timeout.attempt * 2.0 ** min(unknown_count + 1, 32)
+    return RepeatableTimeout(total=timeout.total, attempt=attempt_s, connect=timeout.connect)
+
+
 class TimeoutBudget:
     """A timeout that several consecutive calls share. It starts when this object is created."""
 
-    def __init__(self, timeout: Timeout) -> None:
+    def __init__(self, timeout: Timeout, patience_s: float | None = None) -> None:
+        """
+        Args:
+            patience_s: a longer total, which applies once a write to etcd has to be repeated.
+        """
         self._timeout = timeout
+        self._patience_s = patience_s
         self._deadline = None if timeout.total is None else asyncio.get_running_loop().time() + timeout.total
 
     @property
@@ -46,6 +66,20 @@ class TimeoutBudget:
             return self._timeout
         total = max(REMAINING_MIN_S, self._deadline - asyncio.get_running_loop().time())
         return Timeout(total=total, attempt=self._timeout.attempt, connect=self._timeout.connect)
+
+    def for_write(self, context: ClientContext, unknown_count: int) -> Timeout:
+        """Return the timeout for a repeatable write that starts now. See `repeatable_timeout`."""
+        if context.pool.is_raftkv_cluster:  # the session repeats it
+            return self.remaining()
+        return repeatable_timeout(self.remaining(), unknown_count)
+
+    def allows_retry(self, context: ClientContext) -> bool:
+        """Return whether there is time to repeat a write whose outcome is unknown."""
+        total_s, patience_s = self._timeout.total, self._patience_s
+        if context.pool.is_etcd and self._deadline and total_s and patience_s and patience_s > total_s:
+            self._deadline += patience_s - total_s
+            self._timeout = replace(self._timeout, total=patience_s)
+        return not self.is_expired
 
 
 @contextlib.contextmanager
@@ -90,8 +124,8 @@ async def call_repeatable(
     with track_unknown_outcomes() as unknown_outcomes:
         while True:
             try:
-                return await context.call(method, request, purpose, budget.remaining())
+                return await context.call(method, request, purpose, budget.for_write(context, len(unknown_outcomes)))
             except OutcomeUnknown as error:
                 unknown_outcomes.append(error)
-                if len(unknown_outcomes) == ATTEMPTS_MAX or budget.is_expired:
+                if len(unknown_outcomes) == ATTEMPTS_MAX or not budget.allows_retry(context):
                     raise

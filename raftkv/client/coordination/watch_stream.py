@@ -26,6 +26,7 @@ A queue that moves to another stream therefore misses no events, and only has to
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import weakref
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
@@ -58,6 +59,8 @@ if TYPE_CHECKING:
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
 WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
 BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
+PROGRESS_INTERVAL_S: Final = 1.0  # how often etcd is asked how far a watch has got
+PROGRESS_REQUESTS_PER_S_MAX: Final = 100  # to one node; with more watches, the interval is longer
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
 
 _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
@@ -176,6 +179,12 @@ class WatchQueue:
         if batch.revision >= self.next_revision:
             self._batches.put_nowait(self._drop_seen_events(batch))
 
+    def on_progress(self, batch: WatchBatch) -> None:
+        """Record a batch without events. It is queued only if nothing else is, so that reports never fill the queue."""
+        if self._batches.empty():
+            self.put_nowait(batch)
+        self.next_revision = max(self.next_revision, batch.revision + 1)
+
     def on_stream_ended(self, failure: RaftkvError) -> None:
         """Handle the failure of this queue's stream, which normally fails the watch too.
 
@@ -252,6 +261,7 @@ class WatchStream:
         # because the cluster may move further ahead meanwhile.
         self._catch_up_revision: int | None = 0
         self.history = 0  # the id of the history that the events stem from; 0 if no node has named one
+        self._has_caught_up = False  # whether this stream was ever up to date
         self.known_revision = 0  # a revision that this history has certainly reached
 
     def copy_starting_at(self, next_revision: int) -> WatchStream:
@@ -261,6 +271,7 @@ class WatchStream:
         request.start_revision = next_revision
         stream = type(self)(self._pool, self._namespace, request, self.group)
         stream.history, stream.known_revision = self.history, self.known_revision
+        stream._has_caught_up = self._has_caught_up
         return stream
 
     def start(self) -> None:
@@ -365,8 +376,13 @@ class WatchStream:
         call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
         self._fragments.clear()
         self._request.start_revision = self.next_revision
+        progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
+            if not self._pool.is_raftkv_cluster:
+                progress_task = asyncio.create_task(
+                    self._request_progress(call, endpoint), name="raftkv watch progress"
+                )
             while self.failure is None:
                 response = await call.read()
                 if not isinstance(response, watch_pb2.WatchResponse):
@@ -388,9 +404,22 @@ class WatchStream:
             # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
             self.address = ""
+            if progress_task is not None:
+                progress_task.cancel()
             endpoint.close_stream(call)
             endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
         return True
+
+    async def _request_progress(self, call: _Stream, endpoint: Endpoint) -> None:
+        """Keep `next_revision` recent, so that a watch on quiet keys does not resume from a compacted revision.
+
+        By itself, etcd reports progress every ten minutes.
+        """
+        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader learns of it too
+            while not self._pool.is_raftkv_cluster:
+                await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
+                if endpoint.reports_progress and not all(queue.full for queue in self._queues):
+                    await call.write(watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest()))
 
     def _on_fault(self, fault: Fault, address: str) -> None:
         """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
@@ -422,10 +451,7 @@ class WatchStream:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
         if response.canceled:
             if response.compact_revision:
-                text = f"history before revision {response.compact_revision} is gone"
-                error = Compacted(text, code="COMPACTED")
-                error.compact_revision = response.compact_revision
-                self.failure = error
+                await self._on_compacted(response.compact_revision)
             elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS:
                 self._on_fault(fault, address)
             elif response.created:
@@ -454,8 +480,35 @@ class WatchStream:
                 await self._deliver(self.make_batch(new_events, self.next_revision - 1, response.header))
         elif response.header.revision >= self.next_revision:  # a progress notification
             self.next_revision = response.header.revision + 1
-            await self._deliver(self.make_batch([], response.header.revision, response.header))
+            batch = self.make_batch([], response.header.revision, response.header)
+            for queue in self._queues:
+                queue.on_progress(batch)
+            self._catch_up_revision = batch.revision
+            self._share(may_become_shared=all(queue.is_reader_keeping_up for queue in self._queues))
+        self._has_caught_up |= self.next_revision > response.header.revision
         return True
+
+    async def _on_compacted(self, compact_revision: int) -> None:
+        """Fail the watch, unless it has provably missed nothing.
+
+        There is a proof only for a single key that exists. In a range, a key may have come and gone without a trace.
+        """
+        if self._has_caught_up and not self._request.range_end:
+            try:
+                read = await self._read(kv_pb2.RangeRequest(key=self._request.key, keys_only=True))
+            except Unavailable:
+                return  # the next stream gets here again
+            if read.kvs and read.kvs[0].mod_revision < self.next_revision:
+                self.next_revision = max(self.next_revision, read.header.revision + 1)
+                for queue in self._queues:
+                    queue.next_revision = max(queue.next_revision, self.next_revision)
+                return
+        error = Compacted(f"history before revision {compact_revision} is gone", code="COMPACTED")
+        error.compact_revision = compact_revision
+        self.failure = error
+
+    async def _read(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
+        return await invoke(self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF)
 
     async def _is_same_history(self, created: watch_pb2.WatchResponse) -> bool:
         """Fail the watch if its cluster was wiped or restored. It would wait for revisions that mean something else."""
@@ -464,11 +517,8 @@ class WatchStream:
         is_replaced = are_named and self.history != created.history
         if not are_named and revision < self.known_revision:
             # etcd names no history. A linearizable read tells a node that lags from a cluster that has gone back.
-            request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
             try:
-                read = await invoke(
-                    self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF
-                )
+                read = await self._read(kv_pb2.RangeRequest(key=self._request.key, count_only=True))
             except Unavailable:
                 return False
             revision = read.header.revision
@@ -487,6 +537,7 @@ class WatchStream:
         self._catch_up_revision = store_revision
         if not self.next_revision:
             self.next_revision = store_revision + 1
+        self._has_caught_up |= self.next_revision > store_revision
         for queue in self._queues:
             queue.on_created(self.next_revision)
         self._share(may_become_shared=self.next_revision == store_revision + 1)

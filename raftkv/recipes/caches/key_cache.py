@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Unpack
 
-from raftkv.client import AsyncClient, ConfigError, Event, Text
+from raftkv.client import AsyncClient, Branches, ConfigError, Delete, Event, Key, Put, Text
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
+from raftkv.recipes.support.transactions import commit_with_retries, may_be_etcd, pause_after_conflict
 
 
 class KeyCache(BaseCache[bytes]):
@@ -42,12 +44,24 @@ class KeyCache(BaseCache[bytes]):
     async def _write(self, key: str, value: bytes | None) -> None:
         """Write `value` to the cluster, or delete the key if `value` is None."""
         try:
-            if value is None:
+            if self._write_behind is not None and may_be_etcd(self._client):
+                await self._compare_and_swap(key_bytes(key), value)
+            elif value is None:
                 await self._client.delete(key_bytes(key))
             else:
                 await self._client.put(key_bytes(key), value)
         finally:  # even a failed call may have changed the key
             self._invalidate_locally(key)
+
+    async def _compare_and_swap(self, key: bytes, value: bytes | None) -> None:
+        """A buffered write is repeated after a lost response, so its late copy must not undo a later write."""
+        for conflicts in itertools.count():
+            found = await self._client.range(key, keys_only=True, serializable=False)
+            unchanged = Key(key).mod_revision == (found.items[0].mod_revision if found.items else 0)
+            write = Branches(when=(unchanged,), then=(Delete(key) if value is None else Put(key, value),))
+            if await commit_with_retries(self._client, write):
+                return
+            await pause_after_conflict(conflicts)
 
     def _on_event(self, event: Event) -> None:
         key = key_text(event.key)

@@ -112,7 +112,7 @@ class Counter(Named):
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 
     async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
-        """Set the number unconditionally. The call is idempotent, and raises the same errors as `AsyncClient.put`."""
+        """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(int(value)), guards=guards, timeout=timeout)
 
     @asynccontextmanager

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final, TypeVar
 
 from raftkv.client import (
@@ -15,6 +16,7 @@ from raftkv.client import (
     Closed,
     Delete,
     Guard,
+    Key,
     LockLost,
     Op,
     OutcomeUnknown,
@@ -26,6 +28,7 @@ from raftkv.client import (
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.job_records import RUNS_MAX, JobKeys, JobRun, Outcome, Record
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
+from raftkv.recipes.support.transactions import commit_with_retries, overwrite
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -168,7 +171,9 @@ class Recorder:
             for position, run in runs.items()
             if position >= oldest
         ]
-        await self._client.commit(Branches(then=tuple(ops)), guards=[self._guard])
+        # A late copy would turn a finished run into a running one again.
+        commit = partial(commit_with_retries, self._client, guards=[self._guard])
+        await overwrite(self._client, [Key(keys.record), Key(keys.runs, prefix=True)], ops, commit)
         self._written_record = record
         self._stored = min(self._keep, self._first_number + self._entries)
         self._unwritten = {position: run for position, run in self._unwritten.items() if runs.get(position) is not run}

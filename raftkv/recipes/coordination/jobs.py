@@ -4,15 +4,28 @@ from __future__ import annotations
 
 import asyncio
 from datetime import UTC, datetime
+from functools import partial
 from typing import Final
 
-from raftkv.client import AsyncClient, Branches, ConditionFailed, ConfigError, Delete, Get, Key, Put, RangeResult, Text
+from raftkv.client import (
+    AsyncClient,
+    Branches,
+    ConditionFailed,
+    ConfigError,
+    Delete,
+    Get,
+    Key,
+    Op,
+    Put,
+    RangeResult,
+    Text,
+)
 from raftkv.client.keys import to_bytes
 from raftkv.lock_keys import is_contender
 from raftkv.recipes.coordination.job_recorder import with_room
 from raftkv.recipes.coordination.job_records import INFIXES, Job, JobKeys, Kind, job_from, job_of_key
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import commit_with_retries
+from raftkv.recipes.support.transactions import Repeater, commit_with_retries, overwrite
 
 SEARCH_PAGE: Final = 2000
 SEARCH_REUSE_S: Final = 60.0
@@ -76,13 +89,14 @@ class Jobs:
         """
         _, keys = await self._controllable(name)
         put = Branches((Key(keys.paused).version == 0,), (Put(keys.paused, datetime.now(UTC).isoformat()),))
-        await with_room(self._client, keys, lambda: commit_with_retries(self._client, put))
+        repeater = Repeater(self._client, keys.paused)
+        await with_room(self._client, keys, lambda: commit_with_retries(self._client, put, repeater=repeater))
         return await self._existing(name)
 
     async def resume(self, name: Text) -> Job:
         """Run the job again from its next scheduled time."""
         _, keys = await self._scheduled(name)
-        await commit_with_retries(self._client, Branches(then=(Delete(keys.paused),)))
+        await self._delete(Key(keys.paused), Delete(keys.paused))
         return await self._existing(name)
 
     async def remove(self, name: Text) -> None:
@@ -96,8 +110,12 @@ class Jobs:
         # Without `done`, a process that has joined meanwhile could repeat a time.
         unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
         delete = Branches(unused, (Delete(keys.prefix, prefix=True),))
-        if job.runner is not None or not (await commit_with_retries(self._client, delete)).succeeded:
+        if job.runner is not None or not await self._delete(Key(keys.prefix, prefix=True), delete):
             raise ConditionFailed(f"the job {job.name_text!r} still has a process; stop it first", code="JOB_IN_USE")
+
+    async def _delete(self, keys: Key, delete: Op) -> bool:
+        result = await overwrite(self._client, [keys], [delete], partial(commit_with_retries, self._client))
+        return bool(result.results[0])
 
     async def _find(self, prefix: Text) -> set[tuple[bytes, Kind]]:
         clock = asyncio.get_running_loop().time

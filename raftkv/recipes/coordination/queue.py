@@ -65,6 +65,7 @@ from raftkv.client import (
     RangeResult,
     Text,
     TimeoutArg,
+    Unavailable,
 )
 from raftkv.client.codecs import Decoder
 from raftkv.client.coordination.expiry import SharedLease
@@ -75,7 +76,7 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLoc
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import keep_room
+from raftkv.recipes.support.transactions import attempt_timeout, keep_room
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
 from raftkv.shield import shield
 
@@ -488,7 +489,8 @@ class Claim(RecipeLock):
         acquisition.raise_if_lost()
         queue = self._queue
         acquisition.key = queue.claim_of(item.key)
-        exists = Key(item.key).create_revision == item.create_revision
+        # Every claim changes the item, so a late copy of ours cannot succeed after another claim has ended.
+        exists = Key(item.key).mod_revision == item.mod_revision
         is_free = Key(acquisition.key).create_revision == 0
         if self._is_last_delivery(item.version - 1):  # that consumer has died, or was cancelled
             if (stored := await self._client.get(item.key, serializable=False)) is not None:
@@ -580,12 +582,16 @@ class Claim(RecipeLock):
         ops = (*ops, spare) if len(ops) <= OPS_WITH_SPARE_MAX else ops
         branches = Branches(when=(claim_is_ours,), then=(Delete(self._item_key), Delete(acquisition.key), *ops))
         unknown_outcome: OutcomeUnknown | None = None
-        for _ in range(WRITE_ATTEMPTS_MAX):
+        for attempt in range(WRITE_ATTEMPTS_MAX):
             try:
-                result = await self._client.commit(branches)
+                result = await self._client.commit(branches, timeout=attempt_timeout(self._client, attempt))
             except OutcomeUnknown as error:
                 unknown_outcome = error
                 continue
+            except Unavailable as error:
+                if unknown_outcome is None:
+                    raise
+                raise unknown_outcome from error  # the earlier attempt may still be executed
             if result.succeeded:
                 return
             if unknown_outcome is None:

@@ -36,6 +36,7 @@ from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import Default, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import attempt_timeout
 from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
@@ -97,14 +98,14 @@ class RecipeAcquisition(Acquisition):
         self.fence = own_key_result.items[0].create_revision
 
     async def commit(self, branches: Branches) -> TxnResult:
-        """Commit an idempotent transaction, retrying while its outcome is unknown.
+        """Commit an idempotent transaction, retrying while its outcome is unknown. Late copies must be harmless.
 
         Raises OutcomeUnknown after `WRITE_ATTEMPTS_MAX` attempts, and LockLost if our lease is lost.
         """
         attempt = 0
         while True:
             try:
-                return await self._client.commit(branches)
+                return await self._client.commit(branches, timeout=attempt_timeout(self._client, attempt))
             except OutcomeUnknown:
                 self.raise_if_lost()
                 attempt += 1

@@ -56,6 +56,7 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
 from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import overwrite
 
 LOG: Final = logging.getLogger("raftkv")
 # The pauses between attempts to re-register.
@@ -233,11 +234,12 @@ class Registration:
             is_ours = Key(self._key).create_revision == acquisition.fence  # `fence` is our key's create revision
             put = Put(self._key, value, lease=acquisition.lease.id)
             try:
-                result = await acquisition.commit(Branches(when=(is_ours,), then=(put,)))
+                if_ours = Branches(when=(is_ours,), then=(put,))
+                result = await overwrite(self._client, [Key(self._key)], [if_ours], acquisition.commit)
             except InvalidRequest:
                 self._instance = old_instance  # keeping the rejected value would make every re-registration fail
                 raise
-            if not result.succeeded:
+            if not result.results[0]:
                 acquisition.mark_lost(KEY_GONE_REASON)  # `_stay_registered` will register again
                 raise acquisition.not_held_error()
 

@@ -46,8 +46,10 @@ from raftkv.client import (
     LockLost,
     NotLeading,
     OutcomeUnknown,
+    Put,
     RaftkvError,
     Text,
+    TxnResult,
     Unavailable,
 )
 from raftkv.client.cancelling import being_cancelled
@@ -59,6 +61,7 @@ from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value,
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
+from raftkv.recipes.support.transactions import attempt_timeout, overwrite
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -166,6 +169,7 @@ class Shift:
         self._controls: dict[bytes, KeyValue] = {}
         self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
         self._served_revision = 0  # of the last request
+        self._failure_count = 0  # of the call that `_until_response` is repeating
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
 
@@ -291,16 +295,21 @@ class Shift:
             await self._mark_done(time)
             return
         delete = Branches((Key(request.key).mod_revision == request.mod_revision,), (Delete(request.key),))
-        await self._until_response(lambda: self._client.commit(delete, guards=[self._guard]))
+        await self._until_response(lambda: self._commit(delete))
         self._served_revision = request.mod_revision
 
     async def _mark_done(self, time: datetime) -> None:
-        # Only the leader writes this key, so it is safe to retry the put after an unknown outcome.
+        # A late copy must not set the key back, or the next leader would repeat a run.
         def put() -> Awaitable[object]:
-            return self._client.put(self._keys.done, time.isoformat(), guards=[self._guard])
+            key = self._keys.done
+            return overwrite(self._client, [Key(key)], [Put(key, time.isoformat())], self._commit)
 
         await with_room(self._client, self._keys, lambda: self._until_response(put))
         self._done = time
+
+    async def _commit(self, branches: Branches) -> TxnResult:
+        timeout = attempt_timeout(self._client, self._failure_count)
+        return await self._client.commit(branches, guards=[self._guard], timeout=timeout)
 
     async def _read_controls(self) -> None:
         try:
@@ -323,10 +332,12 @@ class Shift:
             await asyncio.sleep(SLEEP_MAX_S)
 
     async def _until_response(self, call: Callable[[], Awaitable[T]]) -> T:
+        self._failure_count = 0
         while True:
             try:
                 return await call()
             except (OutcomeUnknown, Unavailable):
+                self._failure_count += 1
                 self._leadership.check()
                 await asyncio.sleep(RETRY_DELAY_S)
 

@@ -36,7 +36,7 @@ from raftkv.client import (
 )
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
-from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets
+from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets
 from raftkv.recipes.support.waiting import is_delete, wait_for_event
 
 RETRY_DELAY_S: Final = 0.25  # delay before retrying a call that did not reach the cluster
@@ -97,6 +97,7 @@ class Ownership:
         self._worker_lease = lease
         self._owner_key = owner_key
         self._record_key = record_key
+        self._repeater = Repeater(client, owner_key)  # a late claim would block the record while the lease lives
         self._record_mod_revision = 0
         self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
         self._is_released = False
@@ -112,7 +113,7 @@ class Ownership:
             when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *ops, *reads), otherwise=reads
         )
         try:
-            result = await commit_with_retries(self._client, branches)  # retries after a lost response
+            result = await commit_with_retries(self._client, branches, repeater=self._repeater)
         except BaseException:
             # Our put may be delayed, and create the owner key after `release_in_background` has tried to delete it.
             # Only revoking the lease removes that risk, so retire the lease.
@@ -205,7 +206,7 @@ class Ownership:
     async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
         """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
         with contextlib.suppress(LockLost):  # raised if one of `guards` fails
-            result = await self._client.commit(branches, guards=guards)
+            result = await self._repeater.commit(branches, guards)
             if result.succeeded:
                 return result.revision
         owner, record = items_from_gets(
@@ -235,7 +236,7 @@ class Ownership:
         # Keep retrying. The owner key would not expire by itself while other ownerships keep the same lease alive.
         while self._worker_lease.lease.remaining():
             with contextlib.suppress(RaftkvError):
-                delete_result = await self._client.commit(
+                delete_result = await self._repeater.commit(
                     Branches(when=(Key(self._owner_key).value == self.token,), then=(Delete(self._owner_key),))
                 )
                 if delete_result.succeeded or self._claim_revision:

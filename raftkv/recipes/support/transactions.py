@@ -1,39 +1,111 @@
-"""Helpers for transactions: retries after a lost response or a conflict, and room under a quota."""
+"""Helpers for transactions: retries after a lost response or a conflict, and room under a quota.
+
+etcd does not deduplicate requests. An attempt that got no response may be executed long after its retry, for example
+when a frozen leader wakes up. So the condition of a write that is repeated must stay false once the write has been
+answered, or else this *late copy* must be harmless. A compare-and-swap on an existing key is safe as it is. `overwrite`
+adds a condition to an unconditional write, and `Repeater` to one that creates a key which may be deleted again.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from raftkv.backoff import Backoff
 from raftkv.client import (
+    DEFAULT,
     AsyncClient,
     Branches,
     Guard,
     Key,
     KeyValue,
+    Op,
     OutcomeUnknown,
     Put,
     RangeResult,
+    TimeoutArg,
     TxnResult,
     Unavailable,
 )
+from raftkv.client.coordination.repeatable import repeatable_timeout
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 
 
-async def commit_with_retries(client: AsyncClient, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
+def may_be_etcd(client: AsyncClient) -> bool:
+    """Return True unless the cluster is known to be raftkv."""
+    return not client._context.pool.is_raftkv_cluster
+
+
+def attempt_timeout(client: AsyncClient, unknown_count: int) -> TimeoutArg:
+    """Return the timeout for a write that will be repeated if need be, after `unknown_count` unknown outcomes."""
+    return repeatable_timeout(client._context.timeout, unknown_count) if may_be_etcd(client) else DEFAULT
+
+
+async def overwrite(
+    client: AsyncClient, keys: Sequence[Key], ops: Sequence[Op], commit: Callable[[Branches], Awaitable[TxnResult]]
+) -> TxnResult:
+    """Execute `ops` through `commit`, which may repeat them, so that no late copy undoes a later put of `keys`."""
+    revision = client.revision
+    while True:
+        result = await commit(Branches(when=tuple(key.mod_revision <= revision for key in keys), then=tuple(ops)))
+        if result.succeeded:
+            return result
+        revision = result.revision
+
+
+class Repeater:
+    """Commits transactions so that, once one of them has been answered, no earlier one can still be executed.
+
+    On etcd, each requires that the key `<name>/.<kind>/retried` has not changed since it was sent. The one that follows
+    an unknown outcome also puts that key. So the key exists only if a response was ever lost.
+
+    Args:
+        recipe_key: any key below `<name>/.<kind>/`.
+    """
+
+    def __init__(self, client: AsyncClient, recipe_key: bytes) -> None:
+        self._client = client
+        self._recipe_key = recipe_key
+        self._unknown_count = 0  # the attempts since the last answer
+
+    async def commit(self, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
+        """Make one attempt, like `client.commit`."""
+        client = self._client
+        if not may_be_etcd(client):
+            return await client.commit(branches, guards=guards)
+        name, _, rest = self._recipe_key.partition(b"/.")
+        marker = b"%s/.%s/retried" % (name, rest.partition(b"/")[0])
+        ops = (branches, Put(marker)) if self._unknown_count else (branches,)
+        commit = partial(client.commit, guards=guards, timeout=attempt_timeout(client, self._unknown_count))
+        try:
+            (result, *_) = (await overwrite(client, [Key(marker)], ops, commit)).results
+        except (OutcomeUnknown, asyncio.CancelledError):
+            self._unknown_count += 1
+            raise
+        self._unknown_count = 0
+        assert isinstance(result, TxnResult), "a transaction must return a TxnResult"
+        return result
+
+
+async def commit_with_retries(
+    client: AsyncClient, branches: Branches, guards: Sequence[Guard] = (), *, repeater: Repeater | None = None
+) -> TxnResult:
     """Commit an idempotent transaction, retrying while its outcome is unknown.
 
-    The transaction takes effect only if all locks in `guards` are still held.
+    The transaction takes effect only if all locks in `guards` are still held. It needs a `repeater` unless its late
+    copies are harmless.
 
     Raises:
         Unavailable: the cluster could not serve the first attempt, so the transaction has not taken effect.
         OutcomeUnknown: an attempt may have committed, and the retries ran out or found the cluster unavailable.
     """
     unknown_outcome: OutcomeUnknown | None = None
-    for _ in range(WRITE_ATTEMPTS_MAX):
+    for attempt in range(WRITE_ATTEMPTS_MAX):
         try:
-            return await client.commit(branches, guards=guards)
+            if repeater is not None:
+                return await repeater.commit(branches, guards)
+            return await client.commit(branches, guards=guards, timeout=attempt_timeout(client, attempt))
         except OutcomeUnknown as error:
             unknown_outcome = error
         except Unavailable:

@@ -13,13 +13,14 @@ from __future__ import annotations
 import json
 import secrets
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Final, Generic, TypeVar
 from urllib.parse import quote
 
 from raftkv.client import AsyncClient, Branches, Compacted, ConfigError, Delete, Json, Key, Put
 from raftkv.recipes.support.codec import Codec, dumps_readably
 from raftkv.recipes.support.names import id_as_text  # validates a name; `parameter` is for the error message
-from raftkv.recipes.support.transactions import commit_with_retries
+from raftkv.recipes.support.transactions import commit_with_retries, overwrite
 
 StateT = TypeVar("StateT")
 PART_BYTES: Final = 512 << 10
@@ -65,16 +66,18 @@ class SnapshotStore:
         """Store a snapshot, unless there is one with this name and version."""
         token = secrets.token_hex(8).encode()
         key, parts_prefix = self._key(b"snapshots", name, version), self._parts_prefix(name, version, token)
+        revisions = []
         for number, start in enumerate(range(0, len(data) or 1, PART_BYTES)):  # empty data still gets one part
             put = Put(parts_prefix + b"%06d" % number, data[start : start + PART_BYTES])
-            await commit_with_retries(self._client, Branches(then=(put,)))
+            revisions.append((await commit_with_retries(self._client, Branches(then=(put,)))).revision)
         # Publish only if `key` does not exist yet and our first part still exists. (`Key(...).version` is etcd's key
         # version, which is 0 for a missing key.) Checking the first part is enough: a concurrent `delete` removes all
-        # parts written so far, and those always include the first part.
+        # parts written so far, and those always include the first part. A late copy of its put does not count.
         #
         # If the conditions fail, `clean_up` deletes our parts. But if `key` holds our token, `clean_up` keeps them. In
         # that case an earlier attempt of this transaction published them, and only its response was lost.
-        conditions = Key(key).version == 0, Key(parts_prefix + b"%06d" % 0).version > 0
+        first_part = Key(parts_prefix + b"%06d" % 0)
+        conditions = Key(key).version == 0, first_part.version > 0, first_part.create_revision <= revisions[0]
         clean_up = Branches(when=(Key(key).value == token,), then=(), otherwise=(Delete(parts_prefix, prefix=True),))
         await commit_with_retries(
             self._client, Branches(when=conditions, then=(Put(key, token),), otherwise=(clean_up,))
@@ -102,4 +105,5 @@ class SnapshotStore:
         deletes = tuple(
             Delete(self._key(kind, name, version=0), self._key(kind, name, version=before)) for kind in kinds
         )
-        await commit_with_retries(self._client, Branches(then=deletes))
+        published = Key(deletes[0].key, deletes[0].end)
+        await overwrite(self._client, [published], deletes, partial(commit_with_retries, self._client))

@@ -15,13 +15,19 @@ from raftkv.client.options import Timeout
 from tests.unit.client.leasing import started
 
 
+def context_with(*outcomes):
+    return SimpleNamespace(
+        call=AsyncMock(side_effect=outcomes), pool=SimpleNamespace(is_raftkv_cluster=False, is_etcd=True)
+    )
+
+
 async def revoke_with(*errors):
-    context = SimpleNamespace(call=AsyncMock(side_effect=errors))
+    context = context_with(*errors)
     await call_repeatable(context, LEASE_REVOKE, None, RoutingPurpose.WRITE, TimeoutBudget(Timeout(total=None)))
 
 
 async def grant_with(*errors):
-    await grant(SimpleNamespace(call=AsyncMock(side_effect=errors)), 9, TimeoutBudget(Timeout(total=None)))
+    await grant(context_with(*errors), 9, TimeoutBudget(Timeout(total=None)))
 
 
 @pytest.mark.parametrize("call_with", [revoke_with, grant_with])

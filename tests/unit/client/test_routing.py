@@ -23,6 +23,7 @@ class Stub:
     suspect: bool = False
     is_in_other_cluster: bool = False
     is_learner: bool = False
+    is_leaderless: bool = False
     alive_generation: int = -1
     health: Health = Health.SERVING
     breaker: Breaker = field(default_factory=lambda: Breaker(BreakerConfig(), lambda: 0.0, lambda state: None))

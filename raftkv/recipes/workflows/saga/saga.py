@@ -61,7 +61,7 @@ from raftkv.recipes.support.names import Named, check_count, id_as_text
 from raftkv.recipes.support.ownership import RETRY_DELAY_S, NotOwned, try_to_own
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import commit_with_retries, items_from_gets, keep_room
+from raftkv.recipes.support.transactions import Repeater, commit_with_retries, items_from_gets, keep_room
 from raftkv.recipes.support.waiting import raise_on_timeout
 from raftkv.recipes.workflows.saga import state as saga_state
 from raftkv.recipes.workflows.saga.execution import LOG, Execution, Sleep, StepCaller
@@ -348,7 +348,7 @@ class Saga(Named):
         async def commit(lease: SharedLease) -> TxnResult:
             put = Put(key, saga_state.to_json(new_state), lease=lease.id)
             branches = Branches(when=(Key(key).mod_revision == revision,), then=(put, *ops), otherwise=(Get(key),))
-            return await commit_with_retries(self._client, branches)
+            return await commit_with_retries(self._client, branches, repeater=Repeater(self._client, key))
 
         result = await ((await self._retention_of(new_state)).write(commit) if new_state.finished else commit(NO_LEASE))
         if result.succeeded:
