@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -11,6 +11,7 @@ from raftkv import AsyncClient, Client
 from raftkv.local import LocalCluster
 from tests.support.clusters import Cluster, running_cluster
 from tests.support.commands import Terminal
+from tests.support.etcd_user import etcd_with_user
 from tests.support.operated import Site
 from tests.support.released import FIRST, LAST, Release, unpack_once
 
@@ -61,6 +62,26 @@ def etcd(_etcd_of_module: Cluster) -> LocalCluster:
     """Three members of etcd, which the tests of a file share. Each test finds them healthy."""
     _etcd_of_module.heal()
     return _etcd_of_module.local
+
+
+@pytest.fixture(scope="module")
+def _etcd_with_user_of_module(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with etcd_with_user(tmp_path_factory.mktemp("etcd")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster_of_kind(request: pytest.FixtureRequest) -> Callable[[str], LocalCluster]:
+    """Returns three healthy nodes of one of `RECIPE_KINDS`. Clients connect to `etcd_user.url(cluster)`."""
+
+    def get(kind: str) -> LocalCluster:
+        if kind == "raftkv":
+            return request.getfixturevalue("raftkv_cluster")
+        cluster = request.getfixturevalue("_etcd_of_module" if kind == "etcd" else "_etcd_with_user_of_module")
+        cluster.heal()
+        return cluster.local
+
+    return get
 
 
 @pytest.fixture

@@ -498,8 +498,8 @@ class WatchStream:
                 read = await self._read(kv_pb2.RangeRequest(key=self._request.key, keys_only=True))
             except Unavailable:
                 return  # the next stream gets here again
-            if read.kvs and read.kvs[0].mod_revision < self.next_revision:
-                self.next_revision = max(self.next_revision, read.header.revision + 1)
+            if read.kvs and read.kvs[0].mod_revision < self.next_revision < compact_revision <= read.header.revision:
+                self.next_revision = read.header.revision + 1
                 for queue in self._queues:
                     queue.next_revision = max(queue.next_revision, self.next_revision)
                 return

@@ -20,8 +20,12 @@ def lose_answers(client: AsyncClient) -> None:
 
     async def lossy(branches: Branches, **options: Any) -> TxnResult:
         result = await commit(branches, **options)
-        if branches.writes() and branches not in seen:
-            seen.add(branches)
+        # The recipes wrap a transaction in a condition against late copies, which differs between attempts.
+        is_wrapped = branches.when and all(
+            each.field == "mod_revision" and each.operator == "<" for each in branches.when
+        )
+        if branches.writes() and (identity := branches.then[0] if is_wrapped else branches) not in seen:
+            seen.add(identity)
             raise OutcomeUnknown("the answer was lost")
         return result
 

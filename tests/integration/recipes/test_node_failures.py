@@ -4,10 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable
 
 import pytest
 
-from raftkv.client import AsyncClient, Client, ConditionFailed, Leadership, LockLost, LockTimeout, Put
+from raftkv.client import (
+    AsyncClient,
+    Client,
+    ConditionFailed,
+    Guard,
+    Leadership,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    Put,
+)
 from raftkv.local import LocalCluster
 from raftkv.recipes import (
     Barrier,
@@ -22,7 +33,10 @@ from raftkv.recipes import (
     Semaphore,
     blocking,
 )
+from raftkv.recipes.support.transactions import may_be_etcd
 from tests.integration.recipes.faults import expire
+from tests.support.etcd_user import url
+from tests.support.kinds import ETCD_USER
 from tests.support.load import Pace
 from tests.support.waiting import eventually
 
@@ -31,13 +45,35 @@ pytestmark = pytest.mark.integration
 TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
 
 
+@pytest.fixture(params=["raftkv", ETCD_USER])
+def cluster(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+    return cluster_of_kind(request.param)
+
+
+@pytest.fixture
+def endpoints(cluster: LocalCluster) -> str:
+    return url(cluster)
+
+
+async def put_surely(client: AsyncClient, key: str, value: str, guard: Guard) -> None:
+    """A put that is safe to repeat within its lock. Only etcd may leave its outcome unknown."""
+    while True:
+        try:
+            await client.put(key, value, guards=[guard])
+        except OutcomeUnknown:
+            if not may_be_etcd(client):
+                raise
+        else:
+            return
+
+
 async def kill_leader(cluster: LocalCluster) -> None:
     (name,) = await asyncio.to_thread(cluster.kill, "leader")
     await asyncio.to_thread(cluster.restart, name)
 
 
 async def test_a_semaphore_never_has_too_many_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     inside, most, turns = 0, 0, 0
     pace = Pace()
@@ -49,7 +85,7 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
             async with semaphore.permit() as permit:
                 inside += 1
                 most = max(most, inside)
-                await mine.put(f"work/{permit.fence}", "x", guards=[permit.guard()])
+                await put_surely(mine, f"work/{permit.fence}", "x", permit.guard())
                 permit.check()
                 inside -= 1
                 turns += 1
@@ -57,7 +93,7 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(work(client if number % 2 else other))
-        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await pace.kill_and_restart(cluster, "leader", "leader")
         await eventually(lambda: most == 3 and turns > 8)
         pace.stop()
     assert most == 3
@@ -66,7 +102,7 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
 
 
 async def test_writers_exclude_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     """Two keys that a writer changes one after the other; no reader sees them differ."""
     pace = Pace()
@@ -77,7 +113,7 @@ async def test_writers_exclude_while_leaders_die(
         while await pace.next_turn():
             async with ReadWriteLock(mine, "rw", TTL_S).write() as held:
                 for key in ("left", "right"):
-                    await mine.put(key, str(held.fence), guards=[held.guard()])
+                    await put_surely(mine, key, str(held.fence), held.guard())
                 written += 1
 
     async def read(mine: AsyncClient) -> None:
@@ -94,7 +130,7 @@ async def test_writers_exclude_while_leaders_die(
         for number in range(6):
             mine = client if number % 2 else other
             group.create_task(read(mine) if number % 3 else write(mine))
-        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await pace.kill_and_restart(cluster, "leader", "leader")
         await eventually(lambda: written > 3 and seen > 3)
         pace.stop()
 
@@ -119,19 +155,24 @@ async def test_a_lost_permit_cancels_the_body_and_its_guard_is_refused(client: A
 
 
 async def test_a_queue_hands_out_each_item_once_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     """What was acknowledged was put; each item's result is written once, in the order of its producer."""
     pace = Pace()
     put: list[list[str]] = [[] for _ in range(2)]
     done: list[str] = []
+    in_doubt: set[str] = set()
 
     async def produce(number: int, mine: AsyncClient) -> None:
         queue = Queue(mine, "q")
         while await pace.next_turn():
             text = f"{number}/{len(put[number])}"
-            await queue.put(text)
             put[number].append(text)
+            try:
+                await queue.put(text)
+            except OutcomeUnknown:
+                assert may_be_etcd(mine)
+                in_doubt.add(text)
             await asyncio.sleep(0.02)
 
     async def consume(mine: AsyncClient) -> None:
@@ -147,13 +188,13 @@ async def test_a_queue_hands_out_each_item_once_while_leaders_die(
     async with asyncio.timeout(100), asyncio.TaskGroup() as group:
         consumers = [group.create_task(consume(client if n % 2 else other)) for n in range(4)]
         producers = [group.create_task(produce(n, client if n else other)) for n in range(2)]
-        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await pace.kill_and_restart(cluster, "leader", "leader")
         await eventually(lambda: len(done) > 10)
         pace.stop()
         await asyncio.wait(producers)
         for _ in consumers:
             await Queue(client, "q").put("end")
-    assert sorted(done) == sorted(put[0] + put[1])
+    assert sorted(done) == sorted(text for text in put[0] + put[1] if text in done or text not in in_doubt)
     results = [item async for item in client.scan("done/")]
     assert len(results) == len(done)
     assert {item.version for item in results} == {1}
@@ -198,32 +239,36 @@ async def test_a_queue_is_first_in_first_out_and_priorities_go_first(client: Asy
 
 
 async def test_a_counter_counts_every_change_while_leaders_die(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     pace = Pace()
-    added = 0
+    added = in_doubt = 0
 
     async def add(mine: AsyncClient) -> None:
-        nonlocal added
+        nonlocal added, in_doubt
         counter = Counter(mine, "c")
         while await pace.next_turn():
-            await counter.add(2)
-            added += 2
+            try:
+                await counter.add(2)
+                added += 2
+            except OutcomeUnknown:
+                assert may_be_etcd(mine)
+                in_doubt += 2
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(6):
             group.create_task(add(client if number % 2 else other))
-        await pace.kill_and_restart(raftkv_cluster, "leader", "leader")
+        await pace.kill_and_restart(cluster, "leader", "leader")
         await eventually(lambda: added > 20)
         pace.stop()
-    assert await Counter(client, "c").value() == added
+    assert added <= await Counter(client, "c").value() <= added + in_doubt
     with pytest.raises(ConditionFailed) as caught:
-        await Counter(client, "c").add(-added - 1, at_least=0)
+        await Counter(client, "c").add(-added - in_doubt - 1, at_least=0)
     assert caught.value.code == "OUT_OF_BOUNDS"
 
 
 async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     barrier = Barrier(client, "b")
     assert await barrier.close()
@@ -232,7 +277,7 @@ async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
         await barrier.wait(timeout=0.2)
     async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         waiting = [group.create_task(Barrier(client if n % 2 else other, "b").wait()) for n in range(6)]
-        await kill_leader(raftkv_cluster)
+        await kill_leader(cluster)
         assert not any(task.done() for task in waiting)
         assert await barrier.open()
     await barrier.wait()
@@ -244,7 +289,7 @@ async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
 
 
 async def test_parties_meet_and_part_through_the_death_of_a_leader(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     parties = 5
     stages: list[int] = []  # even: outside, odd: inside
@@ -261,20 +306,20 @@ async def test_parties_meet_and_part_through_the_death_of_a_leader(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for number in range(parties):
             group.create_task(take_part(number))
-        await kill_leader(raftkv_cluster)
+        await kill_leader(cluster)
     assert stages == sorted(stages)  # nobody is inside before all have come, nobody outside before all are done
     assert len(stages) == parties * 16
 
 
 async def test_one_leads_at_a_time_and_work_goes_on_when_it_is_lost(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     steps: list[tuple[int, int]] = []  # who led, under which fence
 
     def work_of(number: int, mine: AsyncClient) -> LeaderTask[None]:
         async def work(leadership: Leadership) -> None:
             while len(steps) < 60:
-                await mine.put("step", str(number), guards=[leadership.guard()])
+                await put_surely(mine, "step", str(number), leadership.guard())
                 steps.append((leadership.fence, number))
                 if len(steps) in (20, 40):
                     await expire_wire(mine, leadership.key)
@@ -289,14 +334,14 @@ async def test_one_leads_at_a_time_and_work_goes_on_when_it_is_lost(
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:
         for task in tasks:
             group.create_task(task.run())
-        await kill_leader(raftkv_cluster)
+        await kill_leader(cluster)
     assert [fence for fence, _ in steps] == sorted(fence for fence, _ in steps)
     assert len({fence for fence, _ in steps}) >= 3
     assert not any(task.leading for task in tasks)
 
 
 async def test_an_instance_comes_back_by_itself_and_followers_see_it(
-    client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
+    client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
     seen: list[tuple[Instance, ...]] = []
     registry = Registry(client)
@@ -320,7 +365,7 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
                     raise AssertionError("must not be entered")
             assert caught.value.code == "INSTANCE_TAKEN"
             await told_of({})
-            await kill_leader(raftkv_cluster)
+            await kill_leader(cluster)
             assert registration.registered.is_set()
             await expire(other, b"services/.registry/billing/one")
             await registration.lost.wait()
@@ -335,8 +380,9 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
     assert await registry.instances("billing") == ()
 
 
+@pytest.mark.parametrize("cluster", ["raftkv"], indirect=True)  # its writer does not expect unknown outcomes
 def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
-    raftkv_client: Client, raftkv_cluster: LocalCluster
+    raftkv_client: Client, cluster: LocalCluster
 ) -> None:
     seen: list[dict[bytes, bytes]] = []
     compacted, complete = threading.Event(), threading.Event()
@@ -354,15 +400,15 @@ def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
             if state.get("config/end"):
                 complete.set()
 
-    with Client(raftkv_cluster.endpoints, timeout=20, namespace=raftkv_client.namespace) as client:
+    with Client(cluster.endpoints, timeout=20, namespace=raftkv_client.namespace) as client:
         client.put("config/a", "0")
         thread = threading.Thread(target=reload)
         thread.start()
         for number in range(1, 20):
             client.put("config/a", str(number))
             if number == 10:
-                (name,) = raftkv_cluster.kill("leader")
-        raftkv_cluster.restart(name)
+                (name,) = cluster.kill("leader")
+        cluster.restart(name)
         client.put("config/stop-reading", "")
         for _ in range(100):  # more batches than a watch keeps for its reader
             client.put("config/b", b"x" * 20_000)
@@ -377,8 +423,8 @@ def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
     assert sorted(set(numbers)) == list(range(numbers[0], 20))
 
 
-def test_the_blocking_twins_do_all_of_it(raftkv_client: Client) -> None:
-    client = raftkv_client
+def test_the_blocking_twins_do_all_of_it(blocking_client: Client) -> None:
+    client = blocking_client
     inside, most = 0, 0
     guard = threading.Lock()
     semaphore = blocking.Semaphore(client, "s", 2)

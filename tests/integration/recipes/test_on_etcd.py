@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 import pytest
 
@@ -23,6 +24,8 @@ from raftkv.recipes import (
     follow,
 )
 from tests.integration.recipes.faults import expire
+from tests.support.etcd_user import compact, url
+from tests.support.kinds import ETCD_USER
 from tests.support.load import Pace
 from tests.support.waiting import eventually
 
@@ -31,9 +34,14 @@ pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
 TTL_S = 9.0  # nobody waits for its end: it only must outlast an election and a machine that stands still
 
 
+@pytest.fixture(params=["etcd", ETCD_USER])
+def etcd(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+    return cluster_of_kind(request.param)
+
+
 @pytest.fixture
-def endpoints(etcd: LocalCluster) -> tuple[str, ...]:
-    return etcd.endpoints
+def endpoints(etcd: LocalCluster) -> str:
+    return url(etcd)
 
 
 async def test_permits_and_writers_exclude_while_members_die(
@@ -187,7 +195,7 @@ async def test_keys_are_followed_and_scheduled_times_are_done_once(client: Async
         async for state in follow(other, "ran/"):
             times += [item.key.decode() for item in state.changed]
             if len(times) == 2:
-                await client.compact(state.revision)
+                await compact(client, state.revision)
             if len(times) >= 5:
                 break
     for task in tasks:

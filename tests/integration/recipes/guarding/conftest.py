@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from raftkv import AsyncClient
+from raftkv.local import LocalCluster
 from tests.integration.recipes.guarding.helpers import StartWorker
 from tests.support.clusters import Cluster, running_cluster
-from tests.support.kinds import KINDS
+from tests.support.etcd_user import url
+from tests.support.kinds import RECIPE_KINDS
 
 
 @pytest.fixture(scope="module")
@@ -21,9 +23,14 @@ def etcd(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield cluster
 
 
-@pytest.fixture(params=KINDS)
-def endpoints(request: pytest.FixtureRequest) -> list[str]:
-    return list(request.getfixturevalue("etcd" if request.param == "etcd" else "raftkv_cluster").endpoints)
+@pytest.fixture(params=RECIPE_KINDS)
+def cluster(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> LocalCluster:
+    return request.getfixturevalue("etcd").local if request.param == "etcd" else cluster_of_kind(request.param)
+
+
+@pytest.fixture
+def endpoints(cluster: LocalCluster) -> str:
+    return url(cluster)
 
 
 @pytest.fixture
@@ -32,7 +39,7 @@ async def start_worker(client: AsyncClient, tmp_path: Path) -> AsyncIterator[Sta
     started = []
 
     async def start(job: str) -> asyncio.subprocess.Process:
-        arguments = Path(__file__).with_name("worker.py"), job, ",".join(client.endpoints), client.namespace, tmp_path
+        arguments = Path(__file__).with_name("worker.py"), job, url(client), client.namespace, tmp_path
         process = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdin=-1, stdout=-1)
         started.append(process)
         assert process.stdout is not None

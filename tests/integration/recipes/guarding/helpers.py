@@ -7,10 +7,12 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from tests.support.kinds import ETCD_USER
 from tests.support.waiting import eventually
 
 StartWorker = Callable[[str], Awaitable[asyncio.subprocess.Process]]
-only_raftkv = pytest.mark.parametrize("endpoints", ["raftkv"], indirect=True)
+only_raftkv = pytest.mark.parametrize("cluster", ["raftkv"], indirect=True)
+three_nodes = pytest.mark.parametrize("cluster", ["raftkv", ETCD_USER], indirect=True)
 
 
 async def becomes(ask: Callable[[], Awaitable[object]], expected: object) -> None:

@@ -21,7 +21,7 @@ from raftkv.recipes.resilience.circuit_breaker import CircuitBreaker
 from raftkv.recipes.resilience.rate_limit import RateLimit
 from raftkv.recipes.resilience.shared_breaker import share_breaker
 from tests.integration.recipes.faults import is_closed_after_a_fork, kill
-from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv
+from tests.integration.recipes.guarding.helpers import StartWorker, becomes, only_raftkv, three_nodes
 from tests.integration.recipes.guarding.worker import BURST, RATE
 from tests.support.waiting import eventually
 from tests.unit.client.twins import check_twins
@@ -122,11 +122,11 @@ async def test_without_the_cluster(other: AsyncClient, fail_open: bool) -> None:
         await becomes(limit.allow, not fail_open)
 
 
-@only_raftkv
+@three_nodes
 @pytest.mark.slow
 @pytest.mark.full
 async def test_the_rate_holds_while_workers_and_nodes_are_killed(
-    raftkv_cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
+    cluster: LocalCluster, start_worker: StartWorker, tmp_path: Path
 ) -> None:
     def spent() -> list[tuple[float, ...]]:
         lines = [line for path in tmp_path.glob("*.spent") for line in path.read_text().split("\n")[:-1]]
@@ -134,11 +134,11 @@ async def test_the_rate_holds_while_workers_and_nodes_are_killed(
 
     workers = await asyncio.gather(*(start_worker("spend") for _ in range(3)))
     for target in ("leader", "follower"):
-        name = await kill(raftkv_cluster, target)
+        name = await kill(cluster, target)
         workers.pop().kill()
         enough = len(spent()) + 2 * BURST
         await eventually(lambda: len(spent()) > enough)  # noqa: B023 - it is called at once
-        await asyncio.to_thread(raftkv_cluster.restart, name)
+        await asyncio.to_thread(cluster.restart, name)
     calls = spent()
     for start, _ in calls:
         ends = [end for began, end in calls if began >= start]
@@ -186,21 +186,21 @@ async def test_a_breaker_opens_everywhere_without_an_echo(client: AsyncClient, o
         await eventually(lambda: theirs.state is BreakerState.HALF_OPEN)
 
 
-@only_raftkv
+@three_nodes
 @pytest.mark.slow
 async def test_killed_workers_leave_no_permit_taken_and_no_breaker_open(
-    client: AsyncClient, raftkv_cluster: LocalCluster, start_worker: StartWorker
+    client: AsyncClient, cluster: LocalCluster, start_worker: StartWorker
 ) -> None:
     states: list[BreakerState] = []
     async with share_breaker(client, CircuitBreaker("pay", BreakerConfig(reset_s=3600))) as breaker:
         breaker.on_change(states.append)
-        name = await kill(raftkv_cluster, "follower")
+        name = await kill(cluster, "follower")
         workers = await asyncio.gather(start_worker("hold_permit"), start_worker("open_breaker"))
         waiter = asyncio.create_task(Bulkhead(client, "db", 2, service="web", share=1).permit(timeout=60).acquire())
         await eventually(lambda: states)
-        await asyncio.to_thread(raftkv_cluster.restart, name)
+        await asyncio.to_thread(cluster.restart, name)
         for worker in workers:
             worker.kill()
-        await kill(raftkv_cluster, "leader")
+        await kill(cluster, "leader")
         await (await waiter).release()
         await eventually(lambda: states == [BreakerState.OPEN, BreakerState.HALF_OPEN])

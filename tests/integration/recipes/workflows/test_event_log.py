@@ -12,6 +12,7 @@ from raftkv import AsyncClient, Client, ConditionFailed, ConfigError, LockLost, 
 from raftkv.recipes import EventLog, LogEvent, LogState, VersionConflict, blocking
 from raftkv.recipes.workflows import event_log
 from tests.integration.recipes.faults import lose_answers
+from tests.support.etcd_user import compact
 
 pytestmark = pytest.mark.integration
 
@@ -63,7 +64,7 @@ async def test_a_subscription_has_no_gap_after_a_compaction(client: AsyncClient,
         assert (await anext(events)).data == 2
         await log.append(3)
         await log.append(4)
-        await client.compact((await client.put("k", "")).revision)
+        await compact(client, (await client.put("k", "")).revision)
         assert [(await anext(events)).data for _ in range(2)] == [3, 4]
         await log.append(5)
         assert (await anext(events)).data == 5

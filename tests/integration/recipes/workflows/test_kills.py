@@ -14,6 +14,7 @@ from raftkv import AsyncClient
 from raftkv.local import LocalCluster
 from raftkv.recipes import EventLog, LogEvent, Saga
 from tests.integration.recipes.faults import running
+from tests.support.etcd_user import url
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -37,7 +38,7 @@ async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClien
         await eventually(lambda: max(lines, default=[0])[0] >= goal, timeout_s=200)
         return goal
 
-    command = sys.executable, Path(__file__).with_name("worker.py"), ",".join(cluster.endpoints), client.namespace
+    command = sys.executable, Path(__file__).with_name("worker.py"), url(cluster), client.namespace
     workers = [await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE) for _ in range(3)]
     readers = asyncio.gather(*map(read, workers))
     try:

@@ -16,6 +16,7 @@ from raftkv.client.calls.context import ClientContext
 from raftkv.recipes import blocking, current_attempt, once
 from raftkv.recipes.support.shared_leases import _worker_leases
 from tests.integration.recipes.faults import expire_owners, lose_answers, running
+from tests.support.etcd_user import as_root
 
 pytestmark = pytest.mark.integration
 
@@ -216,10 +217,14 @@ async def test_a_call_does_not_wait_for_itself(client: AsyncClient, blocking_cli
 
 
 async def test_clones_share_their_leases(client: AsyncClient) -> None:
-    leases_before = set(await client.leases())
+    async def leases() -> set[int]:
+        async with as_root(client) as root:
+            return set(await root.leases())
+
+    leases_before = await leases()
     for number in range(5):
         await once(client.with_options(timeout=40).with_options(), key="id", ttl=60)(Work().do)(number)
-    assert len(set(await client.leases()) - leases_before) == 2  # one for the worker, one for the answers
+    assert len(await leases() - leases_before) == 2  # one for the worker, one for the answers
 
 
 async def test_lost_answers_repeat_nothing(client: AsyncClient) -> None:

@@ -1,0 +1,150 @@
+"""The SDK while etcd's leader is frozen or partitioned, as root and as a user who is not told which member leads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable
+
+import pytest
+
+from raftkv.client import AsyncClient, Compacted, NoLeader
+from raftkv.local import AsyncLocalCluster, LocalCluster
+from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
+from raftkv.recipes import Semaphore
+from tests.support.etcd_user import PREFIX, as_root, compact, url, user_added
+from tests.support.proxies import PeerProxies, proxied_cluster
+from tests.support.users import PASSWORD, QUICK_HASHES
+from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration]
+USERS = pytest.mark.parametrize("user", ["root", "app"])
+Network = tuple[AsyncLocalCluster, PeerProxies]
+
+
+@pytest.fixture
+async def network() -> AsyncIterator[Network]:
+    async with proxied_cluster("etcd-3.5", 3, arguments=QUICK_HASHES) as (cluster, proxies):
+        async with AsyncClient(cluster.endpoints, timeout=30) as client:
+            for name in ("root", "app"):
+                await client.auth.add_user(name, PASSWORD)
+                await client.auth.add_role(name)
+                await client.auth.grant_role(name, name)
+            await client.auth.grant_permission("app", "readwrite", PREFIX, prefix=True)
+            await client.auth.enable()
+        for name in cluster.names:
+            cluster.probe(name).close()
+        with user_added(cluster):
+            yield cluster, proxies
+
+
+@contextlib.asynccontextmanager
+async def quiet_clients(cluster: AsyncLocalCluster, user: str, timeout_s: float) -> AsyncIterator[list[AsyncClient]]:
+    """Several, because the user's clients write to a random member."""
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [AsyncClient(url(cluster, user), namespace=PREFIX, timeout=timeout_s) for _ in range(8)]
+        for client in clients:
+            await stack.enter_async_context(client)
+            await client.put("k", "", timeout=30)
+            await eventually(lambda pool=client._context.pool: all(each.member_id for each in pool.endpoints))
+        yield clients
+
+
+@USERS
+async def test_locks_and_leases_outlast_a_frozen_leader(network: Network, user: str) -> None:
+    cluster, _ = network
+
+    async def lock(client: AsyncClient) -> None:
+        async with client.lock("l", ttl=60, timeout=60):
+            pass
+
+    async def permit(client: AsyncClient) -> None:
+        async with Semaphore(client, "s", 1, 60).permit():
+            pass
+
+    # etcd ends a hanging write after 7 s, so one attempt could use up this timeout.
+    async with quiet_clients(cluster, user, timeout_s=6.9) as clients:
+        held = [await client.lease(600) for client in clients]
+        await cluster.pause("leader")
+        async with asyncio.TaskGroup() as group:
+            for client, lease in zip(clients, held, strict=True):
+                group.create_task(lock(client))
+                group.create_task(lease.__aexit__(None, None, None))
+        await asyncio.gather(*map(permit, clients))
+
+
+@USERS
+async def test_a_quiet_client_leaves_a_partitioned_leader(network: Network, user: str) -> None:
+    cluster, proxies = network
+    async with quiet_clients(cluster, user, timeout_s=30) as clients:
+        old = await cluster.wait_leader(timeout_s=60)
+        async with AsyncClient(url(cluster, user, via=cluster.endpoint(old)), namespace=PREFIX, retry=None) as stranded:
+            await stranded.put("k", "", timeout=30)
+            proxies.cut(old)
+            await cluster.wait_leader(timeout_s=60, other_than=old)
+
+            async def is_refused() -> bool:
+                [result] = await asyncio.gather(stranded.put("k", "", timeout=0.5), return_exceptions=True)
+                return isinstance(result, NoLeader)
+
+            await eventually(is_refused, timeout_s=20)
+        for _ in range(3):
+            await asyncio.gather(*(client.put("k", "new") for client in clients))
+        proxies.heal()
+
+
+async def test_a_quiet_watch_survives_a_compaction_and_a_reconnect(network: Network) -> None:
+    cluster, _ = network
+    async with (
+        AsyncClient(url(cluster), namespace=PREFIX, timeout=30) as client,
+        client.watch("quiet/", prefix=True) as watch,
+    ):
+        for _ in range(3):
+            revision = (await client.put("busy", "")).revision
+        await eventually(lambda: watch._queue.next_revision > revision, timeout_s=20)
+        await compact(client, revision)
+        await cluster.kill(cluster.names[cluster.endpoints.index(watch.endpoint)])
+        await cluster.wait_leader(timeout_s=60)
+        async with as_root(client) as root:
+            await root.get("any")
+            await root.put("quiet/a", "1")
+        async with asyncio.timeout(60):
+            assert (await anext(watch)).key == b"quiet/a"
+
+
+@pytest.fixture(params=["etcd", "raftkv"])
+def endpoints(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], LocalCluster]) -> tuple[str, ...]:
+    return cluster_of_kind(request.param).endpoints
+
+
+async def test_a_watch_that_was_away_raises_unless_it_has_provably_missed_nothing(
+    endpoints: tuple[str, ...], raftkv_namespace: str
+) -> None:
+    async with (
+        AsyncClient(endpoints, namespace=raftkv_namespace, timeout=30) as other,
+        Proxy.in_front_of(endpoints[:1]) as (way,),
+        AsyncClient(way.address, namespace=raftkv_namespace, timeout=30) as client,
+        contextlib.AsyncExitStack() as stack,
+        asyncio.timeout(90),
+    ):
+        for key in ("same", "changed", "deleted"):
+            await other.put(key, "old")
+        await client.get("same")
+        watches = [client.watch(key) for key in ("same", "changed", "deleted", "brief")]
+        same, *missed = [await stack.enter_async_context(each) for each in (*watches, client.watch("b", prefix=True))]
+        way.link.set(Conditions(is_cut=True))
+        await other.put("changed", "new")
+        await other.delete("deleted")
+        await other.put("brief", "")
+        await other.delete("brief")
+        await other.compact((await other.put("later", "")).revision)
+        async with AsyncClient(endpoints[0], timeout=30) as node:
+            await node.get("any")  # it has applied the compaction
+        way.link.set(Conditions(reset=1.0))  # the events that wait in the old connection are lost
+        way.link = ProxiedLink()
+        for watch in missed:
+            with pytest.raises(Compacted):
+                await anext(watch)
+        await eventually(lambda: same._queue.failure or same._queue.next_revision > other.revision)
+        await other.put("same", "new")
+        assert (await anext(same)).value == b"new"
