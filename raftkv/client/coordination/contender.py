@@ -161,7 +161,8 @@ class Contender(Acquisition):
         Raises:
             LockTimeout: the lock did not become free in time.
             LockLost: the lease expired while waiting.
-            Unavailable: the cluster did not respond in time. Both `timeout_s` and the client's timeout apply.
+            Unavailable: the cluster did not respond in time. Both `timeout_s` and the client's timeout apply, but a
+                write that etcd has left unanswered is repeated for all of `timeout_s`.
         """
         name = self.prefix[:-1].decode("utf-8", "backslashreplace")
         timeouts = self._context.timeout  # `total` is the timeout of a whole call, including its retries
