@@ -322,6 +322,16 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         """
         return self._context.pool.highest_revision
 
+    @property
+    def is_raftkv(self) -> bool:
+        """Whether the cluster is known to be raftkv. False for etcd, and until a node has responded."""
+        return self._context.pool.is_raftkv_cluster
+
+    @property
+    def default_timeout(self) -> Timeout:
+        """The timeouts of a call that has none of its own."""
+        return self._context.timeout
+
     def stats(self) -> ClientStats:
         """Return statistics, such as the number of calls since the client was created. Clones share them."""
         return self._context.pool.stats()

@@ -102,3 +102,13 @@ def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") ->
         if value == default.total:
             return default
     return Timeout(total=value, attempt=default.attempt, connect=default.connect)
+
+
+def repeatable_timeout(timeout: Timeout, unknown_count: int) -> RepeatableTimeout:
+    """Return the timeouts for a write that can be repeated, after `unknown_count` attempts with an unknown outcome.
+
+    A write that has reached a frozen leader of etcd hangs, even after an election. So one attempt must not get all the
+    time. Its limit doubles, so that a slow write still succeeds.
+    """
+    attempt_s = None if timeout.attempt is None else timeout.attempt * 2.0 ** min(unknown_count + 1, 32)
+    return RepeatableTimeout(total=timeout.total, attempt=attempt_s, connect=timeout.connect)

@@ -281,6 +281,16 @@ class Client(BlockingCoordination, twin=AsyncClient):
         """The highest revision that this client has seen. See `AsyncClient.revision`."""
         return self._wrapped.revision
 
+    @property
+    def is_raftkv(self) -> bool:
+        """Whether the cluster is known to be raftkv. False for etcd, and until a node has responded."""
+        return self._wrapped.is_raftkv
+
+    @property
+    def default_timeout(self) -> Timeout:
+        """The timeouts of a call that has none of its own."""
+        return self._wrapped.default_timeout
+
     def stats(self) -> ClientStats:
         """See `AsyncClient.stats`."""
         return self._wrapped.stats()

@@ -19,23 +19,13 @@ from raftkv.client.calls.faults import closed_in_flight_error
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, OutcomeUnknown, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
-from raftkv.client.options import RepeatableTimeout, Timeout
+from raftkv.client.options import Timeout, repeatable_timeout
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 ATTEMPTS_MAX: Final = 20  # bounds the retries even with `timeout=None`
 REMAINING_MIN_S: Final = 0.001  # the shortest timeout that a call is given, because a timeout of 0 is invalid
-
-
-def repeatable_timeout(timeout: Timeout, unknown_count: int) -> RepeatableTimeout:
-    """Return the timeouts for a write that can be repeated, after `unknown_count` attempts with an unknown outcome.
-
-    A write that has reached a frozen leader of etcd hangs, even after an election. So one attempt must not get all the
-    time. Its limit doubles, so that a slow write still succeeds.
-    """
-    attempt_s = None if timeout.attempt is None else timeout.attempt * 2.0 ** min(unknown_count + 1, 32)
-    return RepeatableTimeout(total=timeout.total, attempt=attempt_s, connect=timeout.connect)
 
 
 class TimeoutBudget:

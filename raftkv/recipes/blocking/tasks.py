@@ -30,6 +30,7 @@ from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.support import sigterm
+from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
@@ -253,7 +254,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
             except LockLost as loss:
                 leader_task.log_hidden_failure(loss, self._name)
             except RaftkvError as error:
-                if not (results or leader_task.is_outage(error) or (not was_elected and self._made_room(error))):
+                if not (results or is_outage(error) or (not was_elected and self._made_room(error))):
                     raise
                 if was_elected and not results:
                     LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)

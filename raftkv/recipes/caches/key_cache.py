@@ -8,7 +8,7 @@ from typing import Unpack
 from raftkv.client import AsyncClient, Branches, ConfigError, Delete, Event, Key, Put, Text
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.caches.base_cache import BaseCache, CacheOptions, key_bytes, key_text
-from raftkv.recipes.support.transactions import commit_with_retries, may_be_etcd, pause_after_conflict
+from raftkv.recipes.support.transactions import commit_with_retries, pause_after_conflict
 
 
 class KeyCache(BaseCache[bytes]):
@@ -44,7 +44,7 @@ class KeyCache(BaseCache[bytes]):
     async def _write(self, key: str, value: bytes | None) -> None:
         """Write `value` to the cluster, or delete the key if `value` is None."""
         try:
-            if self._write_behind is not None and may_be_etcd(self._client):
+            if self._write_behind is not None and not self._client.is_raftkv:
                 await self._compare_and_swap(key_bytes(key), value)
             elif value is None:
                 await self._client.delete(key_bytes(key))

@@ -76,7 +76,7 @@ from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLoc
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import attempt_timeout, keep_room
+from raftkv.recipes.support.transactions import keep_room, write_timeout
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
 from raftkv.shield import shield
 
@@ -584,7 +584,7 @@ class Claim(RecipeLock):
         unknown_outcome: OutcomeUnknown | None = None
         for attempt in range(WRITE_ATTEMPTS_MAX):
             try:
-                result = await self._client.commit(branches, timeout=attempt_timeout(self._client, attempt))
+                result = await self._client.commit(branches, timeout=write_timeout(self._client, attempt))
             except OutcomeUnknown as error:
                 unknown_outcome = error
                 continue

@@ -36,7 +36,7 @@ from raftkv.client.deadline_scope import no_deadline
 from raftkv.client.options import Default, check_seconds
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 from raftkv.recipes.support.sync_async_checks import check_client
-from raftkv.recipes.support.transactions import attempt_timeout
+from raftkv.recipes.support.transactions import write_timeout
 from raftkv.recipes.support.waiting import is_delete, raise_on_timeout, wait_for_event
 
 
@@ -105,7 +105,7 @@ class RecipeAcquisition(Acquisition):
         attempt = 0
         while True:
             try:
-                return await self._client.commit(branches, timeout=attempt_timeout(self._client, attempt))
+                return await self._client.commit(branches, timeout=write_timeout(self._client, attempt))
             except OutcomeUnknown:
                 self.raise_if_lost()
                 attempt += 1

@@ -61,7 +61,7 @@ from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value,
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
-from raftkv.recipes.support.transactions import attempt_timeout, overwrite
+from raftkv.recipes.support.transactions import overwrite, write_timeout
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
@@ -308,7 +308,7 @@ class Shift:
         self._done = time
 
     async def _commit(self, branches: Branches) -> TxnResult:
-        timeout = attempt_timeout(self._client, self._failure_count)
+        timeout = write_timeout(self._client, self._failure_count)
         return await self._client.commit(branches, guards=[self._guard], timeout=timeout)
 
     async def _read_controls(self) -> None:

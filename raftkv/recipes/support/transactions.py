@@ -28,18 +28,13 @@ from raftkv.client import (
     TxnResult,
     Unavailable,
 )
-from raftkv.client.coordination.repeatable import repeatable_timeout
+from raftkv.client.options import repeatable_timeout
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
 
 
-def may_be_etcd(client: AsyncClient) -> bool:
-    """Return True unless the cluster is known to be raftkv."""
-    return not client._context.pool.is_raftkv_cluster
-
-
-def attempt_timeout(client: AsyncClient, unknown_count: int) -> TimeoutArg:
+def write_timeout(client: AsyncClient, unknown_count: int) -> TimeoutArg:
     """Return the timeout for a write that will be repeated if need be, after `unknown_count` unknown outcomes."""
-    return repeatable_timeout(client._context.timeout, unknown_count) if may_be_etcd(client) else DEFAULT
+    return DEFAULT if client.is_raftkv else repeatable_timeout(client.default_timeout, unknown_count)
 
 
 async def overwrite(
@@ -72,12 +67,12 @@ class Repeater:
     async def commit(self, branches: Branches, guards: Sequence[Guard] = ()) -> TxnResult:
         """Make one attempt, like `client.commit`."""
         client = self._client
-        if not may_be_etcd(client):
+        if client.is_raftkv:
             return await client.commit(branches, guards=guards)
         name, _, rest = self._recipe_key.partition(b"/.")
         marker = b"%s/.%s/retried" % (name, rest.partition(b"/")[0])
         ops = (branches, Put(marker)) if self._unknown_count else (branches,)
-        commit = partial(client.commit, guards=guards, timeout=attempt_timeout(client, self._unknown_count))
+        commit = partial(client.commit, guards=guards, timeout=write_timeout(client, self._unknown_count))
         try:
             (result, *_) = (await overwrite(client, [Key(marker)], ops, commit)).results
         except (OutcomeUnknown, asyncio.CancelledError):
@@ -105,7 +100,7 @@ async def commit_with_retries(
         try:
             if repeater is not None:
                 return await repeater.commit(branches, guards)
-            return await client.commit(branches, guards=guards, timeout=attempt_timeout(client, attempt))
+            return await client.commit(branches, guards=guards, timeout=write_timeout(client, attempt))
         except OutcomeUnknown as error:
             unknown_outcome = error
         except Unavailable:

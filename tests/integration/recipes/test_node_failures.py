@@ -33,7 +33,6 @@ from raftkv.recipes import (
     Semaphore,
     blocking,
 )
-from raftkv.recipes.support.transactions import may_be_etcd
 from tests.integration.recipes.faults import expire
 from tests.support.etcd_user import url
 from tests.support.kinds import ETCD_USER
@@ -61,7 +60,7 @@ async def put_surely(client: AsyncClient, key: str, value: str, guard: Guard) ->
         try:
             await client.put(key, value, guards=[guard])
         except OutcomeUnknown:
-            if not may_be_etcd(client):
+            if client.is_raftkv:
                 raise
         else:
             return
@@ -171,7 +170,7 @@ async def test_a_queue_hands_out_each_item_once_while_leaders_die(
             try:
                 await queue.put(text)
             except OutcomeUnknown:
-                assert may_be_etcd(mine)
+                assert not mine.is_raftkv
                 in_doubt.add(text)
             await asyncio.sleep(0.02)
 
@@ -252,7 +251,7 @@ async def test_a_counter_counts_every_change_while_leaders_die(
                 await counter.add(2)
                 added += 2
             except OutcomeUnknown:
-                assert may_be_etcd(mine)
+                assert not mine.is_raftkv
                 in_doubt += 2
 
     async with asyncio.timeout(90), asyncio.TaskGroup() as group:

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from raftkv.client import AsyncClient, Compacted, NoLeader
+from raftkv.client import AsyncClient, Compacted, Unavailable
 from raftkv.local import AsyncLocalCluster, LocalCluster
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 from raftkv.recipes import Semaphore
@@ -85,7 +85,7 @@ async def test_a_quiet_client_leaves_a_partitioned_leader(network: Network, user
 
             async def is_refused() -> bool:
                 [result] = await asyncio.gather(stranded.put("k", "", timeout=0.5), return_exceptions=True)
-                return isinstance(result, NoLeader)
+                return isinstance(result, Unavailable) and result.code == "NO_LEADER"
 
             await eventually(is_refused, timeout_s=20)
         for _ in range(3):

@@ -11,6 +11,7 @@ from raftkv.client.calls.session_stream import open_session_stream
 from raftkv.client.connections import health
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.monitor import orders_progress
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
@@ -52,3 +53,9 @@ async def test_other_data_is_a_sign_of_life(sends_data):
         stream.close()
         await endpoint.channel.close()
         await server.stop(0)
+
+
+@pytest.mark.parametrize("version", ["3.4.31", "3.5.13", "3.6.0-rc.1", "3.10.0"])
+def test_only_an_etcd_that_orders_progress_after_events_is_asked_for_it(version):
+    assert orders_progress(version)
+    assert not any(map(orders_progress, ("", "unknown", "3.3.40", "3.4.23", "3.5.0", "3.5.12")))

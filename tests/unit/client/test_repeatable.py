@@ -1,5 +1,7 @@
 """After an attempt with an unknown outcome, a lease call never claims that it was not executed."""
 
+import asyncio
+import contextlib
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
@@ -40,6 +42,16 @@ async def test_a_failed_retry_leaves_the_outcome_unknown(call_with):
     with pytest.raises(Closed) as raised:
         await call_with(OutcomeUnknown("no response"), Closed("closed"))
     assert raised.value.perhaps_done
+
+
+@pytest.mark.parametrize(("patience_s", "attempts"), [(None, 1), (60, 3)])
+async def test_a_lock_with_a_longer_timeout_goes_on_repeating_with_longer_attempts(patience_s, attempts):
+    context = context_with(OutcomeUnknown("no response"), OutcomeUnknown("no response"), None)
+    budget = TimeoutBudget(Timeout(total=1e-9), patience_s)
+    await asyncio.sleep(0.001)
+    with contextlib.suppress(OutcomeUnknown):
+        await call_repeatable(context, LEASE_REVOKE, None, RoutingPurpose.WRITE, budget)
+    assert [call.args[3].attempt for call in context.call.call_args_list] == [1, 2, 4][:attempts]
 
 
 async def test_a_granted_lease_whose_ttl_cannot_be_read_is_not_reported_as_unavailable():
