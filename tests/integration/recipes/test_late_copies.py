@@ -12,7 +12,7 @@ import pytest
 from raftkv.client import AsyncClient, ConditionFailed, Key, OutcomeUnknown, Put
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.methods import LEASE_GRANT, TXN
+from raftkv.client.methods import LEASE_GRANT, LEASE_REVOKE, TXN
 from raftkv.client.options import DEFAULT
 from raftkv.recipes import (
     DoubleBarrier,
@@ -68,11 +68,11 @@ class FrozenLeader:
         patch.setattr(ClientContext, "call", call)
 
     async def wake(self) -> None:
-        """Execute what was kept, the oldest write last, and check after each that no key has changed."""
+        """Execute what was kept, and check after each that no key has changed."""
         assert self.kept
         before = await self._keys()
-        grants = [each for each in self.kept if each[0] is LEASE_GRANT]  # the others may depend on them
-        for method, request in (*grants, *reversed(self.kept)):
+        kinds = {LEASE_GRANT: 0, LEASE_REVOKE: 2}  # the worst order, in which the others find their leases
+        for method, request in sorted(self.kept, key=lambda each: kinds.get(each[0], 1)):
             with contextlib.suppress(ConditionFailed):
                 await self._other._context.call(method, request, RoutingPurpose.WRITE, DEFAULT)
             assert await self._keys() == before, request
@@ -113,12 +113,13 @@ async def test_what_was_released_stays_free(client: AsyncClient, leader: FrozenL
     ):
         async with lock:
             await leader.wake()
-    await leader.wake()
+        await leader.wake()
 
 
 async def test_a_revoked_lease_is_not_revived(client: AsyncClient, other: AsyncClient, leader: FrozenLeader) -> None:
     async with client.lease(60) as lease:
         pass
+    leader.kept.pop()  # the revocation
     await leader.wake()
     with pytest.raises(ConditionFailed):
         await other.lease_info(lease.id)
