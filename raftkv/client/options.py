@@ -51,7 +51,8 @@ class Timeout:
     """The timeout for one attempt of a read. On timeout, the read switches nodes, because the node may be frozen.
 
     The timeout doubles with each attempt, so that a slow read still succeeds. It applies only if the read can switch to
-    another endpoint that is connected or, for the first attempt, still connecting. It never applies to writes.
+    another endpoint that is connected or, for the first attempt, still connecting. It does not apply to your writes.
+    On etcd, the writes that locks, leases and recipes can repeat get twice this time.
     """
     connect: float | None = None
     """How long a call waits for a connected endpoint. The wait also counts towards `total`."""
@@ -62,6 +63,11 @@ class Timeout:
             # A lock makes four of these objects, so a valid float skips the general check.
             if value is not None and not (type(value) is float and 0 < value < math.inf):
                 object.__setattr__(self, name, check_seconds(f"timeout.{name}", value))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RepeatableTimeout(Timeout):
+    """The timeouts of a write that its caller repeats after OutcomeUnknown. On etcd, `attempt` applies to it too."""
 
 
 TimeoutArg: TypeAlias = Duration | Timeout | Default | None
@@ -96,3 +102,13 @@ def timeout_from(value: TimeoutArg, default: Timeout, field: str = "timeout") ->
         if value == default.total:
             return default
     return Timeout(total=value, attempt=default.attempt, connect=default.connect)
+
+
+def repeatable_timeout(timeout: Timeout, unknown_count: int) -> RepeatableTimeout:
+    """Return the timeouts for a write that can be repeated, after `unknown_count` attempts with an unknown outcome.
+
+    A write that has reached a frozen leader of etcd hangs, even after an election. So one attempt must not get all the
+    time. Its limit doubles, so that a slow write still succeeds.
+    """
+    attempt_s = None if timeout.attempt is None else timeout.attempt * 2.0 ** min(unknown_count + 1, 32)
+    return RepeatableTimeout(total=timeout.total, attempt=attempt_s, connect=timeout.connect)
