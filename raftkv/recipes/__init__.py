@@ -23,6 +23,7 @@ from raftkv.recipes.coordination.following import FollowedKeys, follow
 from raftkv.recipes.coordination.job_records import Job, JobFailed, JobRun
 from raftkv.recipes.coordination.jobs import Jobs
 from raftkv.recipes.coordination.leader_task import LeaderTask
+from raftkv.recipes.coordination.live_settings import LiveSettings
 from raftkv.recipes.coordination.priority_queue import PriorityQueue
 from raftkv.recipes.coordination.queue import Claim, Item, Queue
 from raftkv.recipes.coordination.read_write_lock import ReadLock, ReadWriteLock, WriteLock
@@ -75,6 +76,7 @@ __all__ = [
     "Jobs",
     "KeyCache",
     "LeaderTask",
+    "LiveSettings",
     "LogEvent",
     "LogState",
     "NeedsPerson",

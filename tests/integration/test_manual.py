@@ -65,7 +65,7 @@ async def use_fastapi():
         client.put("web/tmp/old", "")
         client.put_json("web/settings", {"greeting": 5})
         async with asyncio.timeout(30), app_0.app.router.lifespan_context(app_0.app):
-            while not errors.buffer:
+            while await app_0.greet() != "hello" or not errors.buffer:
                 await asyncio.sleep(0.01)
             client.put_json("web/settings", {"greeting": "hi"})
             while await app_0.greet() != "hi" or client.get("web/tmp/old"):

@@ -44,6 +44,7 @@ from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
 from raftkv.recipes.blocking.jobs import Jobs
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
+from raftkv.recipes.blocking.live_settings import LiveSettings
 from raftkv.recipes.blocking.saga import Saga
 from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.coordination.following import FollowedKeys
@@ -95,6 +96,7 @@ __all__ = [
     "Jobs",
     "KeyCache",
     "LeaderTask",
+    "LiveSettings",
     "LogEvent",
     "LogState",
     "NeedsPerson",

@@ -1,0 +1,425 @@
+"""ASGI middleware that runs a request once per `Idempotency-Key`, and answers its retries with the stored response.
+
+    app.add_middleware(IdempotencyMiddleware)
+
+The application runs inside `once`, in a task of its own. Its response is held back until the cluster has stored it, so
+a caller never sees a success that could be lost. The task then goes on, for example with background tasks.
+
+The stored answer is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
+the body. If only the fact that the request was done is kept, `headers` is null.
+
+See: draft-ietf-httpapi-idempotency-key-header, RFC 8941 3.3.3 (the key's syntax), RFC 9457 (error bodies).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import inspect
+import json
+import logging
+import re
+import sys
+from collections.abc import Awaitable, Callable, Collection, MutableMapping
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from raftkv import (
+    AsyncClient,
+    Closed,
+    ConditionFailed,
+    ConfigError,
+    Duration,
+    Guard,
+    LockTimeout,
+    OutcomeUnknown,
+    QuotaExceeded,
+    RaftkvError,
+    Unavailable,
+)
+from raftkv.recipes import current_attempt, once
+
+__all__ = ["IdempotencyMiddleware", "is_final"]
+
+Scope: TypeAlias = MutableMapping[str, Any]
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+App: TypeAlias = Callable[[Scope, Receive, Send], Awaitable[None]]
+UserId: TypeAlias = str | int | UUID | None
+
+LOG: Final = logging.getLogger("raftkv")
+KEY_LENGTH_MAX: Final = 255
+RESPONSE_BYTES_MAX: Final = 1 << 20  # what `once` can store
+RELEASE_TIMEOUT_S: Final = 2.0
+# The draft asks for a quoted string, which may have parameters. Most clients send a bare word.
+_KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
+_CREDENTIAL: Final = re.compile(rb"account|auth|cert|cookie|email|jwt|key|pass|secret|session|tenant|token|user")
+_BOUNDARY: Final = re.compile(rb'^multipart/.*;\s*boundary="?([^";]+)', re.IGNORECASE)
+_UNRECORDED_EXTENSIONS: Final = {"http.response.pathsend", "http.response.trailers", "http.response.zerocopysend"}
+
+
+def is_final(status: int) -> bool:
+    """The default of `store`: false for 5xx, and for the statuses that say that the request was not carried out."""
+    return status < 500 and status not in (307, 308, 401, 403, 404, 405, 408, 409, 425, 429)
+
+
+class IdempotencyMiddleware:
+    """Runs each request with an `Idempotency-Key` once, across all processes. docs/build/web.md has the details.
+
+    Args:
+        app: the ASGI application.
+        client: by default, the middleware connects by the RAFTKV_ variables, and closes that client at shutdown.
+        name: the records are keys under `<name>/.once/`. Each service needs its own name.
+        user: returns the ID of the authenticated user from the ASGI scope, or None; it may be async. Each user has
+            separate keys. Requests without a user share theirs, and a retry must then repeat the credentials.
+        required: whether a request without a key gets 400. May be a function of the scope.
+        methods: requests with other methods pass through.
+        store: whether a response with this status is stored. If it is not, a retry runs the handler again.
+        keep: seconds to keep a response; None keeps it forever.
+        ttl: seconds after which the keys of a dead worker are released.
+        request_bytes_max: a request with a key and a longer body gets 413.
+        response_bytes_max: a longer response is sent but not kept, and a retry gets 410. At most 1 MiB.
+        docs_url: the `type` of error bodies: your API's page about idempotency keys.
+    Raises:
+        ConfigError: an argument or a variable is wrong.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        client: AsyncClient | None = None,
+        *,
+        name: str = "idempotency",
+        user: Callable[[Scope], UserId | Awaitable[UserId]] | None = None,
+        required: bool | Callable[[Scope], bool] = False,
+        methods: Collection[str] = ("POST", "PATCH"),
+        store: Callable[[int], bool] = is_final,
+        keep: Duration | None = 86_400.0,
+        ttl: Duration = 10.0,
+        request_bytes_max: int = 10 << 20,
+        response_bytes_max: int = 256 << 10,
+        docs_url: str = "about:blank",
+    ) -> None:
+        if isinstance(methods, str):
+            raise ConfigError("methods", f"must be a list, such as [{methods!r}]")
+        if not callable(required) and not isinstance(required, bool):
+            raise ConfigError("required", f"{required!r} is neither a bool nor a function of the scope")
+        for field, function in (("user", user or is_final), ("store", store)):
+            if not callable(function):
+                raise ConfigError(field, f"{function!r} is not a function")
+        _check_size("request_bytes_max", request_bytes_max, sys.maxsize)
+        _check_size("response_bytes_max", response_bytes_max, RESPONSE_BYTES_MAX)
+        self.app = app
+        self._client, self._user, self._required, self._store = client, user, required, store
+        self._methods = {method.upper() for method in methods}
+        self._request_bytes_max, self._response_bytes_max = request_bytes_max, response_bytes_max
+        self._docs_url = docs_url
+        self._once = partial(
+            once, key="id", fingerprint="fingerprint", name=name, keep=keep, ttl=ttl, timeout=0, codec=_Response
+        )
+        self._once(client or AsyncClient())(_run)  # checks the arguments, without connecting
+        # A client belongs to one event loop, and test clients run each request in a new one.
+        self._own_clients: dict[asyncio.AbstractEventLoop, AsyncClient] = {}
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "lifespan":
+            return await self.app(scope, receive, partial(self._send_lifespan, send))
+        if scope["type"] != "http" or scope["method"] not in self._methods:
+            return await self.app(scope, receive, send)
+        keys = [value for name, value in scope["headers"] if name.lower() == b"idempotency-key"]
+        if not keys and not (self._required(scope) if callable(self._required) else self._required):
+            return await self.app(scope, receive, send)
+        try:
+            key = _parse_key(keys)
+            body = await _read_body(receive, self._request_bytes_max)
+        except _Problem as problem:
+            return await problem.response(self._docs_url).send_to(send)
+        if body is not None:
+            user = await self._user_of(scope)
+            id = f"{'-' if user is None else _digest(user.encode(errors='backslashreplace'))}/{key}"
+            exchange = _Exchange(self.app, scope, body, receive, send, self._store, self._response_bytes_max)
+            try:
+                await self._serve(id, _fingerprint(scope, body, with_credentials=user is None), exchange, send)
+            finally:
+                await exchange.cancel()
+        return None
+
+    async def _serve(self, id: str, fingerprint: str, exchange: _Exchange, send: Send) -> None:
+        client = self._client or self._own_client()
+        try:
+            response = await self._once(client)(_run)(id, fingerprint, exchange)
+        except _NotStored:
+            await _release(client, exchange.guard)
+        except RaftkvError as error:
+            if (problem := _problem_for(error, id)) is None:
+                raise
+            if isinstance(error, ConditionFailed):
+                await _release(client, exchange.guard)
+            await problem.response(self._docs_url).send_to(send)
+            exchange.discard(perhaps_stored=isinstance(error, (OutcomeUnknown, Closed)))
+        else:
+            if exchange.guard is None:  # an earlier request has done the work
+                await self._replay(response, send)
+        await exchange.finish()
+
+    async def _replay(self, response: _Response, send: Send) -> None:
+        if response.headers is None:
+            text = f"The request was done, with status {response.status}, but its response could not be kept."
+            response = _Problem(410, "RESPONSE_NOT_KEPT", text).response(self._docs_url)
+        await response.send_to(send, (b"idempotent-replayed", b"true"))
+
+    async def _user_of(self, scope: Scope) -> str | None:
+        found = self._user(scope) if self._user else None
+        user: object = await found if inspect.isawaitable(found) else found
+        # The text of another object could be the same for all users, or differ between workers.
+        if isinstance(user, bool) or not isinstance(user, str | int | UUID | None):
+            raise ConfigError("user", f"must return a str, an int, a UUID or None, not {type(user).__name__}")
+        return None if user in (None, "") else str(user)
+
+    def _own_client(self) -> AsyncClient:
+        loop = asyncio.get_running_loop()
+        if loop not in self._own_clients:
+            for other in [other for other in list(self._own_clients) if other.is_closed()]:
+                self._own_clients.pop(other, None)
+            self._own_clients[loop] = AsyncClient()
+        return self._own_clients[loop]
+
+    async def _send_lifespan(self, send: Send, message: Message) -> None:
+        is_shutdown = message["type"].startswith("lifespan.shutdown.")
+        if is_shutdown and (client := self._own_clients.pop(asyncio.get_running_loop(), None)):
+            await client.close()
+        await send(message)
+
+
+@dataclass(frozen=True, slots=True)
+class _Response:
+    """A complete response. The class is also its codec."""
+
+    status: int
+    headers: list[tuple[bytes, bytes]] | None = None
+    body: bytes = b""
+
+    @staticmethod
+    def dumps(response: _Response, /) -> bytes:
+        pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.headers or ()]
+        headers = None if response.headers is None else pairs
+        return json.dumps({"status": response.status, "headers": headers}).encode() + b"\n" + response.body
+
+    @staticmethod
+    def loads(data: bytes, /) -> _Response:
+        line, _, body = data.partition(b"\n")
+        head = json.loads(line)
+        headers = head["headers"] and [(a.encode("latin-1"), b.encode("latin-1")) for a, b in head["headers"]]
+        return _Response(head["status"], headers, body)
+
+    async def send_to(self, send: Send, *more_headers: tuple[bytes, bytes]) -> None:
+        headers = [*(self.headers or ()), *more_headers]
+        await send({"type": "http.response.start", "status": self.status, "headers": headers})
+        await send({"type": "http.response.body", "body": self.body})
+
+
+class _Problem(Exception):
+    """An error response of the middleware itself."""
+
+    def __init__(self, status: int, code: str, detail: str) -> None:
+        self.status, self.code, self.detail = status, code, detail
+
+    def response(self, docs_url: str) -> _Response:
+        fields = {"type": docs_url, "title": HTTPStatus(self.status).phrase, "status": self.status}
+        body = json.dumps({**fields, "detail": self.detail, "code": self.code}).encode()
+        headers = [(b"content-type", b"application/problem+json"), (b"content-length", b"%d" % len(body))]
+        if self.status in (409, 503):
+            headers.append((b"retry-after", b"1"))
+        return _Response(self.status, headers, body)
+
+
+class _NotStored(Exception):
+    """Makes `once` release the key and drop the handler's writes."""
+
+
+class _Exchange:
+    """One run of the application. Its `send` blocks at the end of the response, until `finish`.
+
+    Attributes:
+        guard: holds while this worker owns the key. None unless the application was started.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        scope: Scope,
+        body: bytes,
+        receive: Receive,
+        send: Send,
+        store: Callable[[int], bool],
+        response_bytes_max: int,
+    ) -> None:
+        extensions = scope.get("extensions") or {}
+        if unrecorded := _UNRECORDED_EXTENSIONS.intersection(extensions):
+            scope = {**scope, "extensions": {name: extensions[name] for name in extensions.keys() - unrecorded}}
+        self._app, self._scope, self._server_receive, self._server_send = app, scope, receive, send
+        self._unread_body: bytes | None = body
+        self._store, self._bytes_max = store, response_bytes_max
+        self.guard: Guard | None = None
+        self._task: asyncio.Future[None] | None = None
+        self._start: Message = {}
+        self._chunks = bytearray()
+        self._has_more = True
+        self._is_held = asyncio.Event()  # the application waits in `send`, or has ended
+        self._is_decided = asyncio.Event()
+        self._is_waiting = False
+        self._is_discarded = False
+        self._is_rejected = False
+
+    async def run(self) -> _Response:
+        """Start the application, and return what is to be stored."""
+        self.guard = current_attempt().guard()
+        self._task = asyncio.create_task(self._call_app())
+        self._task.add_done_callback(lambda _: self._is_held.set())
+        await self._is_held.wait()
+        if not self._is_waiting or not self._store(status := int(self._start["status"])):
+            raise _NotStored
+        # A cookie is often a credential, which must not lie in the cluster.
+        headers = [(name, value) for name, value in self._start["headers"] if name.lower() != b"set-cookie"]
+        response = _Response(status, headers, bytes(self._chunks))
+        return _Response(status) if self._has_more or len(_Response.dumps(response)) > self._bytes_max else response
+
+    def discard(self, *, perhaps_stored: bool) -> None:
+        """Drop the response. If it is certainly not stored, `send` raises, so that background tasks do not run."""
+        self._is_discarded, self._is_rejected = True, not perhaps_stored
+
+    async def finish(self) -> None:
+        """Let the application go on, and wait for it to end. Raises what the application raises."""
+        self._is_decided.set()
+        try:
+            if self._task is not None:
+                await self._task
+        except Exception:
+            if not self._is_rejected:  # frameworks turn the error of `send` into their own
+                raise
+
+    async def cancel(self) -> None:
+        if self._task is not None and self._task.cancel():
+            await asyncio.wait([self._task])
+
+    async def _call_app(self) -> None:
+        await self._app(self._scope, self._receive, self._send)
+
+    async def _receive(self) -> Message:
+        if self._unread_body is not None:
+            body, self._unread_body = self._unread_body, None
+            return {"type": "http.request", "body": body, "more_body": False}
+        # Frameworks cancel a handler when they see a disconnect. It must finish, as the caller is about to retry.
+        await self._is_decided.wait()
+        self._raise_if_rejected()
+        return await self._server_receive()
+
+    async def _send(self, message: Message) -> None:
+        if self._is_decided.is_set() or message["type"] not in ("http.response.start", "http.response.body"):
+            return await self._forward(message)
+        if message["type"] == "http.response.start":
+            self._start = {**message, "headers": list(message.get("headers", ()))}
+            if not _header(self._start, b"content-type").lower().startswith(b"text/event-stream"):
+                return None
+        else:
+            self._chunks += message.get("body", b"")
+            self._has_more = message.get("more_body", False)
+            if self._has_more and len(self._chunks) <= self._bytes_max:
+                return None
+        self._is_waiting = True
+        self._is_held.set()
+        await self._is_decided.wait()
+        await self._forward(self._start)
+        await self._forward({"type": "http.response.body", "body": bytes(self._chunks), "more_body": self._has_more})
+        return None
+
+    async def _forward(self, message: Message) -> None:
+        self._raise_if_rejected()
+        if not self._is_discarded:
+            await self._server_send(message)
+
+    def _raise_if_rejected(self) -> None:
+        if self._is_rejected:
+            raise ConnectionAbortedError("the response was not stored, and the caller got an error instead")
+
+
+async def _run(id: str, fingerprint: str, exchange: _Exchange) -> _Response:
+    return await exchange.run()
+
+
+async def _release(client: AsyncClient, guard: Guard | None) -> None:
+    """Release the key now. `once` does so in the background, and a quick retry or a redirect would get 409."""
+    if guard is not None:
+        with contextlib.suppress(RaftkvError):
+            await client.with_options(namespace="").delete(guard.key, guards=[guard], timeout=RELEASE_TIMEOUT_S)
+
+
+def _problem_for(error: RaftkvError, id: str) -> _Problem | None:
+    """Return the response for an error of `once`, or None if retrying cannot help, as with a wrong password."""
+    if isinstance(error, LockTimeout):
+        return _Problem(409, "IN_PROGRESS", "A request with this Idempotency-Key is still running. Retry later.")
+    if error.code == "ID_REUSED":
+        return _Problem(422, "KEY_REUSED", "This Idempotency-Key was used for another request or other credentials.")
+    if error.code == "CONDITION_FAILED":
+        return _Problem(409, "CONFLICT", "The data changed while the request ran. Retry with the same Idempotency-Key.")
+    if isinstance(error, (Unavailable, OutcomeUnknown, ConditionFailed, QuotaExceeded, Closed)):
+        LOG.warning("raftkv asgi: request %r gets 503: %r", id, error)
+        return _Problem(503, "UNAVAILABLE", "The request could not be recorded. Retry with the same Idempotency-Key.")
+    return None
+
+
+def _check_size(field: str, size: object, maximum: int) -> None:
+    if not isinstance(size, int) or not 0 <= size <= maximum:
+        raise ConfigError(field, f"{size!r} is not a whole number from 0 to {maximum:,}")
+
+
+def _parse_key(values: list[bytes]) -> str:
+    if not values:
+        raise _Problem(400, "KEY_MISSING", "This request needs an Idempotency-Key header.")
+    if len(values) == 1 and (match := _KEY.fullmatch(values[0].strip(b" \t"))):
+        key = match["bare"] or re.sub(rb"\\(.)", rb"\1", match["quoted"] or b"")
+        if 1 <= len(key) <= KEY_LENGTH_MAX:
+            return key.decode()
+    text = f"Idempotency-Key must be one string of 1 to {KEY_LENGTH_MAX} printable ASCII characters, such as a UUID."
+    raise _Problem(400, "KEY_MALFORMED", text)
+
+
+async def _read_body(receive: Receive, bytes_max: int) -> bytes | None:
+    """Return the request's body, or None if the caller has disconnected."""
+    body = bytearray()
+    while (message := await receive())["type"] == "http.request":
+        body += message.get("body", b"")
+        if len(body) > bytes_max:
+            text = f"The body of a request with an Idempotency-Key is limited to {bytes_max:,} bytes."
+            raise _Problem(413, "BODY_TOO_LARGE", text)
+        if not message.get("more_body"):
+            return bytes(body)
+    return None
+
+
+def _fingerprint(scope: Scope, body: bytes, *, with_credentials: bool) -> str:
+    """Digest what a retry must repeat. Records hold the result, so a change here makes retries fail with 422."""
+    if boundary := _BOUNDARY.match(_header(scope, b"content-type")):
+        body = body.replace(b"--" + boundary[1], b"--")  # clients choose a new one for each attempt
+    parts = [scope["method"].encode(), scope["path"].encode(errors="backslashreplace"), scope["query_string"], body]
+    if with_credentials:
+        # Credentials are compared, and are not part of the id: there, a refreshed token would run the request again.
+        for name, value in sorted((name.lower(), value) for name, value in scope["headers"]):
+            if _CREDENTIAL.search(name) and name not in (b"idempotency-key", b"user-agent"):
+                parts += name, value
+        tls = (scope.get("extensions") or {}).get("tls", {})
+        parts += [certificate.encode() for certificate in tls.get("client_cert_chain") or ()]
+    return _digest(*parts)
+
+
+def _header(message: Message, name: bytes) -> bytes:
+    return next((value for other, value in message["headers"] if other.lower() == name), b"")
+
+
+def _digest(*parts: bytes) -> str:
+    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()[:32]

@@ -1,0 +1,127 @@
+"""`LiveSettings`: the typed value of one key, kept up to date by `follow`.
+
+    settings = LiveSettings(client, "web/settings", Settings)
+    print((await settings.get()).greeting)
+
+Nothing connects before the first `get`, so the object can be created at import time, and before a server forks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import aclosing
+from typing import Final, Generic, TypeVar
+
+from raftkv.client import AsyncClient, Closed, ConfigError, Json, KeyValue, RaftkvError, Text
+from raftkv.client.codecs import check_decodable
+from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.client.keys import to_bytes
+from raftkv.recipes.coordination.following import follow
+from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.failures import LOG, FailureLog
+from raftkv.recipes.support.names import Named
+from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.user_text import decode_text
+
+T = TypeVar("T")
+RETRY_DELAY_S: Final = 1.0
+
+
+class LiveSettings(Named, Generic[T]):
+    """Settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
+
+    An invalid value is logged as an error, and the previous settings stay. So they do during an outage.
+
+    Args:
+        client: a raftkv or etcd client. Closing it stops the updates.
+        key: while it does not exist, it reads as `{}`, which gives the defaults of `type`.
+        type: a dataclass, a pydantic model, or another type that `raftkv.Json` can read.
+        fallback: what `get` returns, instead of raising, until valid settings have been read.
+    """
+
+    def __init__(self, client: AsyncClient, key: Text, type: type[T], *, fallback: T | None = None) -> None:
+        check_client(client, AsyncClient)
+        if not to_bytes(key, "key"):
+            raise ConfigError("key", "must not be empty")
+        try:
+            check_decodable(type)
+        except TypeError as error:
+            raise ConfigError("type", str(error)) from None
+        self._client, self._name, self._codec = client, key, Json(type)
+        self._latest: tuple[T] | None = None if fallback is None else (fallback,)
+        self._error: Exception | None = None
+        self._tasks = BackgroundTasks("raftkv settings")
+        self._task: asyncio.Task[None] | None = None
+        self._has_tried = asyncio.Event()  # the first read has ended, in whatever way
+        self._remove_close_hook: Callable[[], object] = lambda: None
+
+    @property
+    def error(self) -> Exception | None:
+        """Why the stored value is not in use: it is invalid, or could not be read. None once a valid one arrives."""
+        return self._error
+
+    async def get(self) -> T:
+        """Return the current settings, which all callers share and must not modify.
+
+        Only the first call waits for the cluster, for up to the client's timeout. The following errors occur only
+        without a `fallback`, and only until valid settings have been read; reading goes on in the background.
+
+        Raises:
+            Unavailable: the cluster did not answer.
+            AuthError: the client may not read the key.
+            ValueError: the stored value is invalid. The message names the key and the field.
+        """
+        if self._task is None or self._task.done() or self._task.get_loop() is not asyncio.get_running_loop():
+            await self._start()
+        if not self._has_tried.is_set():
+            await self._wait_for_first_read()
+        if self._latest is None:
+            raise (self._error or Closed("the settings were closed before they were read")).with_traceback(None)
+        return self._latest[0]
+
+    async def close(self) -> None:
+        """Stop the updates. Another `get` starts them again."""
+        self._remove_close_hook()
+        await self._tasks.stop()
+
+    def _peek(self) -> tuple[T] | None:
+        """Return the settings if `get` would do nothing else. Any thread may call this."""
+        return self._latest if self._task and not self._task.done() and self._has_tried.is_set() else None
+
+    async def _start(self) -> None:
+        await self._client.__aenter__()  # never suspends; raises if the client is closed, or of another loop or process
+        has_tried = self._has_tried = asyncio.Event()
+        self._task = self._tasks.start(self._follow())
+        self._task.add_done_callback(lambda _: has_tried.set())
+        self._remove_close_hook = self._client.before_close(self.close)
+
+    @cancel_on_caller_deadline
+    async def _wait_for_first_read(self) -> None:
+        await self._has_tried.wait()
+
+    async def _follow(self) -> None:
+        failures = FailureLog()
+        while True:
+            try:
+                async with aclosing(follow(self._client, self._name, prefix=False)) as states:
+                    async for state in states:
+                        self._load(state.get(self._name))
+                        self._has_tried.set()
+                return
+            except Closed:
+                return
+            except RaftkvError as error:
+                self._error = error
+                self._has_tried.set()
+                failures.add(error, "raftkv settings: cannot read %r", self._name)
+            await asyncio.sleep(RETRY_DELAY_S)
+
+    def _load(self, item: KeyValue | None) -> None:
+        try:
+            self._latest = (self._codec.loads(b"{}" if item is None else decode_text(item.value).encode()),)
+            self._error = None
+        except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
+            problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"
+            self._error = ValueError(f"{self._name!r} {problem}: {error}")
+            LOG.error("raftkv settings: not updated, because %s", self._error)

@@ -1,0 +1,234 @@
+"""The applications of docs/build/web.md in real servers, on real clusters."""
+
+from __future__ import annotations
+
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftkv import Client
+from tests.support import ROOT
+from tests.support.clusters import running_cluster
+from tests.support.commands import Terminal
+from tests.support.ports import own_port
+from tests.support.users import PASSWORD
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(400)]
+
+SHOP, SITE = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/build/web.md").read_text(), re.MULTILINE | re.DOTALL)
+MORE_ROUTES = """
+import asyncio, os, pathlib
+from fastapi import Depends
+
+@app.post("/stuck", status_code=201)
+async def stuck(payment: Payment):
+    result = await pay(payment)
+    if not pathlib.Path("stuck").exists():
+        pathlib.Path("stuck").write_text(str(os.getpid()))
+        await asyncio.Event().wait()
+    return result
+
+@app.post("/threaded", status_code=201)
+def threaded(payment: Payment, current: Settings = Depends(settings.get)):
+    current_attempt().write(raftkv.Put("threaded", str(current.cents_max)))
+"""
+
+
+def environment(**variables):
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("RAFTKV_", "ETCDCTL_"))}
+    return inherited | variables
+
+
+@contextlib.contextmanager
+def uvicorn(folder, workers, **variables):
+    """Serve the shop, and yield a function that posts a payment to each worker in turn. The workers must end cleanly.
+
+    With `--workers`, uvicorn's supervisor would kill a worker that starts slowly.
+    """
+    (folder / "shop.py").write_text(SHOP + MORE_ROUTES)
+    ports, log, servers = [own_port() for _ in range(workers)], folder / "uvicorn.log", []
+    turns = itertools.cycle(ports)
+
+    def post(key, cents=900, path="/payments"):
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", next(turns), timeout=90)) as connection:
+            headers = {"Content-Type": "application/json", **({"Idempotency-Key": f'"{key}"'} if key else {})}
+            try:
+                connection.request("POST", path, json.dumps({"order": key, "cents": cents}), headers)
+                with connection.getresponse() as response:
+                    return response.status, response.read()
+            except (ConnectionError, http.client.IncompleteRead):
+                return 0, b""
+
+    try:
+        with log.open("a") as output:
+            for port in ports:
+                command = [sys.executable, "-m", "uvicorn", "shop:app", "--port", str(port), "--no-access-log"]
+                options = {"cwd": folder, "env": environment(**variables), "stdout": output, "stderr": output}
+                servers.append(subprocess.Popen(command, **options))
+        until(lambda: log.read_text().count("Uvicorn running") == workers, timeout_s=150)
+        yield post
+        for server in servers:
+            server.terminate()
+            server.wait(90)
+    finally:
+        for server in servers:
+            server.kill()
+            server.wait()
+        print(log.read_text())
+    assert "shutdown complete" in log.read_text()
+    assert not re.search("Task was destroyed|never retrieved|Warning", log.read_text())
+
+
+def final(post, *arguments):
+    """Retry as a caller should. Return the status and the body."""
+    return until(lambda: (reply := post(*arguments))[0] not in (0, 409, 500, 503) and reply, timeout_s=150)
+
+
+@pytest.mark.parametrize("kind", ["raftkv", pytest.param("etcd-3.5", marks=pytest.mark.system)])
+def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, tmp_path):
+    replies, done, stuck = {}, threading.Event(), tmp_path / "stuck"
+    with (
+        running_cluster(kind, tmp_path / "cluster") as cluster,
+        Client(cluster.endpoints, timeout=60) as client,
+        uvicorn(tmp_path, 3, RAFTKV_ENDPOINTS=",".join(cluster.endpoints)) as post,
+        ThreadPoolExecutor(9) as threads,
+    ):
+
+        def keep_paying(series):
+            for key in itertools.takewhile(
+                lambda _: not done.is_set(), map(f"{series}-{{}}".format, itertools.count())
+            ):
+                replies.setdefault(key, []).append(final(post, key))
+
+        callers = [threads.submit(keep_paying, series) for series in "aabbccdd"]  # two race for each key
+        try:
+            until(lambda: len(replies) > 40)
+            victim = threads.submit(final, post, "stuck", 900, "/stuck")
+            pid = int(until(lambda: stuck.exists() and stuck.read_text()))
+            assert post("stuck", 900, "/stuck")[0] in (409, 503)
+            leader = cluster.leader()
+            os.kill(pid, signal.SIGKILL)
+            cluster.kill(leader)
+            replies["stuck"] = [victim.result(), final(post, "stuck", 900, "/stuck")]
+            count = len(replies)
+            until(lambda: len(replies) > count + 40)
+        finally:
+            done.set()
+        for caller in callers:
+            caller.result()
+
+        assert {status for each in replies.values() for status, _ in each} == {201}
+        told = {(key, json.loads(body)["receipt"]) for key, each in replies.items() for _, body in each}
+        receipts = client.scan("receipts/")
+        assert sorted(told) == sorted((json.loads(item.value)["order"], item.key_text[9:]) for item in receipts)
+        assert len(told) == len(replies)
+        print(len(told), "receipts for", sum(map(len, replies.values())), "answered calls")
+
+        assert (post("")[0], final(post, "a-0", 901)[0]) == (400, 422)
+        client.put("shop/settings", '\ufeff{"cents_max": 500}')
+        keys = map("late-{}".format, itertools.count())
+        until(lambda: all(final(post, next(keys))[0] == 402 for _ in range(20)))
+
+
+def test_tls_and_login_come_from_the_variables(tmp_path):
+    with Terminal(tmp_path / "cluster") as terminal:
+        lines = terminal.run("cluster", "up", "-n", "1", "--base-port", "0", "--detach", "--tls").splitlines()
+        variables = dict(shlex.split(line)[1].split("=", 1) for line in lines if line.startswith("export "))
+        with pytest.MonkeyPatch.context() as patch:
+            for name, value in variables.items():
+                patch.setenv(name, value)
+            root = Client(timeout=60, user="root", password=PASSWORD)
+        with root:
+            root.auth.add_role("shop")
+            for prefix in ("once/shop/", "shop/", "threaded"):
+                root.auth.grant_permission("shop", "readwrite", prefix, prefix=True)
+            for name in ("root", "shop"):
+                root.auth.add_user(name, PASSWORD)
+                root.auth.grant_role(name, name)
+            root.auth.enable()
+            with uvicorn(tmp_path, 1, **variables, RAFTKV_USER="shop", RAFTKV_PASSWORD=PASSWORD) as post:
+                assert [final(post, "k", 1, "/threaded")[0] for _ in range(2)] == [201, 201]
+                assert (root.get("threaded").text, root.get("threaded").version) == ("10000", 1)
+                assert until(lambda: (status := post("denied")[0]) not in (409, 503) and status) == 500
+            assert "PermissionDenied" in (tmp_path / "uvicorn.log").read_text()
+
+
+def run(folder, program, cluster):
+    variables = environment(RAFTKV_ENDPOINTS=",".join(cluster.endpoints))
+    command = [sys.executable, "-W", "error", "-W", "ignore:This process:DeprecationWarning", "-c", program]
+    done = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=200)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+IN_A_NEW_LOOP_EACH_TIME = """
+import asyncio, gc, uuid
+from starlette.responses import Response
+from raftkv.integrations.asgi import IdempotencyMiddleware
+
+async def inner(scope, receive, send):
+    await Response(str(uuid.uuid4()))(scope, receive, send)
+
+async def post():
+    headers, sent, incoming = [(b"idempotency-key", key)], asyncio.Queue(), asyncio.Queue()
+    incoming.put_nowait({"type": "http.request"})
+    scope = {"type": "http", "method": "POST", "path": "/", "query_string": b"", "headers": headers}
+    await app(scope, incoming.get, sent.put)
+    return sent.get_nowait()["status"], sent.get_nowait()["body"]
+
+app, key, bodies = IdempotencyMiddleware(inner), uuid.uuid4().hex.encode(), []
+while len(bodies) < 3:
+    status, body = asyncio.run(post())
+    bodies += [body] * (status == 200)
+assert len(set(bodies)) == 1
+gc.collect()
+"""
+
+
+def test_a_test_client_may_use_a_new_event_loop_for_each_request(raftkv_cluster, tmp_path):
+    run(tmp_path, IN_A_NEW_LOOP_EACH_TIME, raftkv_cluster)
+
+
+PRELOADED = """
+import os, time
+
+def serve(greeting):
+    with raftkv.Client(timeout=60) as client:
+        client.put_json("site/settings", Settings(greeting))
+    while app.test_client().get("/").text != greeting:
+        time.sleep(0.01)
+
+def in_child(work):
+    if (pid := os.fork()) == 0:
+        work()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+
+def refuses():
+    try:
+        settings.get()
+    except raftkv.Closed:
+        return
+    raise AssertionError("the child reads settings that get no more updates")
+
+in_child(lambda: (serve("one"), serve("two")))
+serve("three")
+in_child(refuses)
+settings.close()
+serve("four")
+"""
+
+
+def test_flask_follows_its_settings_in_a_forked_worker(raftkv_cluster, tmp_path):
+    run(tmp_path, SITE + PRELOADED, raftkv_cluster)

@@ -1,0 +1,413 @@
+"""`IdempotencyMiddleware` around FastAPI, with a real node in virtual time. The tests play the ASGI server."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from dataclasses import dataclass
+
+import pytest
+from fastapi import BackgroundTasks, FastAPI, HTTPException, Request, Response
+from fastapi.responses import StreamingResponse
+
+import raftkv
+from raftkv.integrations.asgi import IdempotencyMiddleware
+from raftkv.recipes import current_attempt
+from tests.support.waiting import eventually
+
+
+@dataclass
+class Reply:
+    status: int
+    headers: dict[str, str]
+    body: bytes
+
+    @property
+    def problem(self):
+        assert self.headers["content-type"] == "application/problem+json"
+        fields = json.loads(self.body)
+        assert fields["status"] == self.status
+        return self.status, fields["code"]
+
+
+class Call:
+    """One request, as a server of ASGI 2.3 makes it."""
+
+    def __init__(self, app, path="/pay", key="k", body=b"tea", method="POST", headers=(), **scope):
+        self.sent, self.incoming = [], asyncio.Queue()
+        for part in body if isinstance(body, list) else [body[:1], body[1:], None]:
+            self.incoming.put_nowait({"type": "http.request", "body": part or b"", "more_body": part is not None})
+        path, _, query = path.partition("?")
+        headers = [*([] if key is None else [("idempotency-key", key)]), *headers]
+        scope |= {"type": "http", "asgi": {"spec_version": "2.3"}, "method": method, "path": path}
+        scope |= {"query_string": query.encode(), "headers": [(a.encode(), b.encode()) for a, b in headers]}
+        self.task = asyncio.create_task(app(scope, self.incoming.get, self._send))
+
+    async def _send(self, message):
+        self.sent.append(message)
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            self.disconnect()
+
+    def disconnect(self):
+        self.incoming.put_nowait({"type": "http.disconnect"})
+
+    def __await__(self):
+        yield from self.task.__await__()
+        start, *rest = self.sent
+        assert [bool(message.get("more_body")) for message in rest] == [True] * (len(rest) - 1) + [False]
+        headers = {name.decode(): value.decode("latin-1") for name, value in start["headers"]}
+        return Reply(start["status"], headers, b"".join(message["body"] for message in rest))
+
+
+class Shop:
+    """An application whose handlers count their runs. They wait while `open` is clear."""
+
+    def __init__(self, virtual):
+        [self.node] = virtual.run(virtual.start())
+        self.client = virtual.client(namespace="shop/")
+        self.runs, self.mails, self.open = 0, 0, asyncio.Event()
+        self.open.set()
+
+    async def work(self):
+        self.runs += 1
+        number = self.runs
+        await self.open.wait()
+        return number
+
+    async def mail(self):
+        await asyncio.sleep(60)
+        self.mails += 1
+
+    def app(self, **options):
+        app = FastAPI()
+        app.add_middleware(IdempotencyMiddleware, **{"client": self.client, **options})
+
+        @app.api_route("/pay", methods=["POST", "PATCH", "PUT"])
+        async def pay(request: Request, status: int = 201, size: int = 0):
+            body = b"%d " % await self.work() + await request.body() + b"\n\xff" * size
+            return Response(body, status, {"location": "/caf\xe9", "set-cookie": "session=s3cret"})
+
+        @app.post("/order")
+        async def order(tasks: BackgroundTasks, fail: str = "", stream: bool = False):
+            attempt = current_attempt()
+            attempt.require(raftkv.Key("closed").version == 0)
+            attempt.write(raftkv.Put(f"orders/{await self.work()}"))
+            tasks.add_task(self.mail)
+            if fail:
+                raise HTTPException(int(fail)) if fail.isdigit() else raftkv.LockTimeout("the handler's own")
+            return StreamingResponse(chunks(1)) if stream else "ordered"
+
+        async def chunks(count):
+            for number in itertools.count() if count < 0 else range(count):
+                await asyncio.sleep(1)
+                yield b"%d," % number
+
+        @app.post("/stream")
+        async def stream(count: int, kind: str = "text/plain"):
+            await self.work()
+            return StreamingResponse(chunks(count), media_type=kind)
+
+        return app
+
+    async def orders(self):
+        return [item.key_text for item in await self.client.range("orders/", prefix=True)]
+
+    async def start(self, app, *arguments, **more):
+        """Return a request whose handler is waiting."""
+        self.open.clear()
+        runs, call = self.runs, Call(app, *arguments, **more)
+        await eventually(lambda: self.runs > runs)
+        return call
+
+
+@pytest.fixture
+def shop(virtual):
+    virtual.loop.get_task_factory = lambda: None  # anyio asks for it
+    shop = Shop(virtual)
+    yield shop
+    virtual.run(shop.client.close())
+
+
+async def test_a_retry_at_another_worker_gets_the_same_response_without_its_cookies(virtual, shop):
+    first = await Call(shop.app(), "/pay?size=2", key='"k"')
+    again = await Call(shop.app(), "/pay?size=2", key="k")
+    assert (first.status, first.body) == (again.status, again.body) == (201, b"1 tea\n\xff\n\xff")
+    assert first.headers.pop("set-cookie") == "session=s3cret"
+    assert again.headers.pop("idempotent-replayed") == "true"
+    assert first.headers == again.headers
+    [record] = await shop.client.range("", prefix=True)
+    assert record.key == b"idempotency/.once/answers/-/k"
+    once_header, head, body = record.value.split(b"\n", 2)
+    assert json.loads(head) == {"status": 201, "headers": [["location", "/café"], ["content-length", "9"]]}
+    assert body == first.body
+    # Records outlive an upgrade, so the fingerprint must not change.
+    assert json.loads(once_header)["fingerprint"] == "637b688119c1e5b6a3b82251747d3769"
+
+
+async def test_other_requests_pass_through(virtual, shop):
+    app = shop.app()
+    for _ in range(2):
+        assert (await Call(app, key=None)).status == (await Call(app, method="PUT")).status == 201
+    assert (shop.runs, len(await shop.client.range("", prefix=True))) == (4, 0)
+
+    seen = []
+
+    async def inner(*arguments):
+        seen.append(arguments)
+
+    arguments = {"type": "websocket", "headers": [(b"idempotency-key", b"")]}, object(), object()
+    await IdempotencyMiddleware(inner, shop.client, required=True)(*arguments)
+    assert seen == [arguments]
+
+
+async def test_a_missing_or_malformed_key_gets_400(virtual, shop):
+    app = shop.app(required=lambda scope: scope["path"] == "/pay", docs_url="/docs/keys")
+    missing = await Call(app, key=None)
+    assert (missing.problem, json.loads(missing.body)["type"]) == ((400, "KEY_MISSING"), "/docs/keys")
+    for key in ("", '""', '"open', "a b", "a,b", '"a", "b"', '"a\\b"', "é", "a\x00", "x" * 256):
+        assert (await Call(app, key=key)).problem == (400, "KEY_MALFORMED"), key
+    assert (await Call(app, headers=[("Idempotency-Key", "other")])).problem == (400, "KEY_MALFORMED")
+    assert shop.runs == 0
+    for key in ("x" * 255, '"a, \\"b\\""', '"c";v=1', "../.once/k", "YQ=="):
+        assert (await Call(app, key=key)).status == 201, key
+    assert (await Call(app, "/stream?count=0", key=None)).status == 200
+    assert shop.runs == 6
+
+
+async def test_409_while_the_first_request_runs_even_past_the_ttl(virtual, shop):
+    app = shop.app()
+    first = await shop.start(app)
+    await asyncio.sleep(60)
+    second = await Call(app)
+    assert (second.problem, second.headers["retry-after"]) == ((409, "IN_PROGRESS"), "1")
+    shop.open.set()
+    assert (await first).body == (await Call(app)).body == b"1 tea"
+
+
+async def test_a_reused_key_gets_422(virtual, shop):
+    app = shop.app()
+    await Call(app)
+    for other in ({"body": b"gin"}, {"path": "/order"}, {"path": "/pay?size=1"}, {"method": "PATCH"}):
+        assert (await Call(app, **other)).problem == (422, "KEY_REUSED"), other
+    assert (await Call(app, headers=[("x-request-id", "2"), ("user-agent", "new")])).body == b"1 tea"
+
+
+async def test_a_form_may_have_a_new_boundary(virtual, shop):
+    def upload(boundary, text):
+        body = f"--{boundary}\r\n\r\n{text}\r\n--{boundary}--\r\n".encode()
+        return Call(shop.app(), body=body, headers=[("content-type", f"multipart/form-data; boundary={boundary}")])
+
+    assert (await upload("a1", "tea")).body == (await upload("b2", "tea")).body
+    assert (await upload("a1", "gin")).status == 422
+
+
+async def test_other_credentials_neither_get_the_response_nor_run_the_request_again(virtual, shop):
+    app = shop.app()
+    for name in ("authorization", "cookie", "x-api-key", "x-shop-token", "x-forwarded-user"):
+        first = await Call(app, key=name, headers=[(name, "ada")])
+        for headers in ([(name, "bob")], []):
+            assert (await Call(app, key=name, headers=headers)).problem == (422, "KEY_REUSED"), name
+        assert (await Call(app, key=name, headers=[(name, "ada")])).body == first.body
+    statuses = [(await Call(app, extensions={"tls": {"client_cert_chain": [who]}})).status for who in "aba"]
+    assert (statuses, shop.runs) == ([201, 422, 201], 6)
+
+
+async def test_each_user_has_separate_keys_and_may_refresh_a_token(virtual, shop):
+    async def user(scope):
+        return scope["who"]
+
+    app = shop.app(user=user)
+    calls = [("ada", "1"), ("bob", "2"), (0, "3"), (None, "4"), ("ada", "5"), (0, "6"), (None, "4")]
+    bodies = [(await Call(app, who=who, headers=[("authorization", token)])).body[:1] for who, token in calls]
+    assert b"".join(bodies) == b"1234134"
+    assert (await Call(app, who="", headers=[("authorization", "7")])).status == 422
+    with pytest.raises(raftkv.ConfigError, match=r"user: must return .* not object"):
+        await Call(app, who=object())
+
+
+@pytest.mark.parametrize(("status", "runs"), [(200, 1), (303, 1), (402, 1), (401, 2), (429, 2), (500, 2), (503, 2)])
+async def test_which_responses_are_stored(virtual, shop, status, runs):
+    for _ in range(2):
+        assert (await Call(shop.app(), f"/pay?status={status}")).status == status
+    assert shop.runs == runs
+    for _ in range(2):
+        assert (await Call(shop.app(store=lambda _: True), f"/pay?status={status}", key="all")).status == status
+    assert shop.runs == runs + 1
+
+
+async def test_the_key_is_free_when_a_redirect_arrives(virtual, shop):
+    app, send = shop.app(), Call._send
+    owners = []
+
+    class Checked(Call):
+        async def _send(self, message):
+            owners.append(shop.node.node.api.machine.revision)
+            await send(self, message)
+
+    assert (await Checked(app, "/pay/")).status == 307
+    assert not await shop.client.range("", prefix=True, revision=owners[0])
+    assert (await Call(app, "/pay")).status == 201
+
+
+async def test_writes_commit_with_the_response_or_not_at_all(virtual, shop):
+    app = shop.app()
+    assert (await Call(app, "/order?fail=503")).status == 503
+    with pytest.raises(raftkv.LockTimeout, match="the handler's own"):  # which is no 409
+        await Call(app, "/order?fail=raise")
+    assert not await shop.client.range("", prefix=True)
+    for _ in range(2):
+        assert (await Call(app, "/order")).status == 200
+    record, order = await shop.client.range("", prefix=True)
+    assert (order.key, order.mod_revision) == (b"orders/3", record.mod_revision)
+
+
+async def test_background_tasks_run_once_and_do_not_delay_the_response(virtual, shop):
+    app = shop.app()
+    first = Call(app, "/order")
+    await eventually(lambda: first.sent)
+    assert (await Call(app, "/order")).body == b'"ordered"'
+    assert (await shop.orders(), shop.mails) == (["orders/1"], 0)
+    await first
+    assert shop.mails == 1
+
+
+@pytest.mark.parametrize("path", ["/order", "/order?stream=1"])
+async def test_a_failed_condition_gets_409_and_runs_no_background_task(virtual, shop, path):
+    app = shop.app()
+    await shop.client.put("closed", "")
+    assert (await Call(app, path)).problem == (409, "CONFLICT")
+    assert (await shop.orders(), shop.mails) == ([], 0)
+    await shop.client.delete("closed")
+    assert (await Call(app, path)).status == 200
+
+
+async def test_a_body_over_the_limit_runs_nothing(virtual, shop):
+    app = shop.app(request_bytes_max=3)
+    assert (await Call(app, body=b"teas")).problem == (413, "BODY_TOO_LARGE")
+    assert (await Call(app)).body == b"1 tea"
+
+
+@pytest.mark.parametrize(("size", "is_kept"), [(1 << 19, False), ((1 << 19) - 9, False), ((1 << 19) - 99, True)])
+async def test_a_response_over_the_limit_is_sent_once_and_its_work_is_not_repeated(virtual, shop, size, is_kept):
+    app = shop.app(response_bytes_max=1 << 20)
+    first, again = [await Call(app, f"/pay?size={size}") for _ in range(2)]
+    assert (first.body, shop.runs) == (b"1 tea" + b"\n\xff" * size, 1)
+    assert again.body == first.body if is_kept else again.problem == (410, "RESPONSE_NOT_KEPT")
+
+
+async def test_a_short_stream_is_stored_although_the_caller_has_gone(virtual, shop):
+    app = shop.app()
+    first = await shop.start(app, "/stream?count=3")
+    first.disconnect()
+    shop.open.set()
+    await first.task
+    assert ((await Call(app, "/stream?count=3")).body, shop.runs) == (b"0,1,2,", 1)
+
+
+@pytest.mark.parametrize(("kind", "first_chunk"), [("text/event-stream", b""), ("text/plain", b"0,1,2,3,4,5,")])
+async def test_an_endless_stream_flows_until_the_caller_goes(virtual, shop, kind, first_chunk):
+    app, path = shop.app(response_bytes_max=10), f"/stream?count=-1&kind={kind}"
+    first = Call(app, path)
+    await eventually(lambda: len(first.sent) > 20)
+    assert first.sent[1]["body"] == first_chunk
+    assert b"".join(message["body"] for message in first.sent[1:]).startswith(b"0,1,2,3,4,5,6,7,")
+    assert (await Call(app, path)).problem == (410, "RESPONSE_NOT_KEPT")
+    first.disconnect()
+    await first.task
+    assert shop.runs == 1
+
+
+async def test_the_application_is_offered_no_way_around_the_record(virtual, shop):
+    async def inner(scope, receive, send):
+        await Response(",".join(scope["extensions"]))(scope, receive, send)
+
+    reply = await Call(IdempotencyMiddleware(inner, shop.client), extensions={"http.response.pathsend": {}, "tls": {}})
+    assert reply.body == b"tls"
+
+
+async def test_half_a_request_runs_nothing(virtual, shop):
+    call = Call(shop.app(), body=[b"t"])
+    call.disconnect()
+    await call.task
+    assert (call.sent, shop.runs) == ([], 0)
+
+
+async def test_a_cancelled_request_stops_its_handler_and_frees_the_key(virtual, shop):
+    app = shop.app()
+    first = await shop.start(app, "/order")
+    first.task.cancel()
+    await asyncio.wait([first.task])
+    assert not [task for task in asyncio.all_tasks() if "_call_app" in repr(task)]
+    shop.open.set()
+    await asyncio.sleep(1)
+    assert (await Call(app, "/order")).status == 200
+    assert await shop.orders() == ["orders/2"]
+
+
+async def test_a_worker_that_lost_the_key_sends_no_success(virtual, shop):
+    app = shop.app()
+    slow = await shop.start(app, "/order")
+    await shop.client.revoke_lease((await shop.client.get("idempotency/.once/owners/-/k")).lease)
+    successor = await shop.start(app, "/order")
+    shop.open.set()
+    assert ((await slow).problem, (await successor).status) == ((503, "UNAVAILABLE"), 200)
+    assert (await shop.orders(), shop.mails) == (["orders/2"], 1)
+
+
+async def test_an_outage_gets_503(virtual, shop):
+    app = shop.app()
+    running = await shop.start(app, "/order")
+    await shop.node.crash()
+    shop.open.set()
+    async with asyncio.timeout(15):
+        refused = await Call(app, key="new")
+    assert (refused.problem, refused.headers["retry-after"], shop.runs) == ((503, "UNAVAILABLE"), "1", 1)
+    assert (await running).problem == (503, "UNAVAILABLE")
+    shop.node.start()
+    await asyncio.sleep(60)
+    assert (await Call(app, "/order")).status == 200
+    assert await shop.orders() == ["orders/2"]
+
+
+async def test_a_full_quota_gets_503(virtual, shop):
+    await shop.client.quotas.set("idempotency/", max_keys=1)
+    await shop.client.put("idempotency/other", "")
+    assert ((await Call(shop.app())).problem, shop.runs) == ((503, "UNAVAILABLE"), 0)
+
+
+async def test_the_lifespan_passes_through_and_closes_only_the_default_client(virtual, shop, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", shop.node.config.listen_client)
+    for client, leases_left in ((None, 1), (shop.client, 3)):  # each client has one for records and one for claims
+        app, events, answers = shop.app(client=client), asyncio.Queue(), asyncio.Queue()
+        lifespan = asyncio.create_task(app({"type": "lifespan"}, events.get, answers.put))
+        events.put_nowait({"type": "lifespan.startup"})
+        assert await answers.get() == {"type": "lifespan.startup.complete"}
+        assert (await Call(app)).status == 201
+        events.put_nowait({"type": "lifespan.shutdown"})
+        assert await answers.get() == {"type": "lifespan.shutdown.complete"}
+        assert len(await shop.client.leases()) == leases_left
+        await lifespan
+
+
+async def test_a_key_expires(virtual, shop):
+    app = shop.app(keep=100)
+    await Call(app)
+    await asyncio.sleep(95)
+    assert (await Call(app)).body == b"1 tea"
+    await asyncio.sleep(25)
+    assert (await Call(app, body=b"gin")).body == b"2 gin"
+
+
+@pytest.mark.parametrize(
+    "option",
+    [
+        *({"name": "a/"}, {"keep": -1}, {"ttl": 0}, {"methods": "POST"}, {"user": "x-user"}, {"required": ["/pay"]}),
+        *({"store": True}, {"request_bytes_max": "1M"}, {"response_bytes_max": 2 << 20}),
+    ],
+    ids=str,
+)
+def test_a_wrong_argument_is_named_at_once(option):
+    with pytest.raises(raftkv.ConfigError) as caught:
+        IdempotencyMiddleware(FastAPI(), **option)
+    assert [caught.value.field] == list(option)

@@ -1,0 +1,123 @@
+"""`LiveSettings`: changes arrive, invalid values do not, and the start during an outage is defined."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import pydantic
+import pytest
+
+from raftkv import Closed, ConfigError, Unavailable
+from raftkv.recipes import LiveSettings
+from tests.support.waiting import eventually
+
+
+@dataclass
+class Settings:
+    greeting: str = "hello"
+
+
+class Limits(pydantic.BaseModel):
+    rate: int
+
+    @pydantic.field_validator("rate")
+    @classmethod
+    def _divides(cls, rate):
+        return rate if 1 / rate else 0
+
+
+async def becomes(settings, value):
+    async def has_arrived():
+        return settings.error is None and await settings.get() == value
+
+    await eventually(has_arrived)
+
+
+async def test_changes_arrive_and_reading_costs_no_request(virtual, make):
+    client, writer = make(), make()
+    settings = LiveSettings(client, "s", Settings)
+    assert client.reads == 0
+    assert await asyncio.gather(settings.get(), settings.get()) == [Settings()] * 2
+    await writer.put_json("s", Settings("hi"))
+    await writer.put("s2", "another key")
+    await becomes(settings, Settings("hi"))
+    await writer.store.change_and_compact_unseen(("s", '{"greeting": "hey"}'), ("s2", None))
+    await becomes(settings, Settings("hey"))
+    reads = client.reads
+    await writer.delete("s")
+    await becomes(settings, Settings())
+    assert client.reads == reads <= 2
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+async def test_a_value_as_an_editor_saves_it(virtual, make, encoding):
+    client = make()
+    await client.put("s", '{\r\n"greeting": "grüß"\r\n}\r\n'.encode(encoding))
+    assert await LiveSettings(client, "s", Settings).get() == Settings("grüß")
+
+
+@pytest.mark.parametrize(
+    ("value", "cause"),
+    [(b'{"rate": "x"}', "rate"), (b'{"rate": 0}', "zero"), (b"", "truncated"), (b'"\xfc"', "UTF-8"), (None, "exist")],
+)
+async def test_an_invalid_value_is_reported_and_keeps_the_previous_one(virtual, make, caplog, value, cause):
+    client = make()
+    await client.put("s", '{"rate": 1}')
+    settings = LiveSettings(client, "s", Limits)
+    await settings.get()
+    await (client.delete("s") if value is None else client.put("s", value))
+    assert cause in str(await eventually(lambda: settings.error))
+    assert await settings.get() == Limits(rate=1)
+    [record] = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert str(settings.error) in record.getMessage()
+
+    late = LiveSettings(client, "s", Limits)
+    with pytest.raises(ValueError, match=f"(?s)'s' .*{cause}"):
+        await late.get()
+    assert await LiveSettings(client, "s", Limits, fallback=Limits(rate=9)).get() == Limits(rate=9)
+    await client.put("s", '{"rate": 2}')
+    for each in (settings, late):
+        await becomes(each, Limits(rate=2))
+
+
+async def test_an_outage(virtual, make, store):
+    client = make()
+    await client.put_json("s", Settings("hi"))
+    early, strict = LiveSettings(client, "s", Settings), LiveSettings(client, "s", Settings)
+    lenient = LiveSettings(client, "s", Settings, fallback=Settings("sorry"))
+    await early.get()
+    await store.member.crash()
+    for limit_s in (11, 0.01):  # only the first calls wait
+        async with asyncio.timeout(limit_s):
+            with pytest.raises(Unavailable):
+                await strict.get()
+            assert (await early.get(), await lenient.get()) == (Settings("hi"), Settings("sorry"))
+    assert isinstance(lenient.error, Unavailable)
+    await asyncio.sleep(300)
+    store.member.start()
+    await client.put_json("s", Settings("back"), timeout=60)
+    for each in (early, strict, lenient):
+        await becomes(each, Settings("back"))
+
+
+async def test_closing_leaves_no_task_and_no_stale_value(virtual, make):
+    client = make()
+    settings = LiveSettings(client, "s", Settings, fallback=Settings())
+    await settings.get()
+    await settings.close()
+    await client.put_json("s", Settings("hi"))
+    assert await settings.get() == Settings("hi")
+    await client.close()
+    assert not [task for task in asyncio.all_tasks() if task.get_name() == "raftkv settings"]
+    with pytest.raises(Closed):
+        await settings.get()
+
+
+@pytest.mark.parametrize(
+    ("key", "kind", "field"), [("", Settings, "key"), ("s", asyncio.Lock, "type"), ("s", Settings(), "type")]
+)
+async def test_wrong_arguments(virtual, make, key, kind, field):
+    with pytest.raises(ConfigError) as caught:
+        LiveSettings(make(), key, kind)
+    assert caught.value.field == field
