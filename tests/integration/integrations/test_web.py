@@ -136,7 +136,7 @@ def test_one_receipt_per_key_although_a_worker_and_the_leader_are_killed(kind, t
         assert len(told) == len(replies)
         print(len(told), "receipts for", sum(map(len, replies.values())), "answered calls")
 
-        assert (post("")[0], final(post, "a-0", 901)[0]) == (400, 422)
+        assert (final(post, "")[0], final(post, "a-0", 901)[0]) == (400, 422)
         client.put("shop/settings", '\ufeff{"cents_max": 500}')
         keys = map("late-{}".format, itertools.count())
         until(lambda: all(final(post, next(keys))[0] == 402 for _ in range(20)))

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 import pytest
 from fastapi import BackgroundTasks, FastAPI, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
+from starlette.middleware import Middleware
+from starlette.middleware.base import BaseHTTPMiddleware
 
 import raftkv
 from raftkv.integrations.asgi import IdempotencyMiddleware
@@ -280,6 +282,14 @@ async def test_a_failed_condition_gets_409_and_runs_no_background_task(virtual, 
     assert (await shop.orders(), shop.mails) == ([], 0)
     await shop.client.delete("closed")
     assert (await Call(app, path)).status == 200
+
+
+@pytest.mark.parametrize("position", [0, 1], ids=["outside", "inside"])
+async def test_beside_middleware_that_streams_every_response(virtual, shop, position):
+    app = shop.app()
+    app.user_middleware.insert(position, Middleware(BaseHTTPMiddleware, lambda request, call: call(request)))
+    assert [(await Call(app, "/order")).body for _ in range(2)] == [b'"ordered"'] * 2
+    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
 
 
 async def test_a_body_over_the_limit_runs_nothing(virtual, shop):
