@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import hashlib
 import os
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from pathlib import Path
 
 from raftkv._pb import maintenance_pb2
@@ -99,23 +99,38 @@ class Maintenance:
         response = await self._context.call(ALARM, request, RoutingPurpose.READ, timeout)
         return tuple(map(_alarm_from_pb, response.alarms))
 
-    async def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
-        """Deactivate all alarms.
+    async def arm(self, alarm: Alarm, *, timeout: TimeoutArg = DEFAULT) -> None:
+        """Activate an alarm. With `Alarm(0, "NOSPACE")`, the cluster refuses puts until it is disarmed.
+
+        Same as etcd v3 `Alarm` with ACTIVATE.
+        """
+        await self._change_alarm("ACTIVATE", alarm, timeout)
+
+    async def disarm(
+        self, alarms: Iterable[Alarm] | None = None, *, timeout: TimeoutArg = DEFAULT
+    ) -> tuple[Alarm, ...]:
+        """Deactivate `alarms`, or by default all that are active.
 
         Returns:
-            The alarms that were active.
+            Those alarms.
 
-        Same as etcd v3 `Alarm` with DEACTIVATE, for each active alarm.
+        Same as etcd v3 `Alarm` with DEACTIVATE, for each alarm.
         """
-        alarms = await self.alarms(timeout=timeout)
+        alarms = await self.alarms(timeout=timeout) if alarms is None else tuple(alarms)
         for alarm in alarms:
+            await self._change_alarm("DEACTIVATE", alarm, timeout)
+        return alarms
+
+    async def _change_alarm(self, action: str, alarm: Alarm, timeout: TimeoutArg) -> None:
+        try:
             request = maintenance_pb2.AlarmRequest(
-                action=maintenance_pb2.AlarmRequest.DEACTIVATE,
+                action=maintenance_pb2.AlarmRequest.AlarmAction.Value(action),
                 memberID=alarm.member_id,
                 alarm=maintenance_pb2.AlarmType.Value(alarm.name),
             )
-            await self._context.call(ALARM, request, RoutingPurpose.WRITE, timeout)
-        return alarms
+        except ValueError as error:
+            raise encoding_error(error) from None
+        await self._context.call(ALARM, request, RoutingPurpose.WRITE, timeout)
 
     async def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> AsyncIterator[bytes]:
         """Stream a snapshot of one node's state. The chunks form a snapshot file, which ends with its checksum.

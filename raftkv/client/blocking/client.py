@@ -136,9 +136,13 @@ class BlockingMaintenance(Wrapper, twin=Maintenance):
         """See `Maintenance.alarms`."""
         return self._loop_thread.run(self._wrapped.alarms(timeout=timeout))
 
-    def disarm(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
+    def arm(self, alarm: Alarm, *, timeout: TimeoutArg = DEFAULT) -> None:
+        """See `Maintenance.arm`."""
+        self._loop_thread.run(self._wrapped.arm(alarm, timeout=timeout))
+
+    def disarm(self, alarms: Iterable[Alarm] | None = None, *, timeout: TimeoutArg = DEFAULT) -> tuple[Alarm, ...]:
         """See `Maintenance.disarm`."""
-        return self._loop_thread.run(self._wrapped.disarm(timeout=timeout))
+        return self._loop_thread.run(self._wrapped.disarm(alarms, timeout=timeout))
 
     def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> Iterator[bytes]:
         """See `Maintenance.snapshot`."""
