@@ -1,0 +1,32 @@
+"""The API of python-etcd3 0.12 on top of the SDK: `from raftkv.integrations import etcd3`.
+
+The modules have that library's names, because programs import from them. See docs/build/etcd3.md.
+"""
+
+# `etcdrpc` comes first: it loads the SDK, which must be the one to import grpc, without its fork handlers.
+from raftkv.integrations.etcd3 import etcdrpc, events, exceptions, leases, locks, members, transactions, utils, watch
+from raftkv.integrations.etcd3.client import Etcd3Client, client
+from raftkv.integrations.etcd3.exceptions import Etcd3Exception
+from raftkv.integrations.etcd3.leases import Lease
+from raftkv.integrations.etcd3.locks import Lock
+from raftkv.integrations.etcd3.members import Member
+from raftkv.integrations.etcd3.transactions import Transactions
+
+__all__ = [
+    "Etcd3Client",
+    "Etcd3Exception",
+    "Lease",
+    "Lock",
+    "Member",
+    "Transactions",
+    "client",
+    "etcdrpc",
+    "events",
+    "exceptions",
+    "leases",
+    "locks",
+    "members",
+    "transactions",
+    "utils",
+    "watch",
+]

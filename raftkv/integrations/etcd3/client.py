@@ -1,0 +1,342 @@
+"""`Etcd3Client`: python-etcd3's methods, each as a call of the blocking SDK."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import re
+import weakref
+from collections.abc import Iterable, Iterator, Sequence
+from os import PathLike
+from typing import IO, Any, Final, Self, TypeAlias
+
+import raftkv
+from raftkv import Comparison, Op, Text
+from raftkv.integrations.etcd3 import etcdrpc
+from raftkv.integrations.etcd3.etcdrpc import DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp
+from raftkv.integrations.etcd3.etcdrpc import KVMetadata as KVMetadata
+from raftkv.integrations.etcd3.exceptions import ConnectionFailedError, translated
+from raftkv.integrations.etcd3.leases import Lease
+from raftkv.integrations.etcd3.locks import Lock
+from raftkv.integrations.etcd3.members import Alarm as Alarm
+from raftkv.integrations.etcd3.members import Member
+from raftkv.integrations.etcd3.members import Status as Status
+from raftkv.integrations.etcd3.transactions import Transactions as Transactions
+from raftkv.integrations.etcd3.utils import lease_to_id
+from raftkv.integrations.etcd3.watch import WatchCalls
+
+Pairs: TypeAlias = Iterator[tuple[bytes, KVMetadata]]
+
+# Without a timeout, python-etcd3 fails at once if the node is down. The SDK would wait for it forever.
+TIMEOUT_S: Final = 30.0
+CONNECT_TIMEOUT_S: Final = 5.0
+SORT_SIGNS: Final = {None: "", "ascend": "", "descend": "-"}
+SORT_TARGETS: Final = ("key", "version", "create", "mod", "value")
+ALARM_TYPES: Final = {"none": etcdrpc.NONE, "no space": etcdrpc.NOSPACE}
+
+_closing: Final[set[asyncio.Task[None]]] = set()
+
+
+class Etcd3Client(WatchCalls):
+    """A thread-safe client of etcd or raftkv that fails over between the members.
+
+    Args:
+        host: one host or several, as a sequence or with commas; each may have its own `:port`. Without `host` and
+            `port`, the RAFTKV_ variables give the endpoints, the TLS files and the login.
+        ca_cert, cert_key, cert_cert: paths of PEM files. Any of them turns TLS on.
+        timeout: seconds for a call with all its retries; 30 by default.
+        grpc_options: (name, value) pairs for the gRPC channels.
+
+    Attributes:
+        sdk: the `raftkv.Client` that does the work.
+    """
+
+    @translated()
+    def __init__(
+        self,
+        host: str | Sequence[str] | None = None,
+        port: int | str | None = None,
+        ca_cert: str | PathLike[str] | None = None,
+        cert_key: str | PathLike[str] | None = None,
+        cert_cert: str | PathLike[str] | None = None,
+        timeout: float | None = None,
+        user: str | None = None,
+        password: str | None = None,
+        grpc_options: Iterable[tuple[str, Any]] | None = None,
+    ) -> None:
+        super().__init__()
+        self.timeout = timeout
+        self.transactions = Transactions()
+        self.sdk = raftkv.Client(
+            _endpoints(host, port),
+            timeout=raftkv.Timeout(total=TIMEOUT_S if timeout is None else timeout, connect=CONNECT_TIMEOUT_S),
+            tls=raftkv.TLS(ca=ca_cert, cert=cert_cert, key=cert_key) if ca_cert or cert_cert or cert_key else None,
+            user=user,
+            password=password,
+            channel_options=grpc_options or (),
+            discover="all",  # python-etcd3's programs name one host
+        )
+        self._given_endpoints = self.sdk.endpoints
+        self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()  # used in the loop thread only
+        _close_when_dropped(self.sdk)
+
+    def close(self) -> None:
+        """End the watches and close the connections. Leases and locks last until they expire."""
+        self._cancels.clear()
+        self.sdk.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    # --- keys -------------------------------------------------------------------------------------------------------
+
+    @translated()
+    def _range(
+        self, key: Text, end: Text | None, sort_order: str | None = None, sort_target: str | None = None, **options: Any
+    ) -> RangeResponse:
+        if sort_order not in SORT_SIGNS:
+            raise ValueError(f"sort_order: {sort_order!r} is not None, 'ascend' or 'descend'")
+        if (target := sort_target or "key") not in SORT_TARGETS:
+            raise ValueError(f"sort_target: {target!r} is not one of {', '.join(SORT_TARGETS)}")
+        if sort_order == "descend" or target != "key":
+            options["sort"] = SORT_SIGNS[sort_order] + target
+        given = {name: value for name, value in options.items() if value is not None}
+        return RangeResponse.of(self.sdk.range(key, end or None, **given))
+
+    def get_response(self, key: Text, serializable: bool = False) -> RangeResponse:
+        """Read one key. A serializable read needs no quorum, and may be stale."""
+        return self._range(key, None, serializable=serializable)
+
+    def get(self, key: Text, **options: Any) -> tuple[bytes, KVMetadata] | tuple[None, None]:
+        """Return a key's value and metadata, or None twice."""
+        pairs = self.get_response(key, **options).pairs()
+        return pairs[0] if pairs else (None, None)
+
+    def get_range_response(
+        self,
+        range_start: Text,
+        range_end: Text,
+        sort_order: str | None = None,
+        sort_target: str = "key",
+        **options: Any,
+    ) -> RangeResponse:
+        """Read the keys before `range_end`. `options` are those of `raftkv.Client.range`, such as `keys_only`."""
+        return self._range(range_start, range_end, sort_order, sort_target, **options)
+
+    def get_prefix_response(self, key_prefix: Text, **options: Any) -> RangeResponse:
+        """`get_range_response` for a prefix."""
+        if "range_end" in options:
+            raise TypeError("range_end: a prefix has none; use get_range")
+        return self._range(key_prefix, None, prefix=True, **options)
+
+    def get_all_response(
+        self, sort_order: str | None = None, sort_target: str = "key", keys_only: bool = False
+    ) -> RangeResponse:
+        """`get_range_response` for all keys."""
+        return self.get_prefix_response("", sort_order=sort_order, sort_target=sort_target, keys_only=keys_only)
+
+    def get_range(self, range_start: Text, range_end: Text, **options: Any) -> Pairs:
+        """Iterate over (value, metadata) for a range."""
+        return iter(self.get_range_response(range_start, range_end, **options).pairs())
+
+    def get_prefix(self, key_prefix: Text, **options: Any) -> Pairs:
+        """Iterate over (value, metadata) for a prefix."""
+        return iter(self.get_prefix_response(key_prefix, **options).pairs())
+
+    def get_all(self, **options: Any) -> Pairs:
+        """Iterate over (value, metadata) for all keys."""
+        return iter(self.get_all_response(**options).pairs())
+
+    @translated()
+    def put(self, key: Text, value: Text, lease: Lease | int | None = None, prev_kv: bool = False) -> PutResponse:
+        """Write a key."""
+        return PutResponse.of(self.sdk.put(key, value, lease=lease_to_id(lease), prev=prev_kv))
+
+    def put_if_not_exists(self, key: Text, value: Text, lease: Lease | int | None = None) -> bool:
+        """Create a key. Return False if it exists."""
+        return self.transaction([Transactions.create(key) == 0], [Transactions.put(key, value, lease)])[0]
+
+    def replace(self, key: Text, initial_value: Text, new_value: Text) -> bool:
+        """Compare and swap. Return False if the value is not `initial_value`."""
+        return self.transaction([Transactions.value(key) == initial_value], [Transactions.put(key, new_value)])[0]
+
+    @translated()
+    def delete(self, key: Text, prev_kv: bool = False, return_response: bool = False) -> bool | DeleteRangeResponse:
+        """Delete a key. Return whether it existed, or the response."""
+        result = self.sdk.delete(key, prev=prev_kv)
+        return DeleteRangeResponse.of(result) if return_response else result.deleted > 0
+
+    @translated()
+    def delete_prefix(self, prefix: Text) -> DeleteRangeResponse:
+        """Delete all keys with a prefix."""
+        if not prefix:  # python-etcd3 fails too, and a program may owe its data to that
+            raise ValueError("prefix: must not be empty, because that would delete all keys")
+        return DeleteRangeResponse.of(self.sdk.delete(prefix, prefix=True))
+
+    @translated()
+    def transaction(
+        self, compare: Iterable[Comparison], success: Iterable[Op] | None = None, failure: Iterable[Op] | None = None
+    ) -> tuple[bool, list[Any]]:
+        """Return whether all conditions held, and for each operation its (value, metadata) pairs or a `ResponseOp`."""
+        result = self.sdk.commit(Transactions.txn(compare, success, failure))
+        responses = map(ResponseOp.of, result.results)
+        return result.succeeded, [
+            op.response_range.pairs() if op.HasField("response_range") else op for op in responses
+        ]
+
+    @translated()
+    def compact(self, revision: int, physical: bool = False) -> None:
+        """Discard the history before `revision`."""
+        self.sdk.compact(revision, physical=physical)
+
+    # --- leases and locks -------------------------------------------------------------------------------------------
+
+    @translated()
+    def lease(self, ttl: int, lease_id: int | None = None) -> Lease:
+        """Grant a lease. Nothing refreshes it in the background."""
+        grant = self.sdk.grant_lease(max(ttl, 1), id=lease_id or 0)
+        return Lease(grant.id, math.ceil(grant.ttl_s), self)
+
+    @translated()
+    def revoke_lease(self, lease_id: int) -> None:
+        """End a lease and delete its keys."""
+        self.sdk.revoke_lease(lease_id)
+
+    @translated()
+    def refresh_lease(self, lease_id: int) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
+        """Restart a lease's TTL. The one response has a `TTL` of 0 if the lease is gone."""
+        return iter([etcdrpc.LeaseKeepAliveResponse(lease_id, self.sdk.loop_thread.run(self._refresh(lease_id)))])
+
+    async def _refresh(self, lease_id: int) -> int:
+        # The SDK renews a lease for one holder at a time. Closing the client before `let_run_out` would revoke it.
+        async with self._refreshing.setdefault(lease_id, asyncio.Lock()):
+            try:
+                lease = await self.sdk.async_client.keep_alive(lease_id)
+            except raftkv.LeaseNotFound:
+                return 0
+            lease.let_run_out()
+            return math.ceil(lease.ttl_s)
+
+    @translated()
+    def get_lease_info(self, lease_id: int) -> etcdrpc.LeaseTimeToLiveResponse:
+        """Return a lease's times and keys. `TTL` is -1 if it is gone."""
+        with contextlib.suppress(raftkv.LeaseNotFound):
+            info = self.sdk.lease_info(lease_id, keys=True)
+            return etcdrpc.LeaseTimeToLiveResponse(lease_id, int(info.remaining_s), int(info.granted_s), [*info.keys])
+        return etcdrpc.LeaseTimeToLiveResponse(lease_id, -1, 0, [])
+
+    def lock(self, name: Text, ttl: int = 60) -> Lock:
+        """Return a lock that is not acquired yet."""
+        return Lock(name, ttl, etcd_client=self)
+
+    # --- the cluster ------------------------------------------------------------------------------------------------
+
+    def _member(self, member: raftkv.Member) -> Member:
+        return Member(member.id, member.name, list(member.peer_urls), list(member.client_urls), self)
+
+    @property
+    @translated()
+    def members(self) -> Iterator[Member]:
+        """The cluster's members."""
+        return map(self._member, self.sdk.cluster.members())
+
+    @translated()
+    def add_member(self, urls: Sequence[str]) -> Member:
+        """Add a member with these peer URLs."""
+        return self._member(self.sdk.cluster.add(urls))
+
+    @translated()
+    def remove_member(self, member_id: int) -> None:
+        """Remove a member."""
+        self.sdk.cluster.remove(member_id)
+
+    @translated()
+    def update_member(self, member_id: int, peer_urls: Sequence[str]) -> None:
+        """Change a member's peer URLs."""
+        self.sdk.cluster.update(member_id, peer_urls)
+
+    def _own_node(self) -> tuple[str, raftkv.Status]:
+        """Return the first given endpoint that answers. A call about one node must not go to a discovered one."""
+        self.sdk.connect()
+        answers = self.sdk.cluster.status(timeout=self.timeout or CONNECT_TIMEOUT_S)
+        own = [answer for answer in answers if answer.endpoint in self._given_endpoints]
+        for answer in own:
+            if answer.status is not None:
+                return answer.endpoint, answer.status
+        raise ConnectionFailedError("; ".join(f"{answer.endpoint}: {answer.error}" for answer in own))
+
+    @translated()
+    def status(self) -> Status:
+        """Return the status of the client's own node."""
+        _, status = self._own_node()
+        leaders = [
+            self._member(each) for each in self.sdk.cluster.members(linearizable=False) if each.id == status.leader
+        ]
+        return Status(status.version, status.db_size, next(iter(leaders), None), status.raft_index, status.raft_term)
+
+    @translated()
+    def defragment(self) -> None:
+        """Make the client's own node release unused disk space."""
+        self.sdk.maintenance.defragment(endpoint=self._own_node()[0], timeout=self.timeout)
+
+    @translated()
+    def hash(self) -> int:
+        """Return the hash of the keys of the client's own node."""
+        return self.sdk.maintenance.hash_kv(endpoint=self._own_node()[0])[0].hash
+
+    @translated()
+    def snapshot(self, file_obj: IO[bytes]) -> None:
+        """Write a snapshot of the client's own node to a binary file."""
+        for chunk in self.sdk.maintenance.snapshot(endpoint=self._own_node()[0], timeout=self.timeout):
+            file_obj.write(chunk)
+
+    @translated()
+    def create_alarm(self, member_id: int = 0) -> list[Alarm]:
+        """Activate NOSPACE for a member, or for all."""
+        self.sdk.maintenance.arm(raftkv.Alarm(member_id, "NOSPACE"))
+        return [Alarm(etcdrpc.NOSPACE, member_id)]
+
+    @translated()
+    def list_alarms(self, member_id: int = 0, alarm_type: str = "none") -> Iterator[Alarm]:
+        """Iterate over the alarms that concern a member, or over all. "no space" leaves out the other types."""
+        if alarm_type not in ALARM_TYPES:
+            raise ValueError(f"alarm_type: {alarm_type!r} is not 'none' or 'no space'")
+        alarms = [Alarm(getattr(etcdrpc, each.name), each.member_id) for each in self.sdk.maintenance.alarms()]
+        return (
+            alarm
+            for alarm in alarms
+            if (not member_id or alarm.member_id in (0, member_id))
+            and ALARM_TYPES[alarm_type] in (etcdrpc.NONE, alarm.alarm_type)
+        )
+
+    @translated()
+    def disarm_alarm(self, member_id: int = 0) -> list[Alarm]:
+        """Deactivate NOSPACE for a member, or for all. Return the alarms that this has ended."""
+        alarms = [alarm for alarm in self.list_alarms(alarm_type="no space") if member_id in (0, alarm.member_id)]
+        self.sdk.maintenance.disarm([raftkv.Alarm(alarm.member_id, "NOSPACE") for alarm in alarms])
+        return alarms
+
+
+client = Etcd3Client
+
+
+def _endpoints(host: str | Sequence[str] | None, port: int | str | None) -> list[str] | None:
+    if host is None and port is None:
+        return None
+    hosts = ["localhost"] if host is None else host.split(",") if isinstance(host, str) else host
+    return [each if port is None or re.search(r":\d+\W*$(?<!\])", each) else f"{each.strip()}:{port}" for each in hosts]
+
+
+def _close_when_dropped(sdk: raftkv.Client) -> None:
+    """python-etcd3's programs often leave a client to the garbage collector, and the SDK's would stay connected."""
+    async_client = sdk.async_client
+
+    def close() -> None:
+        _closing.add(task := asyncio.create_task(async_client.close()))
+        task.add_done_callback(_closing.discard)
+
+    weakref.finalize(sdk, sdk.loop_thread.schedule_release, close).atexit = False

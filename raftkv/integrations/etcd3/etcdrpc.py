@@ -1,0 +1,117 @@
+"""Responses, with the field names of etcd's protobuf messages, and their conversion from the SDK's results."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Final, Self
+
+from raftkv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
+
+NONE, NOSPACE, CORRUPT, LOST_WRITES = 0, 1, 2, 100  # the types of alarms
+ABSENT: Final = KeyValue(b"", b"", 0, 0, 0)  # protobuf shows a missing message as an empty one
+
+
+@dataclass(frozen=True)
+class ResponseHeader:
+    revision: int = 0
+
+
+@dataclass(frozen=True)
+class _Response:
+    header: ResponseHeader = ResponseHeader()
+
+
+class KVMetadata:
+    """All that a read tells about a key, except its value."""
+
+    def __init__(self, keyvalue: KeyValue, header: ResponseHeader) -> None:
+        self.key = keyvalue.key
+        self.create_revision = keyvalue.create_revision
+        self.mod_revision = keyvalue.mod_revision
+        self.version = keyvalue.version
+        self.lease_id = keyvalue.lease
+        self.response_header = header
+
+
+@dataclass(frozen=True)
+class RangeResponse(_Response):
+    kvs: list[KeyValue] = field(default_factory=list)
+    more: bool = False
+    count: int = 0
+
+    @classmethod
+    def of(cls, result: RangeResult) -> Self:
+        return cls(ResponseHeader(result.revision), list(result.items), result.more, result.count)
+
+    def pairs(self) -> list[tuple[bytes, KVMetadata]]:
+        return [(item.value, KVMetadata(item, self.header)) for item in self.kvs]
+
+
+@dataclass(frozen=True)
+class PutResponse(_Response):
+    prev_kv: KeyValue = ABSENT
+
+    @classmethod
+    def of(cls, result: PutResult) -> Self:
+        return cls(ResponseHeader(result.revision), result.previous or ABSENT)
+
+    def HasField(self, name: str) -> bool:
+        return bool(getattr(self, name) != ABSENT)
+
+
+@dataclass(frozen=True)
+class DeleteRangeResponse(_Response):
+    deleted: int = 0
+    prev_kvs: list[KeyValue] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, result: DeleteResult) -> Self:
+        return cls(ResponseHeader(result.revision), result.deleted, list(result.previous))
+
+
+@dataclass(frozen=True)
+class TxnResponse(_Response):
+    succeeded: bool = False
+    responses: list[ResponseOp] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class ResponseOp:
+    """The response to one operation of a transaction. All but one of the responses in it are empty."""
+
+    _kind: str
+    response_range: RangeResponse = field(default_factory=RangeResponse)
+    response_put: PutResponse = field(default_factory=PutResponse)
+    response_delete_range: DeleteRangeResponse = field(default_factory=DeleteRangeResponse)
+    response_txn: TxnResponse = field(default_factory=TxnResponse)
+
+    @classmethod
+    def of(cls, result: RangeResult | PutResult | DeleteResult | TxnResult) -> ResponseOp:
+        if isinstance(result, RangeResult):
+            return cls("response_range", response_range=RangeResponse.of(result))
+        if isinstance(result, PutResult):
+            return cls("response_put", response_put=PutResponse.of(result))
+        if isinstance(result, DeleteResult):
+            return cls("response_delete_range", response_delete_range=DeleteRangeResponse.of(result))
+        nested = TxnResponse(ResponseHeader(result.revision), result.succeeded, list(map(cls.of, result.results)))
+        return cls("response_txn", response_txn=nested)
+
+    def WhichOneof(self, group: str) -> str:
+        return self._kind
+
+    def HasField(self, name: str) -> bool:
+        return name == self._kind
+
+
+@dataclass(frozen=True)
+class LeaseKeepAliveResponse:
+    ID: int
+    TTL: int
+
+
+@dataclass(frozen=True)
+class LeaseTimeToLiveResponse:
+    ID: int
+    TTL: int
+    grantedTTL: int
+    keys: list[bytes]

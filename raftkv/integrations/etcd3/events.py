@@ -1,0 +1,30 @@
+"""The events of a watch."""
+
+from __future__ import annotations
+
+import raftkv
+from raftkv.integrations.etcd3.etcdrpc import ABSENT
+
+
+class Event:
+    """A change of a key. The `prev_` attributes are empty unless the watch has `prev_kv=True`."""
+
+    def __init__(self, event: raftkv.Event) -> None:
+        new, old = event.item, event.previous or ABSENT
+        self.key, self.prev_key = new.key, old.key
+        self.value, self.prev_value = new.value, old.value
+        self.create_revision, self.prev_create_revision = new.create_revision, old.create_revision
+        self.mod_revision, self.prev_mod_revision = new.mod_revision, old.mod_revision
+        self.version, self.prev_version = new.version, old.version
+        self.lease, self.prev_lease = new.lease, old.lease
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} key={self.key!r} value={self.value!r}>"
+
+
+class PutEvent(Event):
+    """A key was written."""
+
+
+class DeleteEvent(Event):
+    """A key was deleted, or its lease ended."""

@@ -1,0 +1,100 @@
+"""python-etcd3's exceptions, and which of them stands for each error of the SDK."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Final
+
+import grpc
+
+import raftkv
+
+
+class Etcd3Exception(Exception):
+    """The base class. As in python-etcd3, most refusals are not among these, but `grpc.RpcError`."""
+
+
+class WatchTimedOut(Etcd3Exception):
+    """No node created the watch in time, or no event came in time."""
+
+
+class InternalServerError(Etcd3Exception):
+    """A node reported an internal error."""
+
+
+class ConnectionFailedError(Etcd3Exception):
+    """No node or no leader was found, or the response to a write was lost."""
+
+
+class ConnectionTimeoutError(Etcd3Exception):
+    """The client's timeout has passed without a response."""
+
+
+class PreconditionFailedError(Etcd3Exception):
+    """The cluster's state rules the request out; for example, the lease ID is taken."""
+
+
+class RevisionCompactedError(Etcd3Exception):
+    """A watch needs events that are gone. It can start again at `compacted_revision`."""
+
+    def __init__(self, compacted_revision: int) -> None:
+        super().__init__(compacted_revision)
+        self.compacted_revision = compacted_revision
+
+
+class _Refused(grpc.RpcError):
+    def __init__(self, code: grpc.StatusCode, details: str) -> None:
+        super().__init__(details)
+        self._code, self._details = code, details
+
+    def code(self) -> grpc.StatusCode:
+        return self._code
+
+    def details(self) -> str:
+        return self._details
+
+    def __reduce__(self) -> tuple[type[_Refused], tuple[grpc.StatusCode, str]]:
+        return _Refused, (self._code, self._details)
+
+
+# The gRPC status behind the SDK's codes. Some of those are the name of a status already.
+_STATUS_BY_CODE: Final = {
+    **{status.name: status for status in grpc.StatusCode if status.name not in ("CANCELLED", "UNKNOWN")},
+    **dict.fromkeys(("COMPACTED", "FUTURE_REVISION"), grpc.StatusCode.OUT_OF_RANGE),
+    **dict.fromkeys(("LEASE_NOT_FOUND", "MEMBER_NOT_FOUND"), grpc.StatusCode.NOT_FOUND),
+    **dict.fromkeys(("NO_SPACE", "QUOTA_EXCEEDED", "TOO_MANY_REQUESTS"), grpc.StatusCode.RESOURCE_EXHAUSTED),
+    **dict.fromkeys(
+        ("LEASE_EXISTS", "PEER_URL_EXISTS", "NO_MAJORITY", "TOO_MANY_LEARNERS", "UNHEALTHY"),
+        grpc.StatusCode.FAILED_PRECONDITION,
+    ),
+    **dict.fromkeys(("UNREACHABLE", "NO_LEADER"), grpc.StatusCode.UNAVAILABLE),
+    "CORRUPT": grpc.StatusCode.DATA_LOSS,
+    "INVALID_AUTH_TOKEN": grpc.StatusCode.UNAUTHENTICATED,
+}
+_CLASS_BY_STATUS: Final = {
+    grpc.StatusCode.INTERNAL: InternalServerError,
+    grpc.StatusCode.UNAVAILABLE: ConnectionFailedError,
+    grpc.StatusCode.DEADLINE_EXCEEDED: ConnectionTimeoutError,
+    grpc.StatusCode.FAILED_PRECONDITION: PreconditionFailedError,
+}
+
+
+@contextlib.contextmanager
+def translated() -> Iterator[None]:
+    """Raise what python-etcd3 would, with the SDK's error as its cause. Works as a decorator too."""
+    try:
+        yield
+    except (raftkv.ConfigError, raftkv.Closed) as error:
+        raise ValueError(str(error)) from error
+    except raftkv.RaftkvError as error:
+        if error.code in _STATUS_BY_CODE:
+            status = _STATUS_BY_CODE[error.code]
+        elif isinstance(error, raftkv.InvalidRequest):
+            status = grpc.StatusCode.INVALID_ARGUMENT
+        elif isinstance(error, TimeoutError):
+            status = grpc.StatusCode.DEADLINE_EXCEEDED
+        else:
+            status = grpc.StatusCode.UNAVAILABLE
+        kind = _CLASS_BY_STATUS.get(status)
+        raise kind(str(error)) if kind else _Refused(status, error.message) from error

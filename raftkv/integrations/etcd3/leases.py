@@ -1,0 +1,42 @@
+"""A lease that its owner refreshes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
+
+if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.client import Etcd3Client
+
+
+class Lease:
+    """A lease, which expires `ttl` seconds after its grant or its last `refresh`."""
+
+    def __init__(self, lease_id: int, ttl: int, etcd_client: Etcd3Client) -> None:
+        self.id = lease_id
+        self.ttl = ttl
+        self.etcd_client = etcd_client
+
+    def revoke(self) -> None:
+        """End the lease and delete its keys."""
+        self.etcd_client.revoke_lease(self.id)
+
+    def refresh(self) -> list[LeaseKeepAliveResponse]:
+        """Restart the TTL. The one response has a `TTL` of 0 if the lease is gone."""
+        return list(self.etcd_client.refresh_lease(self.id))
+
+    @property
+    def remaining_ttl(self) -> int:
+        """Whole seconds until it expires, or -1 if it is gone."""
+        return self.etcd_client.get_lease_info(self.id).TTL
+
+    @property
+    def granted_ttl(self) -> int:
+        """The full TTL, or 0 if the lease is gone."""
+        return self.etcd_client.get_lease_info(self.id).grantedTTL
+
+    @property
+    def keys(self) -> list[bytes]:
+        """The keys that end with it."""
+        return self.etcd_client.get_lease_info(self.id).keys

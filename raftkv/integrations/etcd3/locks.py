@@ -1,0 +1,107 @@
+"""python-etcd3's lock, stored as that library stores it, so that the two exclude each other.
+
+The holder is whoever created the key `/locks/NAME`. The value is the holder's 16-byte `uuid`, and the key has a lease.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+import uuid
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Final, Self, TypeVar
+
+from raftkv import Compacted, ConditionFailed, Delete, Key, LeaseNotFound, OutcomeUnknown, Text
+from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
+from raftkv.integrations.etcd3.exceptions import translated
+from raftkv.integrations.etcd3.leases import Lease
+
+if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.client import Etcd3Client
+
+T = TypeVar("T")
+PREFIX: Final = "/locks/"
+ATTEMPTS_MAX: Final = 3  # of a write whose response is lost; etcd does not deduplicate, so the SDK leaves that to us
+
+
+class Lock:
+    """A lock that is held until `release`, or until `ttl` seconds have passed without a `refresh`."""
+
+    def __init__(self, name: Text, ttl: int = 60, *, etcd_client: Etcd3Client) -> None:
+        self.name = name
+        self.ttl = ttl
+        self.etcd_client = etcd_client
+        self.key: Text = PREFIX + name if isinstance(name, str) else PREFIX.encode() + name
+        self.uuid = uuid.uuid4().bytes
+        self.lease: Lease | None = None
+
+    @translated()
+    def acquire(self, timeout: float | None = 10) -> bool:
+        """Wait up to `timeout` seconds for the lock, or forever with None. Return whether this call has got it."""
+        sdk = self.etcd_client.sdk
+        give_up_at = time.monotonic() + (math.inf if timeout is None else timeout)
+        while True:
+            holder = sdk.range(self.key, keys_only=True, serializable=False)
+            if not holder and _repeat(self._create_key):
+                return True
+            if time.monotonic() >= give_up_at:
+                return False
+            if holder:
+                deletions = sdk.watch(self.key, start_revision=holder.revision + 1, filters=["noput"])
+                with contextlib.suppress(Compacted), deletions:
+                    deletions.get(None if timeout is None else give_up_at - time.monotonic())
+
+    def _create_key(self) -> bool:
+        sdk = self.etcd_client.sdk
+        grant = sdk.grant_lease(max(self.ttl, 1))
+        try:
+            sdk.put(self.key, self.uuid, lease=grant.id, if_absent=True)
+        except BaseException as error:
+            # Each attempt has its own lease. Revoking it undoes the put, and makes a put that is still under way fail.
+            with contextlib.suppress(LeaseNotFound):
+                _repeat(lambda: sdk.revoke_lease(grant.id))
+            if isinstance(error, ConditionFailed):
+                return False
+            raise
+        self.lease = Lease(grant.id, math.ceil(grant.ttl_s), self.etcd_client)
+        return True
+
+    @translated()
+    def release(self) -> bool:
+        """Give the lock up. Return False if it was not held any more."""
+        sdk, key = self.etcd_client.sdk, Key(self.key)
+        delete = sdk.txn().when(key.value == self.uuid).then(Delete(self.key))
+        if self.lease is not None:  # so that a late copy of this request cannot end a later acquisition
+            delete.when(key.lease == self.lease.id)
+        try:
+            return delete.commit().succeeded
+        except OutcomeUnknown:
+            if _repeat(delete.commit).succeeded:
+                return True
+            # The key is gone. While its lease lives, the first attempt must have deleted it.
+            return self.lease is not None and self.lease.remaining_ttl >= 0
+
+    def refresh(self) -> list[LeaseKeepAliveResponse]:
+        """Restart the TTL. See `Lease.refresh`."""
+        if self.lease is None:
+            raise ValueError(f"the lock {self.name!r} has never been acquired, so it has no lease to refresh")
+        return self.lease.refresh()
+
+    def is_acquired(self) -> bool:
+        """Ask the cluster whether this object holds the lock."""
+        return self.etcd_client.get(self.key)[0] == self.uuid
+
+    def __enter__(self) -> Self:
+        self.acquire(None)  # the block must never run without the lock
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+
+def _repeat(write: Callable[[], T]) -> T:
+    for _ in range(ATTEMPTS_MAX - 1):
+        with contextlib.suppress(OutcomeUnknown):
+            return write()
+    return write()

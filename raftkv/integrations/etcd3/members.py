@@ -1,0 +1,53 @@
+"""Members, their status and their alarms."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.client import Etcd3Client
+
+
+@dataclass
+class Alarm:
+    """`alarm_type` is a constant of `etcdrpc`. A `member_id` of 0 stands for all members."""
+
+    alarm_type: int
+    member_id: int
+
+
+@dataclass(eq=False)
+class Member:
+    """A member of the cluster."""
+
+    id: int
+    name: str
+    peer_urls: list[str]
+    client_urls: list[str]
+    etcd_client: Etcd3Client = field(repr=False)
+
+    def remove(self) -> None:
+        """Take it out of the cluster."""
+        self.etcd_client.remove_member(self.id)
+
+    def update(self, peer_urls: Sequence[str]) -> None:
+        """Change where the other members reach it."""
+        self.etcd_client.update_member(self.id, peer_urls)
+
+    @property
+    def active_alarms(self) -> Iterator[Alarm]:
+        """Its own alarms, and those for all members."""
+        return self.etcd_client.list_alarms(self.id)
+
+
+@dataclass
+class Status:
+    """What a member reports about itself. `leader` is None while it knows none."""
+
+    version: str
+    db_size: int
+    leader: Member | None
+    raft_index: int
+    raft_term: int

@@ -1,0 +1,26 @@
+"""Conversions of keys and leases."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftkv import Text
+
+if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.leases import Lease
+
+
+def to_bytes(maybe_bytestring: Text) -> bytes:
+    """Encode text as UTF-8, and leave bytes alone."""
+    return maybe_bytestring.encode() if isinstance(maybe_bytestring, str) else maybe_bytestring
+
+
+def increment_last_byte(byte_string: bytes) -> bytes:
+    """Return the `range_end` that selects all keys with this prefix."""
+    stem = byte_string.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+
+
+def lease_to_id(lease: Lease | int | None) -> int:
+    """Return the ID of a lease, or 0 for None."""
+    return int(getattr(lease, "id", lease) or 0)  # type: ignore[arg-type]
