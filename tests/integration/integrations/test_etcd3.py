@@ -1,0 +1,317 @@
+"""`raftkv.integrations.etcd3` behaves as programs for python-etcd3 expect, on raftkv and on etcd."""
+
+import contextlib
+import gc
+import io
+import pickle
+import queue
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+
+import raftkv
+from raftkv.integrations import etcd3
+from raftkv.integrations.etcd3 import etcdrpc, exceptions
+from raftkv.integrations.etcd3.events import DeleteEvent, PutEvent
+from tests.support.clusters import running_cluster
+from tests.support.kinds import ALL_KINDS, KINDS
+from tests.support.ports import own_port
+from tests.support.proxies import AnswerLost, Gate, Overheard
+from tests.support.users import PASSWORD, QUICK_HASHES
+from tests.support.waiting import TIMEOUT_S, until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(scope="module", params=ALL_KINDS)
+def endpoint(request, tmp_path_factory):
+    with running_cluster(request.param, tmp_path_factory.mktemp("node"), 1) as cluster:
+        yield cluster.endpoints[0]
+
+
+@pytest.fixture
+def etcd(endpoint):
+    host, port = endpoint.split(":")
+    with etcd3.client(host=host, port=int(port)) as client:
+        client.sdk.delete("", prefix=True)
+        yield client
+
+
+@contextlib.contextmanager
+def refused(code):
+    with pytest.raises(grpc.RpcError) as caught:
+        yield
+    assert caught.value.code().name == code
+    assert pickle.loads(pickle.dumps(caught.value)).details() == caught.value.details() != ""
+
+
+def values(pairs):
+    return b"".join(value for value, _ in pairs)
+
+
+def test_single_keys(etcd):
+    assert etcd.get("k") == (None, None)
+    first = etcd.put("k", "ä", prev_kv=True)
+    assert (first.prev_kv.value, first.HasField("prev_kv")) == (b"", False)
+    second = etcd.put(b"k", b"2", prev_kv=True)
+    assert (second.prev_kv.value, second.HasField("prev_kv")) == ("ä".encode(), True)
+    value, meta = etcd.get("k", serializable=True)
+    assert (value, meta.key, meta.version, meta.lease_id) == (b"2", b"k", 2, 0)
+    assert (meta.create_revision, meta.mod_revision) == (first.header.revision, second.header.revision)
+    assert meta.response_header.revision == second.header.revision
+    assert [etcd.replace("k", "2", "3"), etcd.replace("k", "2", "4")] == [True, False]
+    assert [etcd.put_if_not_exists("k", "5"), etcd.put_if_not_exists("new", "6")] == [False, True]
+    assert etcd.delete("k", prev_kv=True, return_response=True).prev_kvs[0].value == b"3"
+    assert [etcd.delete("new"), etcd.delete("new")] == [True, False]
+
+
+def test_ranges(etcd):
+    revisions = [etcd.put(*pair).header.revision for pair in (("a/1", "y"), ("a/2", "z"), ("a/3", "x"), ("b", "!"))]
+    assert values(etcd.get_prefix("a/", limit=None)) == b"yzx"
+    assert values(etcd.get_prefix("a/", sort_order="descend", limit=2)) == b"xz"
+    assert values(etcd.get_prefix("a/", revision=revisions[0])) == b"y"
+    assert values(etcd.get_range("a/2", "b")) == b"zx"
+    assert values(etcd.get_all(sort_order="ascend", sort_target="value")) == b"!xyz"
+    assert next(etcd.get_all(keys_only=True))[0] == b""
+    response = etcd.get_prefix_response("a/", limit=1)
+    assert (response.count, response.more, response.kvs[0].key) == (3, True, b"a/1")
+    with pytest.raises(ValueError, match="prefix"):
+        etcd.delete_prefix("")
+    assert etcd.delete_prefix("a/").deleted == 3
+    ends = [etcd3.utils.increment_last_byte(prefix) for prefix in (b"a/", b"a\xff", b"")]
+    assert ends == [b"a0", b"b", b"\0"]
+
+
+def test_transactions(etcd):
+    t, revision = etcd.transactions, etcd.put("a", "1").header.revision
+    etcd.put("b", "2")
+    true = [t.value("a") == "1", t.version("a") == "1", t.create("a") < revision + 1, t.mod("a", "c") > revision - 1]
+    for false in (t.value("a") != "1", t.version("a") > 1, t.create("a") < revision, t.value("a", "c") == "1"):
+        assert etcd.transaction([*true, false], [t.delete("a")]) == (False, [])
+    nested = t.txn([t.version("none") > 0], failure=[t.get("a")])
+    succeeded, (read, put, deleted, inner) = etcd.transaction(
+        compare=true, success=[t.get("a", "c"), t.put("a", "3", prev_kv=True), t.delete("b", prev_kv=True), nested]
+    )
+    assert (succeeded, values(read), put.response_put.prev_kv.value) == (True, b"12", b"1")
+    assert deleted.WhichOneof("response") == "response_delete_range"
+    assert deleted.response_delete_range.prev_kvs[0].key == b"b"
+    assert not inner.response_txn.succeeded
+    assert inner.response_txn.responses[0].response_range.kvs[0].value == b"3"
+
+
+def test_errors(etcd):
+    with refused("INVALID_ARGUMENT"):
+        etcd.put("", "v")
+    with refused("NOT_FOUND"):
+        etcd.put("k", "v", lease=404)
+    with refused("NOT_FOUND"):
+        etcd.remove_member(404)
+    with refused("OUT_OF_RANGE"):
+        etcd.compact(10**9)
+    with pytest.raises(exceptions.PreconditionFailedError):
+        etcd.lease(60, lease_id=etcd.lease(60).id)
+    for field, call in {
+        "sort_order": lambda: etcd.get_all(sort_order="up"),
+        "sort_target": lambda: etcd.get_all(sort_target="size"),
+        "range_end": lambda: etcd.get_prefix("a", range_end="b"),
+        "compare": lambda: etcd.transaction([etcd.transactions.value("k")]),
+        "success": lambda: etcd.transaction([], ["put"]),
+        "filters": lambda: etcd.watch("k", filters=[2]),
+        "alarm_type": lambda: etcd.list_alarms(alarm_type="fire"),
+        "password": lambda: etcd3.client(etcd.sdk.endpoints, user="ada"),
+    }.items():
+        with pytest.raises((ValueError, TypeError), match=field):
+            call()
+
+
+def test_a_node_that_is_down():
+    with etcd3.client("127.0.0.1", own_port(), timeout=0.2) as etcd:
+        with pytest.raises(exceptions.ConnectionFailedError) as caught:
+            etcd.put("k", "v")
+        assert isinstance(caught.value.__cause__, raftkv.Unavailable)
+        with pytest.raises(exceptions.WatchTimedOut):
+            etcd.watch("k")
+
+
+@pytest.mark.parametrize(
+    ("host", "port", "expected"),
+    [
+        (None, 7, "localhost:7"),
+        ("[::1]", "7", "[::1]:7"),
+        ("127.0.0.1, 127.0.0.2:8 ,[::1]:9", 7, "127.0.0.1:7 127.0.0.2:8 [::1]:9"),
+        (["127.0.0.1:7", "127.0.0.2:8"], None, "127.0.0.1:7 127.0.0.2:8"),
+    ],
+)
+def test_hosts(host, port, expected):
+    assert etcd3.client(host, port).sdk.endpoints == tuple(expected.split())  # nothing connects before a call
+
+
+def test_leases(etcd, endpoint):
+    with etcd3.client(endpoint) as owner:
+        lease = owner.lease(600)
+        owner.put("k", "v", lease=lease)
+        assert (lease.ttl, lease.granted_ttl, lease.keys) == (600, 600, [b"k"])
+        assert 0 < lease.remaining_ttl <= 600
+        with ThreadPoolExecutor(4) as threads:
+            assert [answer.TTL for (answer,) in threads.map(lambda _: lease.refresh(), range(4))] == [600] * 4
+    assert etcd.get("k")[1].lease_id == lease.id  # it outlives its client
+    lease = etcd3.Lease(lease.id, lease.ttl, etcd)
+    lease.revoke()
+    assert (etcd.get("k")[0], lease.refresh()[0].TTL, lease.remaining_ttl, lease.keys) == (None, 0, -1, [])
+
+
+def test_watch_iterators(etcd):
+    events, cancel = etcd.watch_prefix("w/", prev_kv=True)
+    revision = etcd.put("w/1", "v").header.revision
+    etcd.put("x", "outside")
+    etcd.delete("w/1")
+    put, deleted = next(events), next(events)
+    assert (type(put), put.key, put.value, put.mod_revision, put.prev_value) == (PutEvent, b"w/1", b"v", revision, b"")
+    assert (type(deleted), deleted.value, deleted.prev_value) == (DeleteEvent, b"", b"v")
+    threading.Timer(0.05, cancel).start()
+    assert list(events) == []
+    assert type(etcd.watch_once("w/1", start_revision=revision, filters=[0])) is DeleteEvent
+    assert etcd.watch_prefix_once_response("w/", start_revision=revision).header.revision >= revision
+    with pytest.raises(exceptions.WatchTimedOut):
+        etcd.watch_prefix_once("w/", timeout=0.05)
+
+
+def test_callbacks_may_fail_use_the_client_and_cancel_their_watch(etcd, caplog):
+    seen = queue.Queue()
+
+    def callback(response):
+        if response.events[0].value == b"last":
+            etcd.cancel_watch(watch_id)
+        seen.put(etcd.get("w/1")[0])
+        raise RuntimeError("a bug in the program")
+
+    watch_id = etcd.add_watch_prefix_callback("w/", callback)
+    (thread,) = [each for each in threading.enumerate() if each.name == f"etcd3-watch-{watch_id}"]
+    for value in (b"first", b"last"):
+        etcd.put("w/1", value)
+        assert seen.get(timeout=TIMEOUT_S) == value
+    thread.join(TIMEOUT_S)
+    assert not thread.is_alive()
+    assert caplog.text.count("RuntimeError: a bug") == 2
+
+
+def test_a_compacted_watch_says_where_to_resume(etcd):
+    *_, revision = (etcd.put("k", value).header.revision for value in "12")
+    etcd.compact(revision)
+    with pytest.raises(exceptions.RevisionCompactedError):
+        next(etcd.watch("k", start_revision=1)[0])
+    outcomes = queue.Queue()
+    etcd.add_watch_callback("k", outcomes.put, None, 1)
+    assert outcomes.get(timeout=TIMEOUT_S).compacted_revision == revision
+
+
+def test_a_lock_is_stored_as_python_etcd3_stores_it(etcd):
+    mine, other = etcd.lock("job", ttl=600), etcd.lock("job")
+    with pytest.raises(ValueError, match="never been acquired"):
+        mine.refresh()
+    assert mine.acquire(0)
+    value, meta = etcd.get("/locks/job")
+    assert (value, len(value), meta.lease_id, mine.refresh()[0].TTL) == (mine.uuid, 16, mine.lease.id, 600)
+    assert not any([mine.acquire(0), other.acquire(0.05), other.is_acquired(), other.release()])
+    assert [mine.is_acquired(), mine.release(), mine.release(), mine.is_acquired()] == [True, True, False, False]
+
+
+def test_a_with_block_waits_for_the_lock(etcd, endpoint):
+    def work():
+        with waiter.lock("job") as lock:
+            return lock.is_acquired()
+
+    with Overheard(endpoint, b"/locks/job") as proxy, etcd3.client(proxy.endpoint) as waiter:
+        with ThreadPoolExecutor(1) as thread, etcd.lock("job", ttl=600) as lock:
+            held = thread.submit(work)
+            assert proxy.happened.wait(TIMEOUT_S)
+            assert not held.done()
+            lock.lease.revoke()
+        assert held.result()
+    assert etcd.get("/locks/job") == (None, None)
+
+
+@pytest.mark.parametrize("step", ["acquire", "release"])
+def test_a_lock_survives_a_lost_response(etcd, endpoint, step):
+    lock = etcd.lock("job", ttl=600)
+    assert step == "acquire" or lock.acquire()
+    with (
+        AnswerLost(endpoint, lock.uuid, closed=True) as first,
+        Gate(endpoint, first.happened) as second,
+        etcd3.client([first.endpoint, second.endpoint]) as lock.etcd_client,
+    ):
+        assert lock.acquire(0) if step == "acquire" else lock.release()
+        assert first.happened.is_set()
+        assert lock.is_acquired() == (step == "acquire")
+
+
+def test_members_and_maintenance(etcd, endpoint):
+    (member,) = etcd.members
+    status = etcd.status()
+    assert (status.leader.id, member.client_urls) == (member.id, [f"http://{endpoint}"])
+    assert min(status.raft_index, status.raft_term) > 0
+    before = etcd.hash()
+    etcd.put("k", "in the snapshot")
+    assert etcd.hash() != before
+    etcd.defragment()
+    etcd.snapshot(file := io.BytesIO())
+    assert len(file.getvalue()) > 32  # the SDK has verified the checksum
+
+
+def test_alarms(etcd):
+    (member,) = etcd.members
+    (own,), (foreign,) = etcd.create_alarm(member.id), etcd.create_alarm(7)
+    assert (own.alarm_type, own.member_id) == (etcdrpc.NOSPACE, member.id)
+    assert list(member.active_alarms) == [own]
+    with refused("RESOURCE_EXHAUSTED"):
+        etcd.put("k", "v")
+    assert etcd.disarm_alarm(7) == [foreign]
+    assert list(etcd.list_alarms()) == [own] == etcd.disarm_alarm()
+    etcd.put("k", "v")
+
+
+def test_a_dropped_client_is_closed_once_its_watches_have_ended(etcd, endpoint):
+    dropped = etcd3.client(endpoint)
+    loop_thread, (events, cancel) = dropped.sdk.loop_thread, dropped.watch("k")
+    del dropped
+    gc.collect()
+    etcd.put("k", "v")
+    assert next(events).value == b"v"
+    cancel()
+    del events
+    until(lambda: gc.collect() >= 0 and not loop_thread.is_open)
+
+
+def test_the_sdk_is_the_one_to_import_grpc():
+    """Otherwise grpc installs its fork handlers, which crash forked children."""
+    code = (
+        "from raftkv.integrations import etcd3; import grpc; assert not grpc._cython.cygrpc.is_fork_support_enabled()"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("kind", KINDS)
+def test_tls_and_login_by_variables_and_by_arguments(kind, tmp_path, monkeypatch):
+    with running_cluster(kind, tmp_path, 1, tls=True, arguments=QUICK_HASHES) as cluster:
+        with raftkv.Client(cluster.endpoints, tls=cluster.local.tls, timeout=30) as root:
+            root.auth.add_role("web")
+            root.auth.grant_permission("web", "readwrite", "/locks/", prefix=True)
+            for name in ("root", "web"):
+                root.auth.add_user(name, PASSWORD)
+                root.auth.grant_role(name, name)
+            root.auth.enable()
+        variables = cluster.local.layout.client_environment() | {"RAFTKV_USER": "web", "RAFTKV_PASSWORD": PASSWORD}
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        files = [variables[f"RAFTKV_{name}"] for name in ("CACERT", "KEY", "CERT")]
+        for client in (etcd3.client(), etcd3.client(cluster.endpoints, None, *files, user="web", password=PASSWORD)):
+            with client, client.lock("job") as lock, refused("PERMISSION_DENIED"):
+                assert lock.refresh()[0].TTL == 60
+                client.put("elsewhere", "v")
+        with etcd3.client(user="web", password="wrong") as client, refused("INVALID_ARGUMENT"):
+            client.get("/locks/job")
