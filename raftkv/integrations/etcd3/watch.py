@@ -76,7 +76,7 @@ class WatchCalls:
         with translated():
             try:
                 for batch in watch.batches():
-                    events = [(PutEvent if event.kind == "put" else DeleteEvent)(event) for event in batch]
+                    events: list[Event] = [(PutEvent if event.kind == "put" else DeleteEvent)(event) for event in batch]
                     yield WatchResponse(ResponseHeader(batch.revision), events)
             except raftkv.Compacted as error:
                 raise RevisionCompactedError(error.compact_revision) from error

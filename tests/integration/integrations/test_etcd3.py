@@ -276,14 +276,14 @@ def test_alarms(etcd):
 
 def test_a_dropped_client_is_closed_once_its_watches_have_ended(etcd, endpoint):
     dropped = etcd3.client(endpoint)
-    loop_thread, (events, cancel) = dropped.sdk.loop_thread, dropped.watch("k")
+    state, (events, cancel) = dropped.sdk.state, dropped.watch("k")
     del dropped
     gc.collect()
     etcd.put("k", "v")
-    assert next(events).value == b"v"
+    assert (next(events).value, state.current) == (b"v", raftkv.ConnectionState.CONNECTED)
     cancel()
     del events
-    until(lambda: gc.collect() >= 0 and not loop_thread.is_open)
+    until(lambda: gc.collect() >= 0 and state.current is raftkv.ConnectionState.LOST)
 
 
 def test_the_sdk_is_the_one_to_import_grpc():
