@@ -1,0 +1,248 @@
+"""torchrun's agent in a rendezvous: it follows the run's keys with one watch, and acts as `rounds` says.
+
+This does not build on PyTorch's `DynamicRendezvousHandler`. That polls, stores pickles, compares the clocks of the
+machines, and (in 2.13) leaves the other agents with the address of a rank 0 that has died.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import math
+import os
+import secrets
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from typing import Final
+from urllib.parse import quote
+
+import torch.distributed as dist
+from torch.distributed.elastic import rendezvous
+
+from raftkv import Client, Closed, Comparison, ConfigError, Delete, Json, Key, LeaseNotFound, Op, Put, RaftkvError
+from raftkv.integrations.torch.keeping import LOG, KeptLease, persist
+from raftkv.integrations.torch.rounds import AGENTS, ROUND, Agent, Round, View
+from raftkv.integrations.torch.store import TTL_S, Store, below
+from raftkv.recipes.blocking import follow
+
+# The timeouts have the names and defaults of PyTorch's c10d backend.
+DEFAULTS_S: Final = {"join_timeout": 600, "last_call_timeout": 30, "read_timeout": 60, "ttl": TTL_S}
+SECONDS_MAX: Final = 10**9
+CONTROL: Final = "rendezvous/"
+STORE: Final = "store/"
+
+
+class Handler(rendezvous.RendezvousHandler):
+    """One agent. Its keys are under PREFIX RUN_ID/, in `CONTROL` and `STORE`."""
+
+    def __init__(self, parameters: rendezvous.RendezvousParameters) -> None:
+        self._parameters = parameters
+        self._seconds = _seconds(parameters)
+        self._address = parameters.local_addr or socket.getfqdn()
+        self._name = f"{self._address}_{os.getpid()}_{secrets.token_hex(4)}"
+        self._key = CONTROL + AGENTS + self._name
+        self._round: Round | None = None  # the one that its workers run in
+        self._last_round_id = ""
+        self._workers_store: dist.TCPStore | None = None  # served by rank 0
+        self._changed = threading.Condition()  # guards the next three
+        self._view: View | None = None
+        self._failure: Exception | None = None
+        self._closed = False
+        if parameters.run_id == "none":
+            LOG.warning("no --rdzv-id was given, so this agent joins any other job on the cluster that has none")
+
+        prefix = f"{parameters.get('prefix', 'torchrun/')}{quote(parameters.run_id, safe='')}/"
+        with contextlib.ExitStack() as cleanup, _connection_errors():
+            self._client = below(cleanup.enter_context(_connect(parameters.endpoint)), prefix)
+            self._lease = KeptLease(self._client, secrets.randbits(62) + 1, self._seconds["ttl"])
+            self._lease.start(self._deadline("read_timeout"))
+            cleanup.callback(self._lease.stop)
+            self._store = cleanup.enter_context(Store(STORE, self._client, ttl=self._seconds["ttl"]))
+            threading.Thread(target=self._follow, name="raftkv-torch-watch", daemon=True).start()
+            self._next_view(None, math.inf)
+            self._cleanup = cleanup.pop_all()
+        atexit.register(self._leave)  # after a signal, torchrun does not call `shutdown`
+
+    def get_backend(self) -> str:
+        return "raftkv"
+
+    def get_run_id(self) -> str:
+        return str(self._parameters.run_id)
+
+    @property
+    def use_agent_store(self) -> bool:
+        return True
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def num_nodes_waiting(self) -> int:
+        """torchrun restarts its workers if this is not 0, without counting that against --max-restarts."""
+        with self._changed:
+            view = self._next_view(None, math.inf)
+            return 0 if self._closed or self._round is None else view.reasons_to_restart(self._round)
+
+    def next_rendezvous(self) -> rendezvous.RendezvousInfo:
+        self._round = None
+        with _connection_errors():
+            self._round = round = self._join()
+        rank = round.agents.index(self._name)
+        if rank:
+            self._workers_store = None
+        master = rendezvous.RendezvousStoreInfo(round.master_addr, round.master_port)
+        return rendezvous.RendezvousInfo(dist.PrefixStore(round.id, self._store), rank, len(round.agents), master)
+
+    def set_closed(self) -> None:
+        with _connection_errors():
+            self._close([])
+
+    def shutdown(self) -> bool:
+        """Leave. That ends the run, unless this agent was only waiting, or the others have given it up."""
+        try:
+            if self._round is not None and not self._closed:
+                self._close([Key(self._key).value == Json().dumps(Agent("running", self._round.id))])
+        except RaftkvError as error:
+            LOG.warning("cannot close the run %r: %s", self.get_run_id(), error)
+            self._leave()
+            return False
+        return self._leave()
+
+    def _join(self) -> Round:
+        nodes_min, nodes_max = self._parameters.min_nodes, self._parameters.max_nodes
+        deadline, last_call = self._deadline("join_timeout"), math.inf
+        view, left_id, server, is_spare = self._next_view(None, math.inf), self._last_round_id, None, False
+        while not self._closed:
+            round, members = view.intact_round(), view.next_members(nodes_max)
+            if is_spare:  # standing by has no time limit
+                deadline = self._deadline("join_timeout")
+            is_spare = round is not None and self._name not in round.agents and len(round.agents) == round.nodes_max
+            last_call = min(last_call, self._deadline("last_call_timeout")) if len(members) >= nodes_min else math.inf
+            is_due = len(members) == nodes_max or time.monotonic() >= last_call
+
+            if round is not None and self._name in round.agents and round.id != left_id:
+                self._last_round_id = round.id
+                if view.is_confirmed(round):
+                    return round
+                me = Agent("running", round.id)
+            else:
+                me = Agent("waiting", left_id := self._last_round_id)
+
+            if time.monotonic() >= deadline:
+                raise rendezvous.RendezvousTimeoutError(
+                    f"the run {self.get_run_id()!r} formed no round in {self._seconds['join_timeout']} s (join_timeout)"
+                    f": it needs {nodes_min} agents, and {len(view.waiting())} of {len(view.agents)} are waiting"
+                )
+            # Each write is conditional on `view`. So the view will change, whether the write is applied or not.
+            if view.agents.get(self._name) != me:
+                unchanged = Key(self._key).mod_revision == view.written_at.get(self._name, 0)
+                self._write([unchanged], [Put(self._key, Json().dumps(me), self._lease.id)], deadline)
+            elif is_due and members[0] == self._name:
+                if server is None:  # a new one, so that workers do not meet the keys of their predecessors
+                    self._workers_store = server = dist.TCPStore(self._address, 0, is_master=True, multi_tenant=True)
+                record = Json().dumps(Round(secrets.token_hex(8), members, nodes_max, self._address, server.port))
+                writes: list[Op] = [Put(CONTROL + ROUND, record, self._lease.id), Delete(STORE, prefix=True)]
+                self._write([Key(CONTROL, prefix=True).mod_revision <= view.revision], writes, deadline)
+            view = self._next_view(view, math.inf if is_spare else deadline if is_due else min(deadline, last_call))
+        raise rendezvous.RendezvousClosedError(f"the run {self.get_run_id()!r} has ended")
+
+    def _write(self, when: list[Comparison], then: list[Op], deadline: float) -> None:
+        commit = self._client.txn().when(*when).then(*then).commit
+        try:
+            persist(commit, deadline)
+        except LeaseNotFound:  # this agent was cut off for a while
+            persist(self._lease.renew, deadline)
+            persist(commit, deadline)
+
+    def _close(self, when: list[Comparison]) -> None:
+        self._closed = True
+        closed = Put(self._key, Json().dumps(Agent("closed", self._last_round_id)), self._lease.id)
+        self._write(when, [closed], self._deadline("read_timeout"))
+
+    def _leave(self) -> bool:
+        """Remove this agent, and with the last one all keys of the run. If that fails, they expire."""
+        atexit.unregister(self._leave)
+        with self._cleanup:
+            self._lease.stop()
+            try:
+                with contextlib.suppress(LeaseNotFound):
+                    self._client.revoke_lease(self._lease.id)
+                nobody = Key(CONTROL + AGENTS, prefix=True).version == 0
+                self._client.txn().when(nobody).then(Delete(STORE, prefix=True)).commit()
+            except Closed:
+                return True  # it has left before
+            except RaftkvError as error:
+                LOG.warning("cannot leave the run %r, so its keys will expire: %s", self.get_run_id(), error)
+                return False
+        return True
+
+    def _follow(self) -> None:
+        control = below(self._client, CONTROL).with_options(timeout=self._seconds["read_timeout"])
+        try:
+            for state in follow(control, ""):
+                view = View(state.items.values(), state.revision)
+                with self._changed:
+                    if self._view is not None:  # what was closed before this agent came is an earlier run
+                        news = view.agents.items() - self._view.agents.items()
+                        self._closed |= any(agent.state == "closed" for _, agent in news)
+                    self._view = view
+                    self._changed.notify_all()
+        except Exception as error:  # noqa: BLE001 (raised in the agent's thread)
+            with self._changed:
+                self._failure = error
+                self._changed.notify_all()
+
+    def _next_view(self, seen: View | None, deadline: float) -> View:
+        """Wait for a view other than `seen`, at most until `deadline`."""
+        timeout_s = None if deadline == math.inf else deadline - time.monotonic()
+        with self._changed, _connection_errors():
+            self._changed.wait_for(lambda: self._view is not seen or self._failure, timeout_s)
+            if isinstance(self._failure, ValueError):
+                problem = f"the keys under {self._client.namespace!r} are not those of a run: {self._failure}"
+                raise rendezvous.RendezvousStateError(problem) from self._failure
+            if self._failure is not None:
+                raise self._failure
+            assert self._view is not None
+            return self._view
+
+    def _deadline(self, option: str) -> float:
+        return time.monotonic() + self._seconds[option]
+
+
+@contextlib.contextmanager
+def _connection_errors() -> Iterator[None]:
+    try:
+        yield
+    except RaftkvError as error:
+        raise rendezvous.RendezvousConnectionError(f"raftkv: {error}") from error
+
+
+def _seconds(parameters: rendezvous.RendezvousParameters) -> dict[str, int]:
+    """The durations in --rdzv-conf."""
+    known = [*DEFAULTS_S, "prefix"]
+    if unknown := sorted(parameters.config.keys() - {*known, "timeout"}):  # torchrun itself adds `timeout`
+        LOG.warning("--rdzv-conf: ignoring %s; the options are %s", ", ".join(unknown), ", ".join(known))
+    seconds = {name: parameters.get_as_int(name, default) for name, default in DEFAULTS_S.items()}
+    for name, value in seconds.items():
+        if not 1 <= value <= SECONDS_MAX:
+            raise ValueError(f"--rdzv-conf: {name} must be from 1 to {SECONDS_MAX} seconds, not {value}")
+    return seconds
+
+
+def _connect(endpoint: str) -> Client:
+    """Like --endpoints of the command line, --rdzv-endpoint replaces RAFTKV_ENDPOINTS, but not the other variables."""
+    if not endpoint.strip():
+        return Client()
+    if endpoint.lower().startswith(("raftkv://", "etcd://")):
+        return Client(endpoint)
+    before = os.environ.get("RAFTKV_ENDPOINTS")
+    os.environ["RAFTKV_ENDPOINTS"] = endpoint
+    try:
+        return Client()
+    except ConfigError as error:
+        raise ValueError(str(error).replace("RAFTKV_ENDPOINTS", "--rdzv-endpoint")) from None
+    finally:
+        del os.environ["RAFTKV_ENDPOINTS"]
+        if before is not None:
+            os.environ["RAFTKV_ENDPOINTS"] = before
