@@ -12,7 +12,8 @@ from typing import Final, TypeVar
 from raftkv import Client, Closed, ConditionFailed, LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
 
 T = TypeVar("T")
-LOG: Final = logging.getLogger("raftkv.integrations.torch")
+# PyTorch prints the warnings of its own loggers. Those of `raftkv` need a handler, which torchrun has no way to add.
+LOG: Final = logging.getLogger("torch.distributed.raftkv")
 RETRY_DELAY_S: Final = 0.2
 
 

@@ -221,9 +221,12 @@ def test_tls_and_a_login_with_rdzv_endpoint(machines, tmp_path):
         machines.stop_work()
         machines.agent(cluster, 1, f"--rdzv-endpoint={endpoint}", **variables).output()
         # The certificate is root's, so this shows that the login is used.
-        refused = machines.agent(cluster, 1, "--rdzv-conf=prefix=other/", **variables | {"RAFTKV_ENDPOINTS": endpoint})
+        refused = machines.agent(
+            cluster, 1, "--rdzv-conf=prefix=x/,tll=5", **variables | {"RAFTKV_ENDPOINTS": endpoint}
+        )
         assert refused.popen.wait(PATIENCE_S) == 1
         assert re.search("RendezvousConnectionError: .*permission denied", refused.log.read_text())
+        assert "ignoring tll; the options are" in refused.log.read_text()
 
 
 @on_both

@@ -106,6 +106,19 @@ def case_keys_last_as_long_as_any_store():
     until(lambda: not keys("team/"))
 
 
+def case_a_wait_reads_once():
+    reads = []
+
+    class Counting(raftkv.Client):
+        def range(self, key, **options):
+            reads.append(key)
+            return super().range(key, **options)
+
+    with Counting(timeout=60) as client, Store("job/", client) as store, raises(dist.DistStoreError):
+        store.wait(["key"], timedelta(seconds=2))
+    assert reads == ["keys/key"]
+
+
 def case_agents_come_and_go():
     one, two = handler(2, 3), handler(2, 3)
     meet(one, two)

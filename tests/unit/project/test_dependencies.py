@@ -19,6 +19,7 @@ SHARED_NAMES = {
     "plyvel_next": "plyvel-next",
 }
 FOR_THE_USER = {"opentelemetry-sdk"}  # docs/operate/monitoring.md uses it
+HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import them, and they need not be installed
 
 
 def imported_modules():
@@ -26,7 +27,9 @@ def imported_modules():
         for match in re.finditer(
             rb"(?m)^ *(?:from (\w[\w.]*) import [\w(*]|import ([\w.]+)(?: as \w+)?(?:  #.*)?$)", path.read_bytes()
         ):
-            yield (match[1] or match[2]).decode()
+            module = (match[1] or match[2]).decode()
+            if not (path.is_relative_to(ROOT / "raftkv/integrations") and module.partition(".")[0] in HOSTS):
+                yield module
 
 
 def test_exactly_what_is_imported_is_declared():
