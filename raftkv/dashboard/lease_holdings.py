@@ -79,7 +79,7 @@ def _holding(key: bytes, lease_id: bytes) -> _Holding:
     match path.split(b"/"):
         case [b"adopted", _] | [*_, b".adopted", _]:  # only counts how often a lock was handed over
             return _Holding("")
-        case [b"schedule", b"leader", _]:
+        case [b"schedule" | b"group", b"leader", _]:
             return _Holding("job", name, owner, queue)
         case [b"semaphore", b"place", _]:
             return _Holding("semaphore", name, owner, queue)

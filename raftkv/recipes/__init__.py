@@ -20,7 +20,8 @@ from raftkv.recipes.coordination.bulkhead import Bulkhead
 from raftkv.recipes.coordination.counter import Counter
 from raftkv.recipes.coordination.double_barrier import DoubleBarrier
 from raftkv.recipes.coordination.following import FollowedKeys, follow
-from raftkv.recipes.coordination.job_records import Job, JobFailed, JobRun
+from raftkv.recipes.coordination.job_group import JobGroup
+from raftkv.recipes.coordination.job_records import Job, JobFailed, JobPlan, JobRun
 from raftkv.recipes.coordination.jobs import Jobs
 from raftkv.recipes.coordination.leader_task import LeaderTask
 from raftkv.recipes.coordination.priority_queue import PriorityQueue
@@ -71,6 +72,8 @@ __all__ = [
     "Item",
     "Job",
     "JobFailed",
+    "JobGroup",
+    "JobPlan",
     "JobRun",
     "Jobs",
     "KeyCache",

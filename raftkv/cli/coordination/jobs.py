@@ -33,7 +33,7 @@ class JobsGroup(SuggestingGroup):
 
 @click.group(cls=JobsGroup)
 def jobs() -> None:
-    """Show and control the jobs of `raftkv cron`, ScheduledTask and LeaderTask.
+    """Show and control the jobs of `raftkv cron`, ScheduledTask, LeaderTask, Celery beat and APScheduler.
 
     The jobs of a client with a namespace have that namespace in front of their names.
     """

@@ -42,12 +42,12 @@ from raftkv.recipes.blocking.coordination import (
 from raftkv.recipes.blocking.event_log import EventLog
 from raftkv.recipes.blocking.idempotency import once
 from raftkv.recipes.blocking.ids import Ids
-from raftkv.recipes.blocking.jobs import Jobs
+from raftkv.recipes.blocking.jobs import JobGroup, Jobs
 from raftkv.recipes.blocking.limits import Bulkhead, RateLimit, share_breaker
 from raftkv.recipes.blocking.saga import Saga
 from raftkv.recipes.caches.base_cache import CacheOptions, CacheStats
 from raftkv.recipes.coordination.following import FollowedKeys
-from raftkv.recipes.coordination.job_records import Job, JobFailed, JobRun
+from raftkv.recipes.coordination.job_records import Job, JobFailed, JobPlan, JobRun
 from raftkv.recipes.coordination.queue import Item
 from raftkv.recipes.coordination.registry import Instance
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun
@@ -91,6 +91,8 @@ __all__ = [
     "Item",
     "Job",
     "JobFailed",
+    "JobGroup",
+    "JobPlan",
     "JobRun",
     "Jobs",
     "KeyCache",

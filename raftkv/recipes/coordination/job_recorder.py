@@ -95,11 +95,16 @@ class Recorder:
         self._writer: asyncio.Task[None] | None = None
         self._background = BackgroundTasks(f"raftkv job history {keys.name!r}")
 
-    def add(self, run: JobRun) -> None:
-        """Append an entry. The next `save` writes it."""
+    def add(self, run: JobRun) -> int:
+        """Append an entry, and return its position. The next `save` writes it."""
         self._unwritten[self._entries] = run
         self._unwritten.pop(self._entries - RUNS_MAX, None)
         self._entries += 1
+        return self._entries - 1
+
+    def amend(self, position: int, run: JobRun) -> None:
+        """Replace an entry. The next `save` writes it."""
+        self._unwritten[position] = run
 
     async def update(self, done: datetime) -> None:
         """Note that the scheduled times up to `done` need no entry."""
@@ -120,12 +125,16 @@ class Recorder:
             duration_s = round(asyncio.get_running_loop().time() - started_at, 3)
             self._unwritten[self._entries - 1] = replace(run, outcome=outcome, error=error, duration_s=duration_s)
 
-    async def save(self) -> bool:
-        """Write what has changed, and wait a short while for that. Return whether everything has been written."""
+    def save_soon(self) -> None:
+        """Write what has changed in the background."""
         if self._writer is None or self._writer.done():
             if not self._is_refused:
                 self._settled.clear()
             self._writer = self._background.start(self._write_until_done())
+
+    async def save(self) -> bool:
+        """Write what has changed, and wait a short while for that. Return whether everything has been written."""
+        self.save_soon()
         await wait_until_set(self._settled, WAIT_MAX_S)
         return not self._unwritten
 

@@ -14,6 +14,9 @@ Only the first two decide whether a scheduled time has been done, and earlier re
 The election of a leader-only job is `<name>/<lease>`. etcd's clients would take a permanent key there for a leader that
 never resigns, so its `record` and `runs/` are next to it, below `<name>.raftkv-job/`.
 
+A job of a `JobGroup` is named `<group>/<job>`, and its `record` has a `plan`. It has only `record` and `runs/` of its
+own. Its election is `<group>/.group/leader`, and its `control/` is `<group>/.group/control/<job>/`.
+
 Readers ignore JSON members that they do not know.
 """
 
@@ -74,7 +77,7 @@ class JobRun:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A `ScheduledTask` or `LeaderTask`, as the cluster knew it at the time `as_of`. All times are in UTC."""
+    """A `ScheduledTask`, `LeaderTask` or job of a `JobGroup`, as the cluster knew it at `as_of`. Times are in UTC."""
 
     name: bytes
     kind: Kind
@@ -93,7 +96,7 @@ class Job:
     """Whether a run that `run_now` requested is waiting."""
     running: JobRun | None = None
     history: tuple[JobRun, ...] = ()
-    """The latest entries, newest first, without `running`."""
+    """The latest entries, newest first, without `running`. In a `JobGroup`, earlier runs may be in progress too."""
     fault: str = ""
     """What is wrong with the job's keys, if anything."""
 
@@ -105,7 +108,7 @@ class Job:
     @property
     def attention(self) -> str | None:
         """Why somebody should look at this job, or None if all is well. It may quote an error text."""
-        last = self.history[0] if self.history else None
+        last = next((run for run in self.history if run.outcome != "running"), None)
         reasons = [self.fault] if self.fault else []
         if self.kind == "scheduled":
             went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
@@ -126,6 +129,19 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
+class JobPlan:
+    """What another scheduler intends for one of its jobs. See `JobGroup.publish`."""
+
+    schedule: str
+    """For display."""
+    next_time: datetime | None = None
+    paused: bool = False
+    """Whether the scheduler itself has paused the job, which `Jobs.resume` cannot undo."""
+    controllable: bool = True
+    """If False, `Jobs` refuses to pause the job or to run it."""
+
+
+@dataclass(frozen=True, slots=True)
 class Record:
     """What a leader says about the job."""
 
@@ -134,20 +150,24 @@ class Record:
     schedule: timetables.Settings | None = None
     done: datetime | None = None
     """The scheduled times up to this one need no further entry in the history."""
+    plan: JobPlan | None = None
+    """Only for a job of a `JobGroup`."""
 
 
 class JobKeys:
     """The keys of one job."""
 
-    def __init__(self, name: Text, kind: Kind) -> None:
+    def __init__(self, name: Text, kind: Kind, *, grouped: bool = False) -> None:
         self.name: Final = to_bytes(name, "name")
         self.kind: Final = kind
         self.prefix: Final = recipe_key_prefix(name, "schedule") if kind == "scheduled" else self.name + INFIXES[kind]
-        self.election: Final = self.prefix + b"leader" if kind == "scheduled" else self.name
+        group, _, member = self.name.rpartition(b"/")
+        shared = group + b"/.group/" if grouped else self.prefix
+        self.election: Final = shared + b"leader" if kind == "scheduled" else self.name
         self.done: Final = self.prefix + b"done"
         self.record: Final = self.prefix + b"record"
         self.runs: Final = self.prefix + b"runs/"
-        self.control: Final = self.prefix + b"control/"
+        self.control: Final = shared + b"control/" + (member + b"/" if grouped else b"")
         self.paused: Final = self.control + b"paused"
         self.requested: Final = self.control + b"requested"
 
@@ -211,7 +231,19 @@ def decode_record(value: bytes) -> Record:
     if (stored := members.get("schedule")) is not None:
         types = {"every": float, "offset": float, "cron": str, "timezone": str}
         schedule = timetables.Settings(**_members(_checked(stored, dict), types))
-    return Record(schedule=schedule, **_members(members, {"fence": int, "done": datetime}))
+    plan = None
+    if (stored := members.get("plan")) is not None:
+        types = {"schedule": str, "next_time": datetime, "paused": bool, "controllable": bool}
+        plan = JobPlan(**_members(_checked(stored, dict), types))
+    return Record(schedule=schedule, plan=plan, **_members(members, {"fence": int, "done": datetime}))
+
+
+def plan_in(record: KeyValue | None) -> JobPlan | None:
+    """Return the plan in a `record` key, if the job belongs to a `JobGroup`."""
+    try:
+        return None if record is None else decode_record(record.value).plan
+    except DAMAGE:
+        return None
 
 
 def decode_run(item: KeyValue) -> tuple[JobRun, int]:
@@ -252,6 +284,35 @@ def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[
     if done is None or any(time is not None and time >= done for time in known):
         return None
     return JobRun("unknown", done)
+
+
+def grouped_job_from(
+    keys: JobKeys, plan: JobPlan, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime
+) -> Job:
+    """Like `job_from` for a job of a `JobGroup`, whose runs may overlap. `items` includes the keys of `control/`."""
+    leader_fence = candidates[0].create_revision if candidates else None
+    stored = [decode_run(item) for item in reversed(items) if keys.number_of(item.key) is not None]
+    runs = [
+        replace(run, outcome="interrupted") if run.outcome == "running" and fence != leader_fence else run
+        for run, fence in stored
+    ]
+    running = next((run for run in runs if run.outcome == "running"), None)
+    names = [runner_text(candidate.value) for candidate in candidates]
+    present = {item.key for item in items}
+    paused = plan.paused or keys.paused in present
+    return Job(
+        keys.name,
+        keys.kind,
+        now,
+        schedule=plan.schedule,
+        runner=names[0] if names else None,
+        standby=tuple(names[1:]),
+        next_time=None if paused else plan.next_time,
+        paused=paused,
+        requested=keys.requested in present,
+        running=running,
+        history=tuple(run for run in runs if run is not running)[:RUNS_MAX],
+    )
 
 
 def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime) -> Job | None:

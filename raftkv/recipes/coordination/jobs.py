@@ -10,7 +10,17 @@ from raftkv.client import AsyncClient, Branches, ConditionFailed, ConfigError, D
 from raftkv.client.keys import to_bytes
 from raftkv.lock_keys import is_contender
 from raftkv.recipes.coordination.job_recorder import with_room
-from raftkv.recipes.coordination.job_records import INFIXES, Job, JobKeys, Kind, job_from, job_of_key
+from raftkv.recipes.coordination.job_records import (
+    INFIXES,
+    Job,
+    JobKeys,
+    JobPlan,
+    Kind,
+    grouped_job_from,
+    job_from,
+    job_of_key,
+    plan_in,
+)
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import commit_with_retries
 
@@ -20,11 +30,11 @@ READS_AT_ONCE: Final = 16
 
 
 class Jobs:
-    """The jobs that processes have run with `ScheduledTask` or `LeaderTask`.
+    """The jobs that processes have run with `ScheduledTask`, `LeaderTask` or `JobGroup`.
 
     The methods that change a job return it as it is afterwards. They raise ConditionFailed with the code NO_SUCH_JOB,
     or with NOT_SCHEDULED for what only a scheduled job can do. If a name has a job of each kind, it means the scheduled
-    one.
+    one. The code is OTHER_SCHEDULER for what only the scheduler behind a `JobGroup` can do.
 
     Args:
         client: a raftkv or etcd client, with the same namespace as the jobs' clients.
@@ -81,7 +91,10 @@ class Jobs:
 
     async def resume(self, name: Text) -> Job:
         """Run the job again from its next scheduled time."""
-        _, keys = await self._scheduled(name)
+        job, keys = await self._scheduled(name)
+        if (plan := await self._plan(job)) and plan.paused:
+            text = f"the job {job.name_text!r} was paused through its own scheduler; resume it there"
+            raise ConditionFailed(text, code="OTHER_SCHEDULER")
         await commit_with_retries(self._client, Branches(then=(Delete(keys.paused),)))
         return await self._existing(name)
 
@@ -92,10 +105,10 @@ class Jobs:
             ConditionFailed: a process still runs the job or stands by (code JOB_IN_USE).
         """
         job = await self._existing(name)
-        keys = JobKeys(job.name, job.kind)
+        keys = JobKeys(job.name, job.kind, grouped=await self._plan(job) is not None)
         # Without `done`, a process that has joined meanwhile could repeat a time.
         unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
-        delete = Branches(unused, (Delete(keys.prefix, prefix=True),))
+        delete = Branches(unused, (Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)))
         if job.runner is not None or not (await commit_with_retries(self._client, delete)).succeeded:
             raise ConditionFailed(f"the job {job.name_text!r} still has a process; stop it first", code="JOB_IN_USE")
 
@@ -111,9 +124,9 @@ class Jobs:
         self._search = (prefix, clock() + SEARCH_REUSE_S, found) if pages > 1 else None
         return found
 
-    async def _read(self, name: bytes, kind: Kind) -> Job | None:
+    async def _read(self, name: bytes, kind: Kind, *, grouped: bool = False) -> Job | None:
         try:
-            keys = JobKeys(name, kind)
+            keys = JobKeys(name, kind, grouped=grouped)
         except ConfigError:
             return None  # no job of this kind can have this name
         queue = keys.election + b"/"
@@ -121,10 +134,19 @@ class Jobs:
         reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
         if kind == "leader" and await self._client.get(keys.record, serializable=False) is None:
             return None
-        result = await self._client.commit(Branches(then=reads))
-        own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
+        result = await self._client.commit(Branches(then=(Get(keys.control, prefix=True), *reads)))
+        controls, own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
         candidates = [item for items in queued for item in items if is_contender(queue, item.key, item.lease)]
-        return job_from(keys, own, sorted(candidates, key=lambda item: item.create_revision), datetime.now(UTC))
+        candidates.sort(key=lambda item: item.create_revision)
+        plan = plan_in(next((item for item in own if item.key == keys.record), None)) if kind == "scheduled" else None
+        if plan is None:
+            return job_from(keys, own, candidates, datetime.now(UTC))
+        if not grouped:  # its election and its controls are elsewhere
+            return await self._read(name, kind, grouped=True)
+        return grouped_job_from(keys, plan, (*own, *controls), candidates, datetime.now(UTC))
+
+    async def _plan(self, job: Job) -> JobPlan | None:
+        return plan_in(await self._client.get(JobKeys(job.name, job.kind).record, serializable=False))
 
     async def _existing(self, name: Text) -> Job:
         if (job := await self.get(name)) is None:
@@ -137,7 +159,11 @@ class Jobs:
         if job.kind != "scheduled":
             text = f"the job {job.name_text!r} has no schedule: it runs whenever one of its processes leads"
             raise ConditionFailed(text, code="NOT_SCHEDULED")
-        return job, JobKeys(job.name, job.kind)
+        plan = await self._plan(job)
+        if plan and not plan.controllable:
+            text = f"the job {job.name_text!r} can be paused, resumed or run only through its own scheduler"
+            raise ConditionFailed(text, code="OTHER_SCHEDULER")
+        return job, JobKeys(job.name, job.kind, grouped=plan is not None)
 
     async def _controllable(self, name: Text) -> tuple[Job, JobKeys]:
         job, keys = await self._scheduled(name)
