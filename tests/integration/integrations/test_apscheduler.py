@@ -1,0 +1,245 @@
+"""The job store, with real schedulers in this process."""
+
+import asyncio
+import json
+import threading
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from apscheduler import events
+from apscheduler.executors.pool import ProcessPoolExecutor
+from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
+from apscheduler.schedulers.asyncio import AsyncIOScheduler
+from apscheduler.schedulers.background import BackgroundScheduler
+
+from raftkv import Client, ConditionFailed, OutcomeUnknown, RaftkvError
+from raftkv.integrations.apscheduler import JobStore
+from raftkv.recipes.blocking import Jobs
+from tests.integration.integrations.scheduled_work import fail, note, notes, wait_for
+from tests.support.waiting import eventually, until
+
+pytestmark = pytest.mark.integration
+PAST = datetime(2020, 1, 1, tzinfo=UTC)
+FUTURE = datetime(2100, 1, 1, tzinfo=UTC)
+ON_ETCD_TOO = pytest.mark.parametrize(
+    "endpoints", ["raftkv_cluster", pytest.param("etcd", marks=[pytest.mark.system, pytest.mark.full])], indirect=True
+)
+
+
+@pytest.fixture
+def endpoints(request):
+    return request.getfixturevalue(getattr(request, "param", "raftkv_cluster")).endpoints
+
+
+@pytest.fixture
+def start(blocking_client):
+    """Start a scheduler. `start.ran` has the job id and scheduled time of each run, in any of them."""
+    started = []
+
+    def start(*, paused=False, kind=BackgroundScheduler, client=blocking_client, **options):
+        store = JobStore("app", client=client, ttl=600)  # no test waits for a lease to end
+        scheduler = kind(jobstores={"default": store}, job_defaults={"misfire_grace_time": None}, **options)
+        scheduler.add_listener(lambda e: start.ran.append((e.job_id, e.scheduled_run_time)), events.EVENT_JOB_EXECUTED)
+        scheduler.start(paused=paused)
+        started.append(scheduler)
+        return scheduler
+
+    start.ran = []
+    yield start
+    for scheduler in started:
+        if scheduler.running:
+            scheduler.shutdown()
+
+
+@pytest.fixture
+def jobs(blocking_client):
+    return Jobs(blocking_client)
+
+
+def outcomes(jobs, name):
+    job = jobs.get(f"app/{name}")
+    return [(run.outcome, run.error) for run in job.history] if job else []
+
+
+def settle(start, scheduler):
+    """Wait until all earlier times have been dealt with."""
+    marker = scheduler.add_job(int).id
+    until(lambda: marker in dict(start.ran))
+    return [each for each in start.ran if each[0] != marker]
+
+
+def test_it_behaves_as_a_job_store(start):
+    one, two = start(paused=True), start(paused=True)
+    one.add_job(print, "date", run_date=FUTURE + timedelta(1), id="late", args=["ä"])
+    one.add_job(print, "cron", year=2100, timezone="Asia/Tokyo", id=".a/b")
+    one.add_job(print, "interval", hours=1, id="paused").pause()
+    assert [job.id for job in two.get_jobs()] == [".a/b", "late", "paused"]
+    assert two.get_job(".a/b").next_run_time.isoformat() == "2100-01-01T00:00:00+09:00"
+    with pytest.raises(ConflictingIdError):
+        two.add_job(print, id="late")
+    two.modify_job("late", name="renamed")
+    assert (one.get_job("late").name, one.get_job("late").args) == ("renamed", ("ä",))
+    two.remove_job("late")
+    assert one.get_job("late") is None
+    with pytest.raises(JobLookupError):
+        one.remove_job("late")
+    with pytest.raises(ValueError, match="cannot be serialized"):
+        one.add_job(lambda: None)
+    one.remove_all_jobs()
+    assert two.get_jobs() == []
+
+
+@ON_ETCD_TOO
+def test_each_firing_runs_once_and_a_paused_scheduler_only_adds(start, jobs):
+    adder, workers = start(paused=True), [start(), start()]
+    times = {"seconds": 0.05, "start_date": (first := datetime.now(UTC)), "next_run_time": first}
+    adder.add_job(int, "interval", id="a/b", coalesce=False, max_instances=1000, **times)
+    for worker in workers:
+        until(lambda count=len(start.ran): len(start.ran) > count + 3)  # noqa: B008
+        worker.pause()
+        until(lambda: (job := jobs.get("app/a%2Fb")) and not job.standby)
+    until(lambda: jobs.get("app/a%2Fb").runner is None)
+    for worker in workers:
+        worker.shutdown()
+    steps = sorted(round((time - first).total_seconds() / 0.05) for _, time in start.ran)
+    assert steps == list(range(len(steps)))
+
+
+def test_a_time_that_has_fired_stays_done_whatever_a_slow_worker_stores(start):
+    scheduler = start()
+    for _ in range(2):
+        scheduler.add_job(int, "date", run_date=PAST, id="once", replace_existing=True)
+        scheduler.add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="cron", replace_existing=True)
+        until(lambda: not scheduler.get_job("once") and scheduler.get_job("cron").next_run_time.year == 2100)
+    assert sorted(settle(start, scheduler)) == [("cron", PAST), ("once", PAST)]
+
+
+def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
+    start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="job")
+    worker = start(paused=True)
+    worker.add_job(int, "cron", year="2020,2100", id="job", replace_existing=True)
+    worker.resume()
+    assert settle(start, worker) == [("job", PAST)]
+
+
+@ON_ETCD_TOO
+def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, endpoints):
+    with Client(endpoints, namespace=blocking_client.namespace, timeout=30) as lossy:
+        put, sent = lossy.async_client.put, []
+
+        async def put_and_lose_the_answer(*arguments, **options):
+            result = await put(*arguments, **options)
+            sent.append((arguments, options))
+            raise OutcomeUnknown(f"the answer {result} was lost")
+
+        lossy.async_client.put = put_and_lose_the_answer
+        scheduler = start(client=lossy)
+        scheduler.add_job(int, "date", run_date=PAST, id="once")
+        scheduler.add_job(int, "date", run_date=FUTURE, id="removed").remove()
+        scheduler.add_job(int, "date", run_date=FUTURE, id="changed").modify(name="first").modify(name="second")
+        assert settle(start, scheduler) == [("once", PAST)]
+        assert len(sent) >= 7
+        for arguments, options in sent:
+            with pytest.raises(RaftkvError):
+                lossy.loop_thread.run(put(*arguments, **options))
+        assert [job.name for job in scheduler.get_jobs()] == ["second"]
+        scheduler.shutdown()
+
+
+def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_client):
+    class Deaf(BackgroundScheduler):
+        def wakeup(self):
+            woken.append(threading.current_thread())
+
+    woken = []
+    first = start(kind=Deaf)
+    first.add_job(int, "date", run_date=PAST, id="once")
+    until(lambda: set(woken) - {threading.current_thread()})
+    assert first.get_job("once") is None
+    first.shutdown()
+    assert settle(start, start()) == [("once", PAST)]
+
+
+def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
+    scheduler = start()
+    yearly = {"trigger": "cron", "year": "2020,2100", "timezone": "UTC", "next_run_time": PAST}
+    scheduler.add_job(fail, id="failing", **yearly)
+    scheduler.add_job(int, id="late", misfire_grace_time=1, **yearly)
+    scheduler.add_job(fail, id="mail-7")
+    scheduler.add_job(wait_for, args=[tmp_path / "go"], id="slow", **yearly)
+    try:
+        until(lambda: outcomes(jobs, "failing") == [("failed", "OSError: disk full")])
+        until(lambda: outcomes(jobs, "(one-off)") == [("failed", "mail-7: OSError: disk full")])
+        assert "misfire_grace_time" in until(lambda: outcomes(jobs, "late"))[0][1]
+        until(lambda: (job := jobs.get("app/slow")) and job.running and job.next_time == FUTURE)
+        jobs.run_now("app/slow")
+        assert "max_instances" in until(lambda: outcomes(jobs, "slow"))[0][1]
+        assert jobs.get("app/slow").running.scheduled == PAST
+    finally:
+        (tmp_path / "go").touch()
+    until(lambda: [outcome for outcome, _ in outcomes(jobs, "slow")] == ["missed", "succeeded"])
+    assert jobs.get("app/failing").attention == "the last run failed: OSError: disk full"
+    scheduler.remove_job("failing")
+    until(lambda: [job.name_text for job in jobs.list()] == ["app/(one-off)", "app/late", "app/slow"])
+
+
+def test_the_controls_of_jobs_work_or_are_refused(start, jobs):
+    scheduler = start()
+    job = scheduler.add_job(int, "cron", year=2100, id="job")
+    until(lambda: jobs.get("app/job"))
+    assert jobs.pause("app/job").paused
+    job.modify(next_run_time=PAST)
+    until(lambda: scheduler.get_job("job").next_run_time.year == 2100)
+    assert settle(start, scheduler) == []
+    jobs.run_now("app/job")
+    until(lambda: outcomes(jobs, "job") == [("succeeded", "")])
+    assert jobs.get("app/job").history[0].manual
+    assert not jobs.resume("app/job").paused
+    job.pause()
+    until(lambda: jobs.get("app/job").paused and jobs.get("app/(one-off)"))
+    for action, name in [(jobs.resume, "job"), (jobs.pause, "(one-off)"), (jobs.run_now, "(one-off)")]:
+        with pytest.raises(ConditionFailed, match="its own scheduler"):
+            action(f"app/{name}")
+
+
+def test_bad_jobs_stop_no_other_and_an_unloadable_one_stays(start, jobs, blocking_client):
+    adder = start(paused=True)
+    adder.add_job(int, "interval", hours=1, next_run_time=PAST, id="newer")
+    adder.add_job(int, "interval", hours=1, next_run_time=datetime.now(UTC), id="homeless", executor="missing")
+    key = "app/.group/state/newer"
+    blocking_client.put(key, json.dumps(json.loads(blocking_client.get(key).value) | {"job": "AAAA"}))
+    blocking_client.put("app/.group/state/damaged", b"\xff")
+    scheduler = start()
+    assert settle(start, scheduler) == []
+    assert "cannot start 'newer'" in until(lambda: outcomes(jobs, "newer"))[0][1]
+    until(lambda: not scheduler.get_jobs())
+    assert json.loads(blocking_client.get(key).value)["job"] == "AAAA"
+
+
+async def test_the_asyncio_scheduler_runs_coroutines(start):
+    scheduler = start(kind=AsyncIOScheduler)
+    await asyncio.to_thread(start(paused=True).add_job, "asyncio:sleep", args=[0], id="job")
+    await eventually(lambda: start.ran)
+    scheduler.shutdown()
+    await eventually(lambda: not scheduler.running)
+
+
+@pytest.mark.full
+def test_a_process_pool_runs_the_job(start, jobs, tmp_path):
+    scheduler = start(executors={"default": ProcessPoolExecutor(1)})
+    scheduler.add_job(note, "interval", hours=1, next_run_time=datetime.now(UTC), args=[tmp_path / "notes"], id="job")
+    until(lambda: outcomes(jobs, "job") == [("succeeded", "")])
+    assert len(notes(tmp_path / "notes")) == 1
+    # The pool cannot return this result, and APScheduler then sends no event.
+    scheduler.add_job("threading:Lock", "interval", seconds=0.1, id="broken")
+    until(lambda: ("failed", "its executor has reported no outcome") in outcomes(jobs, "broken"))
+
+
+def test_a_scheduler_with_its_own_client_can_start_again(endpoints, raftkv_namespace, monkeypatch):
+    monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(endpoints))
+    scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv", "name": raftkv_namespace + "app"}})
+    for _ in range(2):
+        scheduler.start(paused=True)
+
+        assert scheduler.get_jobs() == []
+        scheduler.shutdown()

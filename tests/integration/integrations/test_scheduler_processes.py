@@ -1,0 +1,220 @@
+"""Celery beat and APScheduler in several processes, which are killed and frozen, as is their cluster."""
+
+import json
+import re
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from raftkv import Client
+from raftkv.recipes.blocking import Jobs
+from tests.integration.integrations import scheduled_work
+from tests.integration.integrations.scheduled_work import notes
+from tests.support import ROOT
+from tests.support.clusters import running_cluster
+from tests.support.commands import environment
+from tests.support.kinds import ETCD_3_5
+from tests.support.users import PASSWORD, QUICK_HASHES
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(400)]
+CELERY = (sys.executable, "-m", "celery", "-A", scheduled_work.__name__)
+WORKER = ("worker", "--pool=solo", "--without-mingle", "--without-gossip", "--without-heartbeat")
+
+
+class Site:
+    """Processes in one folder. For APScheduler, they take turns in using each class of scheduler."""
+
+    def __init__(self, host, folder, client, **variables):
+        self.host, self.folder, self.jobs = host, folder, Jobs(client)
+        self.name = "celery/shop/tick" if host == "celery" else "apscheduler/tick"
+        self.variables = {"RAFTKV_ENDPOINTS": ",".join(client.endpoints), "AS_CELERY_APP": "1", **variables}
+        self.processes = {}
+        self._kinds = iter(["background", "asyncio", "blocking"] * 2)
+        (folder / "queue").mkdir()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        for process in self.processes.values():
+            for child in psutil.Process(process.pid).children() if process.poll() is None else ():
+                child.kill()
+            process.kill()
+            process.wait()
+        print(self.log())
+
+    def log(self):
+        return (self.folder / "log").read_text()
+
+    def run(self, *words):
+        with (self.folder / "log").open("a") as log:
+            variables = environment(PYTHONPATH=str(ROOT), **self.variables)
+            process = subprocess.Popen(words, cwd=self.folder, env=variables, stdout=log, stderr=log)
+        self.processes[process.pid] = process
+        return process
+
+    def start(self):
+        if self.host == "celery":
+            process = self.run(*CELERY, "beat", "-S", "raftkv", "-l", "info")
+        else:
+            process = self.run(sys.executable, "-m", scheduled_work.__name__, next(self._kinds))
+        until(lambda: process.pid in self.candidates(), "a candidate")
+        return process
+
+    def candidates(self):
+        job = self.jobs.get(self.name)
+        return [int(name.rpartition(":")[2]) for name in (job.runner, *job.standby) if name] if job else []
+
+    def active(self):
+        return self.processes[until(self.candidates)[0]]
+
+    def firings(self):
+        """The scheduler's pid, and what identifies the firing."""
+        found = notes(self.folder / "notes")
+        return [tuple(json.loads(text)) for _, text in found] if self.host == "celery" else found
+
+    def goes_on(self, *, without=None):
+        def count():
+            return sum(without is None or pid != without.pid for pid, _ in self.firings())
+
+        before = count()
+        until(lambda: count() >= before + 3, "more firings")
+
+    def freeze_active(self, step):
+        def frozen():
+            (self.folder / f"freeze-{step}-{self.active().pid}").touch()  # again, in case of a failover
+            alive = (process for process in self.processes.values() if process.poll() is None)
+            return next((each for each in alive if psutil.Process(each.pid).status() == psutil.STATUS_STOPPED), None)
+
+        process = until(frozen)
+        for request in self.folder.glob("freeze-*"):
+            request.unlink()
+        return process
+
+
+@pytest.mark.parametrize("kind", ["raftkv", ETCD_3_5])
+@pytest.mark.parametrize("host", ["celery", "apscheduler"])
+def test_nothing_fires_twice_whatever_fails(host, kind, tmp_path):
+    with (
+        running_cluster(kind, tmp_path / "cluster") as cluster,
+        Client(cluster.endpoints, timeout=60) as client,
+        Site(host, tmp_path, client) as site,
+    ):
+        if host == "celery":
+            site.run(*CELERY, *WORKER)
+        schedulers = [site.start() for _ in range(3)]
+        site.goes_on()
+
+        killed, node = site.active(), cluster.leader()
+        killed.kill()
+        cluster.kill(node)
+        killed.wait()
+        site.goes_on(without=killed)
+        cluster.restart(node)
+        schedulers[schedulers.index(killed)] = site.start()
+
+        for step in ("before", "after"):
+            frozen = site.freeze_active(step)
+            until(lambda frozen=frozen: frozen.pid not in site.candidates(), "the end of its lease")
+            site.goes_on(without=frozen)
+            frozen.send_signal(signal.SIGCONT)
+            until(lambda frozen=frozen: frozen.pid in site.candidates(), "its return as a standby")
+
+        node = cluster.local.wait_leader(timeout_s=60)
+        cluster.local.pause(node)
+        site.goes_on()
+        site.goes_on()
+        cluster.local.resume(node)
+
+        for node in cluster.endpoints:
+            cluster.kill(node)
+        with Client(cluster.endpoints, timeout=7) as probe, pytest.raises(TimeoutError):
+            probe.get("an outage longer than the lease and than a call's timeout")
+        cluster.heal()
+        site.goes_on()
+
+        until(lambda: len(site.candidates()) == 3 and not site.jobs.get(site.name).attention)
+        while schedulers:  # each of them still works
+            site.goes_on()
+            schedulers.remove(active := site.active())
+            active.terminate()
+            assert active.wait(60) == 0
+            until(lambda active=active: active.pid not in site.candidates())
+
+        firings = [firing for _, firing in site.firings()]
+        assert len(firings) == len(set(firings))
+        job = site.jobs.get(site.name)
+        assert "no process is left" in job.attention
+        assert "succeeded" in {run.outcome for run in job.history}
+        assert "Traceback" not in site.log()
+
+
+@pytest.mark.parametrize("host", ["celery", "apscheduler"])
+def test_the_variables_give_tls_and_a_login(host, tmp_path):
+    with (
+        running_cluster("raftkv", tmp_path / "cluster", 1, tls=True, arguments=QUICK_HASHES) as cluster,
+        Client(cluster.local.endpoints, tls=cluster.local.tls, timeout=60) as root,
+    ):
+        for name in ("root", "app"):
+            root.auth.add_user(name, PASSWORD)
+        root.auth.add_role("app")
+        root.auth.grant_permission("app", "readwrite", f"{host}/", prefix=True)
+        for name in ("root", "app"):
+            root.auth.grant_role(name, name)
+        root.auth.enable()
+        variables = {"RAFTKV_ENDPOINTS": f"https://{root.endpoints[0].rpartition('/')[2]}"}
+        for name, part in {"CACERT": "ca", "CERT": "cert", "KEY": "key"}.items():
+            pem = getattr(cluster.local.tls, part)
+            (tmp_path / part).write_bytes(pem if isinstance(pem, bytes) else pem.read_bytes())
+            variables[f"RAFTKV_{name}"] = str(tmp_path / part)
+        with Site(host, tmp_path, root, RAFTKV_USER="app", RAFTKV_PASSWORD=PASSWORD, **variables) as site:
+            site.start()
+            until(lambda: any(run.outcome == "succeeded" for run in site.jobs.get(site.name).history))
+            assert PASSWORD not in site.log()
+
+
+def example(page):
+    return re.search(r"```python\n(.*?)```", (ROOT / "docs/build" / page).read_text(), re.DOTALL)[1]
+
+
+def test_the_manuals_celery_application_with_beat_inside_a_worker(raftkv_cluster, tmp_path):
+    (tmp_path / "shop.py").write_text(example("celery.md"))
+    with Client(raftkv_cluster.endpoints, timeout=60) as client, Site("celery", tmp_path, client) as site:
+        worker = site.run(sys.executable, "-m", "celery", "-A", "shop", *WORKER, "-B", "--scheduler=raftkv")
+        until(lambda: "the report is done" in site.log())
+        until(lambda: site.jobs.get("celery/shop/report").history)
+        worker.terminate()
+        assert worker.wait(60) == 0
+        until(lambda: site.jobs.get("celery/shop/report").runner is None)
+        assert "Traceback" not in site.log()
+
+
+FORKING = """
+import os, sys
+from apscheduler.schedulers.background import BackgroundScheduler
+
+scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv", "name": "forking"}})
+scheduler.start()
+scheduler.get_jobs()
+if os.fork() == 0:
+    scheduler.add_job(sys.argv[1] + ":note", args=["notes"], misfire_grace_time=None)
+    os._exit(0)
+scheduler._thread.join()
+"""
+
+
+def test_a_forked_child_adds_a_job_for_its_parent(raftkv_cluster, tmp_path):
+    with Client(raftkv_cluster.endpoints) as client, Site("apscheduler", tmp_path, client) as site:
+        parent = site.run(sys.executable, "-c", FORKING, scheduled_work.__name__)
+        assert until(site.firings) == [(parent.pid, "")]
+
+
+@pytest.mark.parametrize("host", ["celery", "apscheduler"])
+def test_a_missing_host_names_the_extra(host):
+    program = f"import sys; sys.modules[{host!r}] = None; import raftkv.integrations.{host}"
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert f"the extra `{host}`" in done.stderr.splitlines()[-1]
