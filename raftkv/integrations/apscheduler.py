@@ -45,6 +45,7 @@ LOG: Final = logging.getLogger("apscheduler.jobstores.raftkv")
 ONE_OFF: Final = "(one-off)"  # the name under which jobs with a date trigger share a history
 REMEMBER_S: Final = 86400  # how long the state of a finished or removed job stays
 WAIT_MAX_S: Final = 1.0
+REST_FACTOR, REST_MAX_S = 10, 0.25  # a burst of changes shares one look at all jobs, which takes the application's GIL
 SHUTDOWN_WAIT_S: Final = 5.0
 UNKNOWN_OUTCOMES_MAX: Final = 3
 _Time: TypeAlias = Annotated[datetime, msgspec.Meta(tz=True)]
@@ -135,7 +136,8 @@ class JobStore(BaseJobStore):
         """Campaign whenever the scheduler is running and not paused."""
         self.shutdown()  # the scheduler's last start may have failed halfway
         super().start(scheduler, alias)
-        self._dispatcher = _Dispatcher(JobGroup(self._connection(), self._name, ttl=self._ttl), scheduler, alias)
+        client = self._connection()
+        self._dispatcher = _Dispatcher(client, JobGroup(client, self._name, ttl=self._ttl), scheduler, alias)
 
     def shutdown(self) -> None:
         """Hand over to another process."""
@@ -262,8 +264,8 @@ class JobStore(BaseJobStore):
 class _Dispatcher:
     """The thread that campaigns and claims, from a store's start to its shutdown. It also records the outcomes."""
 
-    def __init__(self, group: JobGroup, scheduler: Any, alias: str) -> None:
-        self._group, self._scheduler, self._alias = group, scheduler, alias
+    def __init__(self, client: Client, group: JobGroup, scheduler: Any, alias: str) -> None:
+        self._client, self._group, self._scheduler, self._alias = client, group, scheduler, alias
         self._states: dict[str, tuple[int, _State]] = {}  # with their revisions
         self._retry_at: dict[tuple[str, int], float] = {}  # by job and revision
         self._lock = threading.Lock()  # for the next two
@@ -320,6 +322,7 @@ class _Dispatcher:
         """Claim what is due. Return the seconds until there may be more."""
         if (items := self._group.states()) is None:
             return WAIT_MAX_S
+        began = time.monotonic()
         known = self._states
         self._states = {
             id: known[id] if id in known and known[id][0] == item.mod_revision else (item.mod_revision, _State.of(item))
@@ -330,6 +333,7 @@ class _Dispatcher:
         now = datetime.now(UTC)
         upcoming = sorted((state.next, id) for id, (_, state) in self._states.items() if state.job and state.next)
         work = [(id, True) for id in self._group.requested() if id in self._states and self._states[id][1].job]
+        scan_s = time.monotonic() - began
         for job_id, is_manual in work + [(id, False) for moment, id in upcoming if moment <= now]:
             if self._is_stopping or self._scheduler.state != STATE_RUNNING:
                 break
@@ -348,6 +352,7 @@ class _Dispatcher:
                 self._retry_at[job_id, revision] = time.monotonic() + self._scheduler.jobstore_retry_interval
                 run = self._group.begin(job_id if state.schedule else ONE_OFF, state.next or now, manual=is_manual)
                 self._group.end(run, "failed", f"cannot start {job_id!r}: {type(error).__name__}: {error}")
+        time.sleep(min(REST_FACTOR * scan_s, REST_MAX_S))
         following = next((moment for moment, _ in upcoming if moment > now), None)
         return min(WAIT_MAX_S, (following - datetime.now(UTC)).total_seconds()) if following else WAIT_MAX_S
 
@@ -394,10 +399,10 @@ class _Dispatcher:
         """Undo the claims that the scheduler has not taken, so that the next leader runs them."""
         with self._lock:
             untaken, self._claimed = self._claimed, {}
-        items = (untaken and self._group.states()) or {}
         for job_id, firing in untaken.items():
             with contextlib.suppress(RaftkvError):
-                if firing.undo and _State.of(item := items.get(job_id)) == firing.undo[1] and item:
+                item = self._client.get(self._group.key(job_id), serializable=False)
+                if firing.undo and item and _State.of(item) == firing.undo[1]:
                     before = msgspec.json.encode(replace(firing.undo[0], claim=uuid.uuid4().hex))
                     if self._group.claim(job_id, item.mod_revision, before):
                         continue

@@ -157,12 +157,11 @@ class JobGroup(Named):
         if (term := self._term) is None:
             return
         for job, plan in plans.items():
-            record = Record(term.guard.token, plan=plan)
             if job not in term.recorders:
                 keys = self._keys(job)
                 term.recorders[job] = keys, Recorder(self._client, keys, term.guard, candidate_value(self._owner))
-            if (recorder := term.recorders[job][1]).record != record:
-                recorder.record = record
+            if (recorder := term.recorders[job][1]).record.plan != plan:
+                recorder.record = Record(term.guard.token, plan=plan)
                 recorder.save_soon()
         for job in term.recorders.keys() - plans.keys():
             term.background.start(self._forget(term, *term.recorders.pop(job)))

@@ -12,6 +12,8 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
+TTL = os.environ.get("TTL", "3")
+
 
 def note(path, text=""):
     with Path(path).open("a") as file:
@@ -63,7 +65,7 @@ def celery_app():
 
     app = Celery("shop", broker="filesystem://")
     folders = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
-    app.conf.update(broker_transport_options=folders, raftkv_ttl=3, worker_enable_remote_control=False)
+    app.conf.update(broker_transport_options=folders, raftkv_ttl=int(TTL), worker_enable_remote_control=False)
     app.task(name="note")(note)
     beat = {}
 
@@ -89,7 +91,7 @@ def run_apscheduler(kind):
     freeze_around_claims()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     make = {"asyncio": AsyncIOScheduler, "background": BackgroundScheduler, "blocking": BlockingScheduler}[kind]
-    scheduler = make(jobstores={"default": {"type": "raftkv", "ttl": "3"}})
+    scheduler = make(jobstores={"default": {"type": "raftkv", "ttl": TTL}})
     scheduler.add_listener(lambda event: note("notes", event.scheduled_run_time.timestamp()), EVENT_JOB_EXECUTED)
     times = {"seconds": 0.25, "start_date": datetime(2020, 1, 1, tzinfo=UTC), "misfire_grace_time": None}
     scheduler.add_job("os:getpid", "interval", id="tick", replace_existing=True, max_instances=100, **times)
@@ -98,11 +100,11 @@ def run_apscheduler(kind):
         scheduler.start()
         while True:
             await asyncio.sleep(0.1)
-            note("loop")
 
     try:
         asyncio.run(in_loop()) if kind == "asyncio" else scheduler.start()
-        time.sleep(3600)
+        while True:  # a signal that another thread receives ends no sleep
+            time.sleep(0.01)
     finally:
         if kind != "asyncio":
             scheduler.shutdown()

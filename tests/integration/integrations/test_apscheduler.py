@@ -12,7 +12,7 @@ from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
-from raftkv import Client, ConditionFailed, OutcomeUnknown, RaftkvError
+from raftkv import Client, ConditionFailed, OutcomeUnknown
 from raftkv.integrations.apscheduler import JobStore
 from raftkv.recipes.blocking import Jobs
 from tests.integration.integrations.scheduled_work import fail, note, notes, wait_for
@@ -37,7 +37,7 @@ def start(blocking_client):
     started = []
 
     def start(*, paused=False, kind=BackgroundScheduler, client=blocking_client, **options):
-        store = JobStore("app", client=client, ttl=600)  # no test waits for a lease to end
+        store = JobStore("app", client=client, ttl=30)
         scheduler = kind(jobstores={"default": store}, job_defaults={"misfire_grace_time": None}, **options)
         scheduler.add_listener(lambda e: start.ran.append((e.job_id, e.scheduled_run_time)), events.EVENT_JOB_EXECUTED)
         scheduler.start(paused=paused)
@@ -61,8 +61,9 @@ def outcomes(jobs, name):
     return [(run.outcome, run.error) for run in job.history] if job else []
 
 
-def settle(start, scheduler):
-    """Wait until all earlier times have been dealt with."""
+def settle(start, scheduler, count=0):
+    """Wait for `count` runs, and until all earlier times have been dealt with. Return the runs."""
+    until(lambda: len(start.ran) >= count)
     marker = scheduler.add_job(int).id
     until(lambda: marker in dict(start.ran))
     return [each for each in start.ran if each[0] != marker]
@@ -111,7 +112,7 @@ def test_a_time_that_has_fired_stays_done_whatever_a_slow_worker_stores(start):
         scheduler.add_job(int, "date", run_date=PAST, id="once", replace_existing=True)
         scheduler.add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="cron", replace_existing=True)
         until(lambda: not scheduler.get_job("once") and scheduler.get_job("cron").next_run_time.year == 2100)
-    assert sorted(settle(start, scheduler)) == [("cron", PAST), ("once", PAST)]
+    assert sorted(settle(start, scheduler, 2)) == [("cron", PAST), ("once", PAST)]
 
 
 def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
@@ -119,7 +120,7 @@ def test_a_starting_worker_keeps_the_firing_that_is_waiting(start):
     worker = start(paused=True)
     worker.add_job(int, "cron", year="2020,2100", id="job", replace_existing=True)
     worker.resume()
-    assert settle(start, worker) == [("job", PAST)]
+    assert settle(start, worker, 1) == [("job", PAST)]
 
 
 @ON_ETCD_TOO
@@ -137,10 +138,10 @@ def test_lost_answers_and_late_copies_change_nothing(start, blocking_client, end
         scheduler.add_job(int, "date", run_date=PAST, id="once")
         scheduler.add_job(int, "date", run_date=FUTURE, id="removed").remove()
         scheduler.add_job(int, "date", run_date=FUTURE, id="changed").modify(name="first").modify(name="second")
-        assert settle(start, scheduler) == [("once", PAST)]
+        assert settle(start, scheduler, 1) == [("once", PAST)]
         assert len(sent) >= 7
         for arguments, options in sent:
-            with pytest.raises(RaftkvError):
+            with pytest.raises(ConditionFailed):
                 lossy.loop_thread.run(put(*arguments, **options))
         assert [job.name for job in scheduler.get_jobs()] == ["second"]
         scheduler.shutdown()
@@ -157,7 +158,7 @@ def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_
     until(lambda: set(woken) - {threading.current_thread()})
     assert first.get_job("once") is None
     first.shutdown()
-    assert settle(start, start()) == [("once", PAST)]
+    assert settle(start, start(), 1) == [("once", PAST)]
 
 
 def test_outcomes_appear_in_jobs(start, jobs, tmp_path):

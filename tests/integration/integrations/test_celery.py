@@ -29,7 +29,7 @@ class Beats:
 
     def start(self, entries, **settings):
         self.app = Celery("app", broker="memory://", set_as_current=False)
-        settings = {"raftkv_name": self.name, "raftkv_ttl": 600, "result_expires": None} | settings
+        settings = {"raftkv_name": self.name, "raftkv_ttl": 30, "result_expires": None} | settings
         self.app.conf.update(beat_schedule=entries, task_default_queue=self._queue, **settings)
         self.schedulers.append(Service(self.app, scheduler_cls="raftkv", max_interval=0.05).scheduler)
         return self.schedulers[-1]

@@ -177,6 +177,25 @@ def test_the_variables_give_tls_and_a_login(host, tmp_path):
             assert PASSWORD not in site.log()
 
 
+@pytest.mark.parametrize("host", ["celery", "apscheduler"])
+def test_sigterm_after_a_claim_loses_nothing_and_hands_over(host, raftkv_fresh_cluster, tmp_path):
+    with Client(raftkv_fresh_cluster.endpoints, timeout=60) as client, Site(host, tmp_path, client, TTL="600") as site:
+        if host == "celery":
+            site.run(*CELERY, *WORKER)
+        site.start()
+        site.start()
+        site.goes_on()
+        frozen = site.freeze_active("after")
+        frozen.terminate()
+        frozen.send_signal(signal.SIGCONT)
+        assert frozen.wait(60) == 0
+        site.goes_on(without=frozen)
+        if host == "celery":
+            until(lambda: len(sent := site.firings()) == 1 + max(count for _, count in sent))
+        assert "interrupted" not in {run.outcome for run in site.jobs.get(site.name).history}
+        assert "loses its run" not in site.log()
+
+
 def example(page):
     return re.search(r"```python\n(.*?)```", (ROOT / "docs/build" / page).read_text(), re.DOTALL)[1]
 

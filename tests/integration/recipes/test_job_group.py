@@ -27,9 +27,9 @@ async def job_where(client, name, condition):
 
 
 async def test_only_the_leader_claims_and_only_once(client, other):
-    async with JobGroup(client, "g", ttl=600) as leader:
+    async with JobGroup(client, "g", ttl=30) as leader:
         await leading(leader)
-        async with JobGroup(other, "g", ttl=600) as standby:
+        async with JobGroup(other, "g", ttl=30) as standby:
             assert not await standby.claim("a", 0, "standby")
             assert await leader.claim("a", 0, "first")
             assert not await leader.claim("a", 0, "second")
@@ -47,7 +47,7 @@ async def test_a_claim_in_doubt_is_settled_after_the_loss_of_leadership(client, 
         await other.delete("g/.group/leader/", prefix=True)
         raise OutcomeUnknown("no answer")
 
-    async with JobGroup(client, "g", ttl=600) as group:
+    async with JobGroup(client, "g", ttl=30) as group:
         await leading(group)
         client.put = put_and_be_deposed
         assert await group.claim("a", 0, "mine") == has_landed
@@ -56,7 +56,7 @@ async def test_a_claim_in_doubt_is_settled_after_the_loss_of_leadership(client, 
 
 async def test_overlapping_runs_and_the_removal_of_a_job(client):
     jobs = Jobs(client)
-    async with JobGroup(client, "g", owner="me", ttl=600) as group:
+    async with JobGroup(client, "g", owner="me", ttl=30) as group:
         await leading(group)
         group.publish({"a": JobPlan("now and then", TIME)})
         failed, _, _ = (group.begin("a", TIME) for _ in range(3))
@@ -81,7 +81,7 @@ async def test_a_new_leader_forgets_only_the_groups_own_jobs(client):
     async with ScheduledTask(client, "g/neighbour", work, cron="@yearly"):
         await job_where(client, "g/neighbour", lambda job: job and job.schedule)
     for name in ("x", ""):
-        async with JobGroup(client, "g", ttl=600) as group:
+        async with JobGroup(client, "g", ttl=30) as group:
             await leading(group)
             group.publish({name: JobPlan("daily")})
             await job_where(client, f"g/{name or '%'}", bool)
