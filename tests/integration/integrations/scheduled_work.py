@@ -98,7 +98,7 @@ def run_apscheduler(kind):
 
     async def in_loop():
         scheduler.start()
-        while True:
+        while True:  # noqa: ASYNC110 - the same as below
             await asyncio.sleep(0.1)
 
     try:
