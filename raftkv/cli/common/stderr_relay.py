@@ -60,7 +60,7 @@ class StderrRelay:
         """Wait until what the child has written so far has been passed on."""
         self._relay()
         if self._written is not None:
-            await asyncio.shield(self._written)
+            await shield(self._written)
 
     def _relay(self) -> None:
         if not self._is_open:
