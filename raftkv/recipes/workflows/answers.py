@@ -64,6 +64,8 @@ def _is_beyond_json(annotation: Any) -> bool:
         return False
     if origin is Annotated:
         return _is_beyond_json(arguments[0])
+    if origin in (typing.Union, types.UnionType):  # the function may only ever return the part that `json` encodes
+        return all(_is_beyond_json(part) for part in arguments if part is not type(None))
     kind = origin or annotation
     if isinstance(kind, type) and kind not in (object, Any, types.UnionType) and not issubclass(kind, _PLAIN):
         is_interface = inspect.isabstract(kind) or getattr(kind, "_is_protocol", False) or kind.__module__ == "numbers"

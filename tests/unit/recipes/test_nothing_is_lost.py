@@ -69,9 +69,13 @@ async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
         return Receipt(6)
 
     async def secret(id) -> Login: ...
-    async def unstorable(id) -> asyncio.Event: ...
+    async def unstorable(id) -> asyncio.Event | None: ...
+
+    async def either(id) -> str | asyncio.Event:
+        return "text"
 
     once = recipes.once(make(), key="id", name="pay")
+    assert await once(either)(3) == "text"
     assert await once(typed)(1) == await once(typed)(1) == Receipt(5)
     with pytest.warns(RuntimeWarning, match="annotate"):
         assert await once(untyped)(2) == {"cents": 6, "note": None}
