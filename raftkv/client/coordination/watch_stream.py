@@ -261,7 +261,6 @@ class WatchStream:
         # because the cluster may move further ahead meanwhile.
         self._catch_up_revision: int | None = 0
         self.history = 0  # the id of the history that the events stem from; 0 if no node has named one
-        self._has_caught_up = False  # whether this stream was ever up to date
         self.known_revision = 0  # a revision that this history has certainly reached
 
     def copy_starting_at(self, next_revision: int) -> WatchStream:
@@ -271,7 +270,6 @@ class WatchStream:
         request.start_revision = next_revision
         stream = type(self)(self._pool, self._namespace, request, self.group)
         stream.history, stream.known_revision = self.history, self.known_revision
-        stream._has_caught_up = self._has_caught_up
         return stream
 
     def start(self) -> None:
@@ -418,7 +416,8 @@ class WatchStream:
         with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader learns of it too
             while not self._pool.is_raftkv_cluster:
                 await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
-                if endpoint.reports_progress and not all(queue.full for queue in self._queues):
+                # Before the watch is created, a report could overtake its first events.
+                if self.address and endpoint.reports_progress and not all(queue.full for queue in self._queues):
                     await call.write(watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest()))
 
     def _on_fault(self, fault: Fault, address: str) -> None:
@@ -451,7 +450,11 @@ class WatchStream:
         """Handle a response of the node at `address`. Returns False if the node has cancelled the watch."""
         if response.canceled:
             if response.compact_revision:
-                await self._on_compacted(response.compact_revision)
+                # Even a key that looks unchanged proves nothing: a restore may have brought its old value back.
+                text = f"history before revision {response.compact_revision} is gone"
+                error = Compacted(text, code="COMPACTED")
+                error.compact_revision = response.compact_revision
+                self.failure = error
             elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS:
                 self._on_fault(fault, address)
             elif response.created:
@@ -485,30 +488,7 @@ class WatchStream:
                 queue.on_progress(batch)
             self._catch_up_revision = batch.revision
             self._share(may_become_shared=all(queue.is_reader_keeping_up for queue in self._queues))
-        self._has_caught_up |= self.next_revision > response.header.revision
         return True
-
-    async def _on_compacted(self, compact_revision: int) -> None:
-        """Fail the watch, unless it has provably missed nothing.
-
-        There is a proof only for a single key that exists. In a range, a key may have come and gone without a trace.
-        """
-        if self._has_caught_up and not self._request.range_end:
-            try:
-                read = await self._read(kv_pb2.RangeRequest(key=self._request.key, keys_only=True))
-            except Unavailable:
-                return  # the next stream gets here again
-            if read.kvs and read.kvs[0].mod_revision < self.next_revision < compact_revision <= read.header.revision:
-                self.next_revision = read.header.revision + 1
-                for queue in self._queues:
-                    queue.next_revision = max(queue.next_revision, self.next_revision)
-                return
-        error = Compacted(f"history before revision {compact_revision} is gone", code="COMPACTED")
-        error.compact_revision = compact_revision
-        self.failure = error
-
-    async def _read(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
-        return await invoke(self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF)
 
     async def _is_same_history(self, created: watch_pb2.WatchResponse) -> bool:
         """Fail the watch if its cluster was wiped or restored. It would wait for revisions that mean something else."""
@@ -517,8 +497,11 @@ class WatchStream:
         is_replaced = are_named and self.history != created.history
         if not are_named and revision < self.known_revision:
             # etcd names no history. A linearizable read tells a node that lags from a cluster that has gone back.
+            request = kv_pb2.RangeRequest(key=self._request.key, count_only=True)
             try:
-                read = await self._read(kv_pb2.RangeRequest(key=self._request.key, count_only=True))
+                read = await invoke(
+                    self._pool, RANGE, request, purpose=RoutingPurpose.READ, timeout=Timeout(), retry=BACKOFF
+                )
             except Unavailable:
                 return False
             revision = read.header.revision
@@ -537,7 +520,6 @@ class WatchStream:
         self._catch_up_revision = store_revision
         if not self.next_revision:
             self.next_revision = store_revision + 1
-        self._has_caught_up |= self.next_revision > store_revision
         for queue in self._queues:
             queue.on_created(self.next_revision)
         self._share(may_become_shared=self.next_revision == store_revision + 1)

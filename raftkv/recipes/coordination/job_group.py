@@ -196,6 +196,8 @@ class JobGroup(Named):
             await _until_known(lambda: self._client.commit(delete, guards=[term.guard]))
         except LockLost:
             return False
+        if term.served.get(job, 0) >= item.mod_revision:  # a concurrent call has claimed it
+            return False
         term.served[job] = item.mod_revision
         return True
 

@@ -118,9 +118,7 @@ def endpoints(request: pytest.FixtureRequest, cluster_of_kind: Callable[[str], L
     return cluster_of_kind(request.param).endpoints
 
 
-async def test_a_watch_that_was_away_raises_unless_it_has_provably_missed_nothing(
-    endpoints: tuple[str, ...], raftkv_namespace: str
-) -> None:
+async def test_a_watch_that_was_away_raises_compacted(endpoints: tuple[str, ...], raftkv_namespace: str) -> None:
     async with (
         AsyncClient(endpoints, namespace=raftkv_namespace, timeout=30) as other,
         Proxy.in_front_of(endpoints[:1]) as (way,),
@@ -132,7 +130,7 @@ async def test_a_watch_that_was_away_raises_unless_it_has_provably_missed_nothin
             await other.put(key, "old")
         await client.get("same")
         watches = [client.watch(key) for key in ("same", "changed", "deleted", "brief")]
-        same, *missed = [await stack.enter_async_context(each) for each in (*watches, client.watch("b", prefix=True))]
+        missed = [await stack.enter_async_context(each) for each in (*watches, client.watch("b", prefix=True))]
         way.link.set(Conditions(is_cut=True))
         await other.put("changed", "new")
         await other.delete("deleted")
@@ -146,6 +144,3 @@ async def test_a_watch_that_was_away_raises_unless_it_has_provably_missed_nothin
         for watch in missed:
             with pytest.raises(Compacted):
                 await anext(watch)
-        await eventually(lambda: same._queue.failure or same._queue.next_revision > other.revision)
-        await other.put("same", "new")
-        assert (await anext(same)).value == b"new"
