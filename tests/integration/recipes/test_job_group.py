@@ -1,5 +1,6 @@
 """`JobGroup`: who may claim, and what `Jobs` sees. The adapters' tests use its blocking version."""
 
+import asyncio
 from datetime import UTC, datetime
 
 import pytest
@@ -87,3 +88,19 @@ async def test_a_new_leader_forgets_only_the_groups_own_jobs(client):
             await job_where(client, f"g/{name or '%'}", bool)
             await job_where(client, "g/x", lambda job, name=name: bool(job) == (name == "x"))
     assert [job.name for job in await Jobs(client).list()] == [b"g/%", b"g/neighbour"]
+
+
+async def test_concurrent_calls_claim_a_requested_run_once(client):
+    async with JobGroup(client, "g", ttl=30) as group:
+        await leading(group)
+        group.publish({"a": JobPlan("daily")})
+        await job_where(client, "g/a", bool)
+        await Jobs(client).run_now("g/a")
+        claims = []
+
+        async def is_claimed():
+            claims.extend(await asyncio.gather(group.claim_request("a"), group.claim_request("a")))
+            return any(claims)
+
+        await eventually(is_claimed)
+        assert claims.count(True) == 1
