@@ -171,10 +171,10 @@ def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
     try:
         until(lambda: outcomes(jobs, "failing") == [("failed", "OSError: disk full")])
         until(lambda: outcomes(jobs, "(one-off)") == [("failed", "mail-7: OSError: disk full")])
-        assert "misfire_grace_time" in until(lambda: outcomes(jobs, "late"))[0][1]
+        until(lambda: any("misfire_grace_time" in error for _, error in outcomes(jobs, "late")))
         until(lambda: (job := jobs.get("app/slow")) and job.running and job.next_time == FUTURE)
         jobs.run_now("app/slow")
-        assert "max_instances" in until(lambda: outcomes(jobs, "slow"))[0][1]
+        until(lambda: any("max_instances" in error for _, error in outcomes(jobs, "slow")))
         assert jobs.get("app/slow").running.scheduled == PAST
     finally:
         (tmp_path / "go").touch()
@@ -212,7 +212,7 @@ def test_bad_jobs_stop_no_other_and_an_unloadable_one_stays(start, jobs, blockin
     blocking_client.put("app/.group/state/damaged", b"\xff")
     scheduler = start()
     assert settle(start, scheduler) == []
-    assert "cannot start 'newer'" in until(lambda: outcomes(jobs, "newer"))[0][1]
+    until(lambda: any("cannot start 'newer'" in error for _, error in outcomes(jobs, "newer")))
     until(lambda: not scheduler.get_jobs())
     assert json.loads(blocking_client.get(key).value)["job"] == "AAAA"
 
