@@ -8,7 +8,7 @@ from typing import Final
 
 import grpc
 
-import raftkv
+from raftkv import Closed, ConfigError, InvalidRequest, RaftkvError
 
 
 class Etcd3Exception(Exception):
@@ -85,12 +85,12 @@ def translated() -> Iterator[None]:
     """Raise what python-etcd3 would, with the SDK's error as its cause. Works as a decorator too."""
     try:
         yield
-    except (raftkv.ConfigError, raftkv.Closed) as error:
+    except (ConfigError, Closed) as error:
         raise ValueError(str(error)) from error
-    except raftkv.RaftkvError as error:
+    except RaftkvError as error:
         if error.code in _STATUS_BY_CODE:
             status = _STATUS_BY_CODE[error.code]
-        elif isinstance(error, raftkv.InvalidRequest):
+        elif isinstance(error, InvalidRequest):
             status = grpc.StatusCode.INVALID_ARGUMENT
         elif isinstance(error, TimeoutError):
             status = grpc.StatusCode.DEADLINE_EXCEEDED

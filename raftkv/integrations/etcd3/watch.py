@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import threading
@@ -9,8 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-import raftkv
-from raftkv import Text
+from raftkv import BlockingWatch, Client, Closed, Compacted, DeadlineExceeded, Text
 from raftkv.integrations.etcd3.etcdrpc import ResponseHeader
 from raftkv.integrations.etcd3.events import DeleteEvent, Event, PutEvent
 from raftkv.integrations.etcd3.exceptions import RevisionCompactedError, WatchTimedOut, translated
@@ -35,7 +35,7 @@ class WatchResponse:
 class WatchCalls:
     """Each method takes the keyword arguments of `watch_response`."""
 
-    sdk: raftkv.Client
+    sdk: Client
 
     def __init__(self) -> None:
         self._watch_ids = itertools.count()
@@ -67,21 +67,21 @@ class WatchCalls:
         )
         try:
             watch.__enter__()
-        except raftkv.DeadlineExceeded as error:
+        except DeadlineExceeded as error:
             raise WatchTimedOut(str(error)) from error
-        return self._responses(watch), lambda: watch.__exit__(None, None, None)
+        return self._responses(watch), lambda: _close(watch)
 
-    def _responses(self, watch: raftkv.BlockingWatch) -> Iterator[WatchResponse]:
+    def _responses(self, watch: BlockingWatch) -> Iterator[WatchResponse]:
         # This is a method, so that the iterator keeps the client from being collected and closed.
         with translated():
             try:
                 for batch in watch.batches():
                     events: list[Event] = [(PutEvent if event.kind == "put" else DeleteEvent)(event) for event in batch]
                     yield WatchResponse(ResponseHeader(batch.revision), events)
-            except raftkv.Compacted as error:
+            except Compacted as error:
                 raise RevisionCompactedError(error.compact_revision) from error
             finally:
-                watch.__exit__(None, None, None)
+                _close(watch)
 
     def watch(self, key: Text, **options: Any) -> tuple[Iterator[Event], Cancel]:
         """Like `watch_response`, but iterate over single events."""
@@ -162,6 +162,11 @@ class WatchCalls:
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callback, **options: Any) -> int:
         """`add_watch_callback` for a prefix."""
         return self.add_watch_callback(key_prefix, callback, **options | _range_of(key_prefix))
+
+
+def _close(watch: BlockingWatch) -> None:
+    with contextlib.suppress(Closed):  # the watch has ended with its client, as at the program's exit
+        watch.__exit__(None, None, None)
 
 
 def _range_of(prefix: Text) -> dict[str, bytes]:

@@ -315,3 +315,16 @@ def test_tls_and_login_by_variables_and_by_arguments(kind, tmp_path, monkeypatch
                 client.put("elsewhere", "v")
         with etcd3.client(user="web", password="wrong") as client, refused("INVALID_ARGUMENT"):
             client.get("/locks/job")
+
+
+def test_a_program_that_ends_in_the_middle_of_a_watch_exits_quietly(endpoint):
+    program = """
+import sys
+from raftkv.integrations import etcd3
+etcd = etcd3.client(sys.argv[1])
+events, cancel = etcd.watch("k")
+etcd.put("k", "1")
+next(events)
+"""
+    ended = subprocess.run([sys.executable, "-c", program, endpoint], capture_output=True, text=True, timeout=100)
+    assert (ended.returncode, ended.stderr) == (0, "")
