@@ -1,7 +1,7 @@
 """torchrun's agent in a rendezvous: it follows the run's keys with one watch, and acts as `rounds` says.
 
-This does not build on PyTorch's `DynamicRendezvousHandler`. That polls, stores pickles, compares the clocks of the
-machines, and (in 2.13) leaves the other agents with the address of a rank 0 that has died.
+This does not build on PyTorch's `DynamicRendezvousHandler`. That polls, stores pickles, and compares the clocks of the
+machines.
 """
 
 from __future__ import annotations
