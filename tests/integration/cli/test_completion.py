@@ -24,6 +24,8 @@ PATIENT = (
     "from raftkv.cli import completion, main; from raftkv.cli.common import completers; "
     "completers.CALL_TIMEOUT_S = completion.LIMIT_S = 50; main()"
 )
+# Ctrl-A and Ctrl-K. The terminal itself would take a Ctrl-U that arrives while bash runs a command.
+DELETE_LINE = "\x01\x0b"
 
 
 class Bash:
@@ -58,7 +60,7 @@ class Bash:
     def completes(self, typed: str, whole: str) -> None:
         self.type(f"{typed}\t")
         shown = self.shown_until(whole, 60)
-        self.type("\x15")  # Ctrl-U deletes the line
+        self.type(DELETE_LINE)
         assert whole in shown
 
     def __enter__(self) -> Self:
@@ -104,7 +106,7 @@ def test_tab_completes(bash: Bash, typed: str, whole: str) -> None:
 def test_without_a_cluster_nothing_is_offered_and_no_error_appears(bash: Bash) -> None:
     bash.type(f'raftkv() {{ {sys.executable} -m raftkv "$@"; }}\n')
     bash.type("raftkv --endpoints 127.0.0.1:1 get my\t")
-    bash.type("\x15echo do''ne\n")
+    bash.type(f"{DELETE_LINE}echo do''ne\n")
     shown = bash.shown_until("done", 60)
     assert "my key" not in shown.replace("\\", "")
     assert "Error" not in shown
