@@ -154,12 +154,9 @@ class _PeerProxy(Proxy):
         super().__init__(f"{NODE_HOST}:{port}", port)
         self._cluster = cluster
         self.links = {name: ProxiedLink() for name in cluster.names}
-        self.serving: dict[str, list[asyncio.Task[None]]] = {}  # the task of each connection, by the node that dialled
 
     async def link_of(self, port: int) -> ProxiedLink:
-        sender = self._owner(port)
-        self.serving.setdefault(sender, []).append(asyncio.current_task())
-        return self.links.get(sender, self.link)
+        return self.links.get(self._owner(port), self.link)
 
     def _owner(self, port: int) -> str:
         """The node whose process has a socket with this local port; "" if there is none."""
@@ -208,20 +205,6 @@ class PeerProxies:
         for proxy in self._proxies.values():
             for link in (proxy.link, *proxy.links.values()):
                 link.set(Conditions(delay_s=seconds))
-
-    def refuse(self, name: str) -> None:
-        """Refuse new connections to this node, as a firewall does. Open ones go on."""
-        self._proxies[name].refuse()
-
-    async def admit(self, name: str) -> None:
-        """Accept new connections to this node again."""
-        await self._proxies[name].listen()
-
-    def reset(self, one: str, other: str) -> None:
-        """Reset the open connections between two nodes."""
-        for sender, receiver in ((one, other), (other, one)):
-            for task in self._proxies[receiver].serving.pop(sender, ()):
-                task.cancel()
 
 
 @contextlib.asynccontextmanager

@@ -1,17 +1,14 @@
-"""Slow disks and firewalls are no reason for another leader; a better disk is one. Real processes."""
+"""Slow disks are no reason for another leader; a better disk is one. Real processes."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 
 import pytest
 
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
-from raftkv.local.process import NodeProcess
-from tests.support.nodes import PATIENT, facts
-from tests.support.proxies import proxied_cluster
+from tests.support.nodes import facts
 from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.integration
@@ -61,26 +58,3 @@ async def test_a_leader_with_the_only_slow_disk_makes_room() -> None:
         await eventually(lambda: ("stepped_down", "disk stalled") in events(cluster, leader), "the leader makes room")
         assert await cluster.wait_leader(timeout_s=60, other_than=leader)
         writing.cancel()
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="who dials is found in /proc")
-async def test_a_firewall_that_refuses_connections_deposes_nobody() -> None:
-    """One short reset, and what is refused then looks like a process that is gone. The others still hear the leader."""
-    async with (
-        proxied_cluster("raftkv", 3, PATIENT) as (cluster, proxies),
-        AsyncClient(cluster.endpoints, timeout=30) as client,
-    ):
-        await client.put("before", "1")
-        leader = await cluster.wait_leader()
-        misled, other = (name for name in cluster.names if name != leader)
-        process: NodeProcess = cluster.process(leader)
-        proxies.refuse(leader)
-        for _ in range(10):
-            proxies.reset(misled, leader)
-            await asyncio.sleep(0.2)
-        await eventually(lambda: "leader_suspected" in dict(events(cluster, misled)), "one node is misled")
-        await client.put("after", "1")
-        assert process.alive
-        assert "leader_suspected" not in dict(events(cluster, other))
-        await proxies.admit(leader)
-        await cluster.wait_healthy()

@@ -32,6 +32,7 @@ class Network:
         self.delay_s = 0.001  # the longest, except for one message in a hundred
         self.names: dict[str, str] = {}  # of the processes that listen, by host
         self.ends: dict[End, None] = {}  # those that are open
+        self.firewalled: set[str] = set()  # the addresses that refuse new connections, while open ones go on
         self._servers: dict[str, tuple[Loop, Server]] = {}  # by address
         self._connecting: dict[socket.socket, str] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
@@ -52,6 +53,11 @@ class Network:
         delay_s = self.delay_s * (share * 30 if share > 0.99 else share)
         return max(self.scheduler.now, self._cut_until.get((source, target), 0)) + delay_s
 
+    def reset(self, one: str, other: str) -> None:
+        """Break the open connections between two processes."""
+        for end in [end for end in self.ends if (end.loop.name, end.other.loop.name) == (one, other)]:
+            end.sever()
+
     def sever_all(self, loop: Loop) -> None:
         for end in [end for end in self.ends if end.loop is loop]:
             end.sever()
@@ -71,7 +77,7 @@ class Network:
         while self.is_cut(source, target) or self.is_cut(target, source):  # noqa: ASYNC110 - as TCP tries again
             await asyncio.sleep(1)
         await asyncio.sleep(self.scheduler.random.random() * self.delay_s)
-        if self._server_at(address) is None:
+        if self._server_at(address) is None or address in self.firewalled:
             raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 
     def _connect(self, near: End, far: End, address: str, accept: Callable[[Server], object]) -> None:

@@ -22,6 +22,27 @@ async def test_a_client_writes_through_the_crash_and_the_stop_of_a_leader(virtua
         assert (await client.get("k")).version == 3
 
 
+async def test_a_firewall_that_refuses_connections_deposes_nobody(virtual: Cluster) -> None:
+    """After a reset, a refused connection looks like a process that is gone. The other node still hears the leader."""
+    members = await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put("before", "1")
+        [leader] = virtual.leaders()
+        misled, _ = (member for member in members if member is not leader)
+        term = leader.node.api.term
+        virtual.network.firewalled.add(leader.config.listen_peer)
+        for _ in range(10):
+            virtual.network.reset(misled.name, leader.name)
+            await asyncio.sleep(0.2)
+        await client.put("after", "1")
+        assert {note[1] for note in virtual.scheduler.trace if note[2:3] == ("leader_suspected",)} == {misled.name}
+        virtual.network.firewalled.clear()
+        await asyncio.sleep(2)
+    assert virtual.leaders() == [leader]
+    assert [member.node.api.term for member in members] == [term] * 3
+    assert not misled.node.api.not_serving_reasons
+
+
 async def test_a_lease_lives_while_it_is_renewed_and_no_longer(virtual: Cluster) -> None:
     [member] = await virtual.start()
     async with virtual.client() as client, client.lease(10) as lease:
