@@ -371,7 +371,7 @@ class KV:
         if if_absent or if_revision is not None:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
-        if guards:
+        if guards and not context.pool.is_raftkv_cluster:  # etcd would ignore the guards of a put
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             result = await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)
             op_result = result.results[0]
@@ -384,6 +384,8 @@ class KV:
             if lease or prev or ignore_value or ignore_lease:
                 request.lease, request.prev_kv = lease_id_of(lease), prev
                 request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
+            for guard in guards:
+                request.guards.add(key=guard.key, token=guard.token)
         except ValueError as error:
             raise encoding_error(error) from None
         response = await context.call(PUT, request, RoutingPurpose.WRITE, timeout)

@@ -1,4 +1,4 @@
-"""The state machine's fast path for *plain puts*: puts that have only a short key and a small value.
+"""The state machine's fast path for *plain puts*: puts with only a short key, a small value and perhaps a guard.
 
 `apply_plain_puts` applies commands until it reaches one that is not a plain put. The state machine applies that
 command on its general path, and then calls `apply_plain_puts` again.
@@ -30,13 +30,16 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
+from google.protobuf.message import DecodeError
+
+from raftkv._pb.kv_pb2 import Guard
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE_ID, RECORD_HEAD, history_prefix
 from raftkv.state.overlay import NOT_PENDING, Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.results import PUT_DONE_BYTES, PUT_DONE_TAG, PutDone, Result
-from raftkv.state.rights import Span
+from raftkv.state.rights import ALL_KEYS, KeyRanges, Span
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, ANSWERS_MAX, PUT_ANSWER, SessionAnswers, Sessions
 from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 
@@ -48,9 +51,11 @@ _CALL = struct.Struct(CALL_LAYOUT + "BB")  # a SESSION_CALL's header, then the f
 _CALL_BYTES = _CALL.size  # the offset of the key
 # Protobuf encodes a plain PutRequest as:
 #     _KEY_TAG | key length (1 byte) | key | _VALUE_TAG | value length (1 or 2 bytes) | value
-# So a plain put has a key of at most 127 bytes and a value of less than 16 KiB.
+# So a plain put has a key of at most 127 bytes and a value of less than 16 KiB. A guard may follow:
+#     _GUARD_TAG | guard length (1 byte) | guard
 _KEY_TAG = 0x0A
 _VALUE_TAG = 0x12
+_GUARD_TAG = b"\xa2\x06"
 NEW_KEY_BYTES = LIVE_KEY_OVERHEAD + RECORD_STORE_KEY_BYTES
 """A put of a new key grows the key space by `NEW_KEY_BYTES + len(key) + len(record)`."""
 OLD_KEY_BYTES = KEY_META_BYTES + RECORD_STORE_KEY_BYTES
@@ -98,6 +103,7 @@ def apply_plain_puts(
     last_user_header = b""  # the user identity and the wrapped kind in the previous AS_USER command
     # A range of keys that the user in `last_user_header` may write. A stop of None means no upper bound.
     writable_start, writable_stop = _NO_KEYS
+    readable_keys = ALL_KEYS
     for command in commands:
         _, kind, data = command
         if is_auth_enabled:
@@ -108,7 +114,7 @@ def apply_plain_puts(
                 if rights is None:
                     break
                 last_user_header, user_id, writable_keys = data[:_AS_USER_BYTES], rights.user_id, rights.write
-                last_session = -1
+                last_session, readable_keys = -1, rights.read
                 writable_start, writable_stop = _NO_KEYS
             kind, data = data[IDENTITY_BYTES], data[_AS_USER_BYTES:]
         elif kind == _AS_USER and len(data) >= _AS_USER_BYTES:  # authentication is off: each identity has all rights
@@ -154,7 +160,8 @@ def apply_plain_puts(
             value_offset += 1
             if not 127 < value_length < 1 << 14:
                 break
-        if value_offset + value_length != size:
+        value_end = value_offset + value_length
+        if value_end != size and not _is_held_guard(data[value_end:], overlay, readable_keys):
             break
 
         key = data[key_offset:key_end]
@@ -195,7 +202,7 @@ def apply_plain_puts(
             # The zeros are the flags and the lease.
             _pack_record(0, replaced_id, create_revision, version, 0, key_length, value_length)
             + key
-            + data[value_offset:]
+            + data[value_offset:value_end]
         )
         pending[b"r" + change_id] = record
         added_bytes += len(record)
@@ -222,3 +229,16 @@ def apply_plain_puts(
         overlay.added_bytes += added_bytes
         overlay.created_keys += created_keys
     return command
+
+
+def _is_held_guard(field: bytes, overlay: Overlay, readable_keys: KeyRanges) -> bool:
+    """Return whether the rest of a put is exactly one guard, whose lock is held and has a readable key."""
+    if not (2 < len(field) < 131 and field.startswith(_GUARD_TAG) and field[2] == len(field) - 3):
+        return False
+    try:
+        guard = Guard.FromString(field[3:])
+    except DecodeError:
+        return False
+    key = guard.key
+    key_meta = overlay.get(b"c" + key) if readable_keys is ALL_KEYS or readable_keys.covers(key) else None
+    return key_meta is not None and _unpack_meta(key_meta)[2] == guard.token

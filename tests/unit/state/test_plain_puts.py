@@ -94,6 +94,15 @@ class Commands:
             self.put(),
         )
 
+    def guard(self) -> Guard:
+        """A guard that mostly holds, unless an earlier command of the batch deletes its key."""
+        choose = self.choose
+        kvs = self.machine.range(RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)).kvs
+        if not kvs or choose.chance(10):
+            return Guard(key=choose.pick(FRESH), token=self.machine.revision + choose.number(0, 3))
+        kv = choose.pick(list(kvs))
+        return Guard(key=kv.key, token=kv.create_revision if choose.chance(80) else kv.mod_revision + 1)
+
     def put(self) -> bytes:
         """The payload of a call."""
         choose = self.choose
@@ -101,7 +110,8 @@ class Commands:
             return self.ops.put().SerializeToString()
         key = choose.pick(choose.pick((FRESH, FRESH, FRESH, KEYS, EDGES)))
         value = choose.pick(VALUES) if choose.chance(90) else b"v" * choose.pick(VALUE_SIZES)
-        data: bytes = PutRequest(key=key, value=value).SerializeToString()
+        guards = [self.guard() for _ in range(choose.pick((0, 0, 0, 0, 1, 1, 2)))]
+        data: bytes = PutRequest(key=key, value=value, guards=guards).SerializeToString()
         if not data or choose.chance(85):
             return data
         shape = choose.pick(("cut", "longer", "bit", "twice", "turned", "wide"))
@@ -252,14 +262,15 @@ def test_plain_puts_are_taken(left: list[CommandFields], quota_prefixes: tuple[b
     for prefix in quota_prefixes:
         kv.apply(QuotaSetRequest(prefix=prefix, max_keys=100))
     one, two = (kv.call(SessionOpen()).session for _ in range(2))
-    kv.put(b"there", b"v")
+    guard = Guard(key=b"there", token=kv.put(b"there", b"v").header.revision)
     left.clear()
     kv.apply(
         PutRequest(key=b"fresh", value=b"v"),
         PutRequest(key=b"there", value=b"v" * 128),
         PutRequest(key=b"k" * 127, value=b"v" * 16_383),
+        PutRequest(key=b"guarded", value=b"v", guards=[guard]),
         call_of(one, 1),
-        call_of(two, 1),
+        call_of(two, 1, request=PutRequest(key=b"guarded", value=b"v", guards=[guard])),
         call_of(one, 3, 2),
         call_of(one, 2, 2),
     )
