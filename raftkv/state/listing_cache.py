@@ -16,7 +16,11 @@ The cache is never stale. It even reflects changes that are applied but not yet 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from operator import itemgetter
+
 from raftkv.state.creation_order import CreationOrder
+from raftkv.state.keys import KEY_META
 
 DIRECTORIES_MAX = 256
 """The maximum number of cached listings, and also of directories marked as too large. The oldest are evicted first."""
@@ -26,6 +30,7 @@ KEY_BYTES_MAX = 1024
 """The maximum key length in a cached listing. A directory with a longer key is read from the store, too."""
 
 _SLASH = b"/"
+_without_rank = itemgetter(1, 2)
 
 
 class ListingCache:
@@ -51,13 +56,34 @@ class ListingCache:
         """
         if stop != _range_end(start) or not start.endswith(_SLASH):
             return None
+        pairs = self._unsorted_listing(start)
+        return None if pairs is None else sorted(pairs)
+
+    def in_creation_order(
+        self, directory: bytes, first: int, last: int, *, descending: bool
+    ) -> tuple[Iterable[tuple[bytes, bytes]], int] | None:
+        """Return the pairs of `Line.between` and the size of the directory, or None if it is not cached."""
+        if (line := self.by_creation.lines.get(directory)) is not None:
+            return line.between(first, last, descending=descending), len(line.order)
+        if (pairs := self._unsorted_listing(directory)) is None:
+            return None
+        sign = -1 if descending else 1
+        ranked = [
+            (sign * created, key, key_meta)
+            for key, key_meta in pairs
+            if first <= (created := KEY_META.unpack(key_meta)[2]) <= last
+        ]
+        ranked.sort()
+        return map(_without_rank, ranked), len(pairs)
+
+    def _unsorted_listing(self, start: bytes) -> list[tuple[bytes, bytes]] | None:
         # Look for a cached listing of this directory or of an ancestor. Skip directory names that are too long to be
         # cached. Otherwise, a key with a million slashes would cause a million lookups.
         directory = start[: start.rfind(_SLASH, 0, KEY_BYTES_MAX) + 1]
         while directory:
             keys = self._listings.get(directory)
             if keys is not None:
-                return sorted([(key, key_meta) for key, key_meta in keys.items() if key.startswith(start)])
+                return [pair for pair in keys.items() if pair[0].startswith(start)]
             directory = _parent(directory)
         return None
 

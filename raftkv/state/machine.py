@@ -418,12 +418,14 @@ class StateMachine:
             session, seq, first_incomplete, kind, payload = decode_session_call(payload)
         if kind != _TXN:
             return None
-        if is_call and self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None:
-            return None
         try:
             request = TxnRequest.FromString(payload)
         except DecodeError:
             return None  # a session must store this refusal
+        if len(request.success) > 1:  # as when a lock is taken
+            return None
+        if is_call and self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None:
+            return None
         response = txn.apply_swap(overlay, request, self._lease_exists)
         if is_call and response is not None:
             self._sessions.store_answer(overlay, session, seq, response, self.compact_revision)

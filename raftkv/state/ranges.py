@@ -191,7 +191,7 @@ def _fill_sorted(
     reader: Reader, request: RangeRequest, cutoff: bytes, response: RangeResponse, output: Output
 ) -> Steps[None]:
     start, stop = key_interval(request.key, request.range_end)
-    limit, has_filters = _limit_of(request), _has_filters(request)
+    limit = _limit_of(request)
     listings = reader.listings if cutoff == reader.now and is_directory(start, stop) else None
     asks_for_line = (
         request.sort_target == RangeRequest.CREATE
@@ -199,16 +199,17 @@ def _fill_sorted(
         and limit <= VALUES_AT_ONCE
         and not (request.min_mod_revision or request.max_mod_revision)
     )
-    if listings is not None and asks_for_line and (line := listings.by_creation.lines.get(start)) is not None:
-        in_order = line.between(
-            request.min_create_revision,
-            request.max_create_revision or _LIMIT_MAX,
-            descending=request.sort_order == RangeRequest.DESCEND,
-        )
-        pairs = list(islice(in_order, limit + 1))
-        response.count, response.more = len(line.order), len(pairs) > limit
-        yield from output.add(reader, pairs[:limit], request.keys_only, response.kvs)
-        return
+    if listings is not None and asks_for_line:
+        first, last = request.min_create_revision, request.max_create_revision or _LIMIT_MAX
+        is_descending = request.sort_order == RangeRequest.DESCEND
+        if line := listings.in_creation_order(start, first, last, descending=is_descending):
+            in_order, response.count = line
+            pairs = list(islice(in_order, limit + 1))
+            response.more = len(pairs) > limit
+            yield 1 + min(response.count, LISTING_KEYS_MAX) // 2
+            yield from output.add(reader, pairs[:limit], request.keys_only, response.kvs)
+            return
+    has_filters = _has_filters(request)
     # As in etcd, a sort target without a sort order sorts only the first `limit + 1` keys.
     candidates_max = limit + 1 if request.sort_order == RangeRequest.NONE and not has_filters else _LIMIT_MAX
     best = _Best(reader, request, limit)

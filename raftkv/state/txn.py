@@ -165,9 +165,7 @@ def apply_txn(
     if request.guards and not guards_hold(reader, request.guards):
         return reader.refusal(RefusalCode.GUARD_FAILED)
     branch = yield from _choose_branch(reader, request)
-    refusal, requires_keys = _check_puts(reader, branch, lease_exists)
-    if refusal is None:
-        refusal = _check_ranges(reader, branch)
+    refusal, requires_keys = _check_operations(reader, branch, lease_exists)
     if refusal is not None:
         return refusal
     if quotas.prefixes and (code := (yield from quotas.check_writes(reader, _writes(branch)))):
@@ -243,7 +241,7 @@ def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnRe
     if request.guards and not guards_hold(reader, request.guards):
         raise Refused(reader.refusal(RefusalCode.GUARD_FAILED))
     branch = yield from _choose_branch(reader, request)
-    refusal = _check_ranges(reader, branch)
+    refusal, _ = _check_operations(reader, branch, lease_exists=bool)  # there are no puts
     if refusal is not None:
         raise Refused(refusal)
     response = TxnResponse()
@@ -303,7 +301,13 @@ def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
 def _choose_branch(reader: Reader, request: TxnRequest) -> Steps[Branch]:
     succeeded = True
     for compare in request.compare:
-        if not (succeeded := (yield from _evaluate_compare(reader, compare))):
+        if compare.range_end or compare.target == Compare.VALUE:
+            succeeded = yield from _evaluate_compare(reader, compare)
+        else:
+            key_meta = reader.get(LIVE_KEY_PREFIX + compare.key)
+            succeeded = _compare_field(compare, _MISSING_KEY if key_meta is None else KEY_META.unpack(key_meta))
+            yield 1
+        if not succeeded:
             break
     ops: list[tuple[RequestOp, Branch | None]] = []
     for op in request.success if succeeded else request.failure:
@@ -386,23 +390,27 @@ def _writes(branch: Branch) -> Iterator[PutRequest | DeleteRangeRequest]:
             yield op.request_delete_range
 
 
-def _check_puts(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:
-    """Check the puts of a branch. Return the refusal, if any, and whether any put requires its key to exist.
+def _check_operations(reader: Reader, branch: Branch, lease_exists: LeaseExists) -> tuple[Refusal | None, bool]:
+    """Return the refusal of a branch, if any, and whether any put requires its key to exist.
 
     Such a put can pass this check and still fail; see `_deletes_required_key`.
     """
-    requires_key = False
+    requires_key, range_refusal = False, None
     for op in _operations(branch):
-        if not op.HasField("request_put"):
-            continue
-        request = op.request_put
-        if _requires_key(request):
-            requires_key = True
-            if reader.find_key_meta(request.key, reader.revision) is None:
-                return reader.refusal(RefusalCode.KEY_NOT_FOUND), requires_key
-        if request.lease and not lease_exists(request.lease):
-            return reader.refusal(RefusalCode.LEASE_NOT_FOUND), requires_key
-    return None, requires_key
+        if op.HasField("request_put"):
+            request = op.request_put
+            if _requires_key(request):
+                requires_key = True
+                if reader.find_key_meta(request.key, reader.revision) is None:
+                    return reader.refusal(RefusalCode.KEY_NOT_FOUND), requires_key
+            if request.lease and not lease_exists(request.lease):
+                return reader.refusal(RefusalCode.LEASE_NOT_FOUND), requires_key
+        elif range_refusal is None and (revision := op.request_range.revision):
+            try:
+                reader.check_revision(revision)
+            except Refused as refused:
+                range_refusal = refused.refusal  # that of a later put takes precedence
+    return range_refusal, requires_key
 
 
 def _requires_key(request: PutRequest) -> bool:
@@ -425,16 +433,6 @@ def _deletes_required_key(branch: Branch) -> Steps[bool]:
             yield 1 + len(later_deletes) // 16
         deletes_before_put[key] = len(deletes)
     return False
-
-
-def _check_ranges(reader: Reader, branch: Branch) -> Refusal | None:
-    for op in _operations(branch):
-        if op.HasField("request_range"):
-            try:
-                reader.check_revision(op.request_range.revision)
-            except Refused as refused:
-                return refused.refusal
-    return None
 
 
 def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:

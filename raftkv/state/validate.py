@@ -167,8 +167,9 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
     """
     _check_txn(request, limits, limits.txn_ops_max, depth=1, total_left=NESTED_OPS_FACTOR * limits.txn_ops_max)
     for ops in (request.success, request.failure):
-        if len(ops) > 1 or (ops and ops[0].HasField("request_txn")):  # the search is a third of all the checks' time
-            _check_duplicate_writes(ops)
+        writes = [op for op in ops if not op.HasField("request_range")]
+        if len(writes) > 1 or (writes and writes[0].HasField("request_txn")):  # the search takes a third of the time
+            _check_duplicate_writes(writes)
     if request.guards:
         check_guards(request.guards, limits)
 
