@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, TxnRequest
+from raftkv._pb.kv_pb2 import DeleteRangeRequest, Guard, PutRequest, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, LeaseExpire, SessionExpire, SessionOpen
@@ -66,6 +66,14 @@ def test_a_right_ends_with_the_next_command_of_the_same_entry(kv: Driver) -> Non
         None, RefusalCode.USER_NAME_EMPTY, None, RefusalCode.PERMISSION_DENIED, None, RefusalCode.INVALID_AUTH_TOKEN
     ]  # fmt: skip
     assert kv.machine.revision == 2
+
+
+def test_a_guard_needs_the_right_to_read_its_key(kv: Driver) -> None:
+    a, b = log_in(kv, "a"), log_in(kv, "b")
+    guard = Guard(key=b"a/lock", token=kv.call(AsUser(a, PutRequest(key=b"a/lock", value=b"v"))).header.revision)
+    of_a, of_b = (PutRequest(key=key, value=b"v", guards=[guard]) for key in (b"a/1", b"b/1"))
+    results = kv.apply(AsUser(a, of_a), AsUser(b, of_b), AsUser(a, of_a))
+    assert [code(result) for result in results] == [None, RefusalCode.PERMISSION_DENIED, None]
 
 
 def test_a_session_belongs_to_its_user_and_outlives_a_login(kv: Driver) -> None:
