@@ -18,7 +18,6 @@ from typing import Any
 
 import raftkv
 from bench.kit.options import Options
-from raftkv.bench.histogram import Histogram
 from raftkv.local.load import percentile
 
 PRINTED_ITEMS_MAX = 15
@@ -56,12 +55,6 @@ def summary(values: Sequence[float]) -> dict[str, float]:
     values = list(values)
     percentiles = {f"p{percent}": round(percentile(values, percent / 100), 2) for percent in (50, 90, 99)}
     return {"count": len(values), **percentiles, "max": round(max(values, default=0.0), 2)}
-
-
-def latency_summary(latency: Histogram) -> dict[str, float]:
-    """Like `summary`, in ms."""
-    percentiles = {f"p{percent}": round(latency.percentile_s(percent) * 1000, 2) for percent in (50, 90, 99)}
-    return {"count": latency.count, **percentiles, "max": round(latency.max_s * 1000, 2)}
 
 
 def quotient(dividend: float, divisor: float) -> float:
