@@ -33,9 +33,11 @@ TTL_S = 3600  # etcd's clients never revoke a lock's lease, and its expiry would
 class Driver(Popen[bytes]):
     """The process, seen from outside. `wait_for` gets the pipe on which a result will arrive."""
 
+    script = __file__
+
     def __init__(self, *wrapper: str, wait_for: Callable[[Any], None] = lambda _: None, **environment: str) -> None:
         environment = os.environ | {"PYTHONPATH": str(Path(raftkv.__file__).parents[1])} | environment
-        super().__init__([*wrapper, sys.executable, "-P", __file__], stdin=PIPE, stdout=PIPE, env=environment)
+        super().__init__([*wrapper, sys.executable, "-P", self.script], stdin=PIPE, stdout=PIPE, env=environment)
         self._wait_for = wait_for
 
     def call(self, method: str, *arguments: object) -> Any:
@@ -133,8 +135,9 @@ def swap(client: Any, key: bytes, value: bytes) -> Any:
     return client.transaction([make.mod(key) < 1 << 62], [make.put(key, value)], [make.get(key)])
 
 
-async def serve() -> None:
-    callers, lines = Callers(), asyncio.StreamReader()
+async def serve(callers: object) -> None:
+    """Answer the calls of a `Driver`."""
+    lines = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(lines), sys.stdin)
     async for line in lines:
         method, *arguments = json.loads(line)
@@ -142,4 +145,4 @@ async def serve() -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(serve())
+    asyncio.run(serve(Callers()))

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300
 
 BESIDE_ETCD = {"etcd"}
 NEED_PROGRAMS = {"dashboard", "kubernetes", *BESIDE_ETCD}
+APART = {"peers", "work"}  # these have tests of their own
 NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
 
 
@@ -45,7 +46,7 @@ def test_an_unknown_name_is_an_error() -> None:
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=[pytest.mark.system] * (name in NEED_PROGRAMS)) for name in NAMES if name != "work"],
+    [pytest.param(name, marks=[pytest.mark.system] * (name in NEED_PROGRAMS)) for name in NAMES if name not in APART],
 )
 def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     file = tmp_path / "results.json"
@@ -54,6 +55,30 @@ def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     figures = {key: value for key, value in json.loads(file.read_text()).items() if key not in NO_FIGURES}
     assert any(numbers(figures)), figures
     assert f"\n{next(iter(figures))}: " in result.stdout
+
+
+@pytest.mark.system
+def test_peers_measures_every_system(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    result = bench("peers", "--quick", f"--json={file}")
+    assert result.returncode == 0, result.stdout + result.stderr
+    results = json.loads(file.read_text())
+    assert results["left_out"] == {}, "run .ci/install --full"
+    replicated = {"raftkv", "etcd", "ZooKeeper", "PySyncObj", "PySyncObj, unbatched"}
+    for row in ("puts", "put", "read", "lock", "gap"):
+        measured = {name for name, figures in results[row].items() if figures["median"] > 0}
+        assert measured == (replicated if row == "gap" else {*replicated, "Valkey"}), row
+    checked = {name for name, keys in results["read_back"].items() if keys["acknowledged"] > 0 == keys["lost"]}
+    assert checked == {*replicated, "Valkey"}
+
+
+def test_peers_names_what_it_leaves_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "git").symlink_to(str(shutil.which("true")))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    result = bench("peers", "--quick", "--only=etcd", "--only=ZooKeeper")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert re.search(r"^left_out: .*'etcd': 'needs etcd'.*'ZooKeeper': 'needs java", result.stdout, re.MULTILINE)
+    assert "\n| work | raftkv |\n" in result.stdout
 
 
 @pytest.mark.system

@@ -1,0 +1,109 @@
+"""raftkv beside etcd, ZooKeeper, PySyncObj and one Valkey: one caller, concurrent puts, and a killed leader.
+
+All systems run all the time, and their rounds alternate. Each figure is the median of its rounds, after a warm-up. A
+put writes 256 bytes to a new key, a read repeats one key, and nobody else wants the lock. Clients connect to the
+leader. Settings are the defaults, except for those below.
+
+    system      clients                  a write is acknowledged when it is
+    raftkv      the SDK                  synced on a majority
+    etcd        pyetcd and aetcd         synced on a majority
+    ZooKeeper   kazoo                    synced on a majority
+    PySyncObj   the leader's process     in the journal (`journalFile`) of a majority, which it never syncs
+    Valkey      valkey-py                synced on its only node (`appendonly yes`, `appendfsync always`)
+
+By default, PySyncObj sends entries on a timer. "Unbatched" has `appendEntriesUseBatch=False`, its setting for latency.
+
+The gap is the longest time without an acknowledgement when the leader gets SIGKILL. One caller writes through a
+follower, or wherever its client goes from there, and gives up on a write after 300 ms. At the end, the key of every
+acknowledged put must be there.
+
+`.ci/install --full` installs the servers. A system that is not installed is left out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import statistics
+from collections import defaultdict
+from typing import Any
+
+from bench.kit.load import CALLERS, alternating
+from bench.kit.options import Option, Options, nodes
+from bench.kit.peer_systems import SYSTEMS, System
+from bench.kit.report import Report
+
+RATES = {
+    "puts": "puts a second, {} callers",
+    "put": "puts a second, one blocking caller",
+    "read": "reads a second, the same",
+    "lock": "locks and unlocks a second, the same",
+}
+TITLES = RATES | {"gap": "ms without a write when the leader is killed"}
+OPTIONS = [
+    nodes(3, quick=3),
+    CALLERS,
+    Option("--only", None, "measure only raftkv and this system; repeatable", action="append", choices=list(SYSTEMS)),
+    Option("--rounds", 5, "rounds of each row on each system", quick=1),
+    Option("--seconds", 0.7, "length of a round", quick=0.05),
+]
+Rounds = dict[str, list[dict[str, Any]]]  # by system
+
+
+async def rates(work: str, systems: dict[str, System], options: Options) -> Rounds:
+    rounds, is_async = defaultdict(list), work == "puts"
+    callers = {name: system.caller(await system.nodes(), is_async) for name, system in systems.items()}
+    for number in range(-1, options.rounds):  # the first round warms up, and only its keys count
+        for name, caller in alternating(callers.items(), number):
+            seconds = options.scaled(systems[name].warm_up_s) if number < 0 else options.seconds
+            rounds[name].append(caller.call("rate", work, options.callers if is_async else 1, seconds))
+    return rounds
+
+
+async def gaps(systems: dict[str, System], options: Options) -> Rounds:
+    rounds = defaultdict(list)
+    replicated = {name: system for name, system in systems.items() if len(system.endpoints) >= 3}
+    for number in range(options.rounds):
+        for system in replicated.values():
+            if system.killed is not None:
+                await system.restart(system.killed)
+                system.killed = None
+        for system in replicated.values():  # no node may still be starting during another system's round
+            await system.nodes()
+        for name, system in alternating(replicated.items(), number):
+            leader, *followers = await system.nodes()
+            rounds[name].append(system.caller([*followers, leader], True).call("gap", system.processes[leader].pid))
+            system.killed = leader
+    return rounds
+
+
+def cell(figures: dict[str, Any] | None) -> str:
+    return "" if figures is None else f"{figures['median']:,.{1 if figures['median'] < 10 else 0}f}"
+
+
+async def run(options: Options, report: Report) -> None:
+    chosen = {"raftkv", *(options.only or SYSTEMS)} - ({"etcd"} if options.no_etcd else set())
+    missing = {name: kind.missing() for name, kind in SYSTEMS.items() if name in chosen}
+    report.add("left_out", {name: f"needs {', '.join(needs)}" for name, needs in missing.items() if needs})
+    async with contextlib.AsyncExitStack() as stack:
+        systems = {name: SYSTEMS[name](options, stack) for name, needs in missing.items() if not needs}
+        for system in systems.values():
+            await system.start()
+        acknowledged: dict[str, set[str]] = {name: set() for name in systems}
+        for row in TITLES:
+            figures = {}
+            rounds = await (rates(row, systems, options) if row in RATES else gaps(systems, options))
+            for name, results in rounds.items():
+                acknowledged[name].update(key for result in results for key in result["keys"])
+                each = [round(result["figure"], 1) for result in results[-options.rounds :]]
+                errors = sum(result["errors"] for result in results)
+                figures[name] = {"median": statistics.median(each), "rounds": each, "errors": errors}
+            report.add(row, figures)
+        read_back = {}
+        for name, system in systems.items():
+            lost = acknowledged[name].difference(system.caller(await system.nodes()).call("keys"))
+            read_back[name] = {"acknowledged": len(acknowledged[name]), "lost": len(lost)}
+        report.add("read_back", read_back)
+    report.line(f"\n| work | {' | '.join(systems)} |\n|---{'|---' * len(systems)}|")
+    for row, title in TITLES.items():
+        cells = [title.format(options.callers), *(cell(report.content[row].get(name)) for name in systems)]
+        report.line(f"| {' | '.join(cells)} |")
