@@ -371,7 +371,9 @@ class KV:
         if if_absent or if_revision is not None:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
-        if guards and not context.pool.is_raftkv_cluster:  # etcd would ignore the guards of a put
+        has_options = lease or prev or ignore_value or ignore_lease
+        # etcd would ignore the guards of a put. Options rule out the nodes' fast path, so a put would gain little.
+        if guards and (has_options or not context.pool.is_raftkv_cluster):
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             result = await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)
             op_result = result.results[0]
@@ -381,10 +383,10 @@ class KV:
         try:
             request.key = context.namespace.prefixed_key(key)
             request.value = value if type(value) is bytes else to_bytes(value, "value")
-            if lease or prev or ignore_value or ignore_lease:
+            if has_options:
                 request.lease, request.prev_kv = lease_id_of(lease), prev
                 request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
-            for guard in guards:
+            for guard in guards or ():
                 request.guards.add(key=guard.key, token=guard.token)
         except ValueError as error:
             raise encoding_error(error) from None

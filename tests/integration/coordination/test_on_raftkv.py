@@ -15,6 +15,7 @@ from raftkv.client import (
     AsyncClient,
     Client,
     Compacted,
+    ConditionFailed,
     Key,
     LeaseState,
     LockLost,
@@ -212,6 +213,22 @@ async def test_guards_are_refused_by_the_nodes_once_the_lock_is_gone(client: Asy
         assert caught.value.code == "LOCK_LOST"
     assert await client.get("g-data") is None
     assert await client.get("x") is not None
+
+
+async def test_a_put_takes_none_for_no_guards(client: AsyncClient) -> None:
+    put = await client.put("unguarded", "1", guards=None)  # type: ignore[arg-type]
+    assert (await client.get("unguarded")).mod_revision == put.revision
+
+
+async def test_a_guarded_put_with_options_is_checked_as_a_transaction(client: AsyncClient) -> None:
+    async with client.lock("options") as lock:
+        guards = [lock.guard()]
+        with pytest.raises(ConditionFailed) as caught:
+            await client.put("options-data", "", lease=404, ignore_value=True, guards=guards)
+        assert caught.value.code == "KEY_NOT_FOUND"
+        await client.put("options-data", "1", guards=guards)
+        put = await client.put("options-data", "2", lease=None, prev=True, guards=guards)  # type: ignore[arg-type]
+        assert put.previous.value == b"1"
 
 
 HOLDER = """
