@@ -40,7 +40,7 @@ from raftkv.state.keys import (
     live_key_bound,
 )
 from raftkv.state.listing_cache import KEY_BYTES_MAX, LISTING_KEYS_MAX, ListingCache
-from raftkv.state.range_counts import RangeCounts
+from raftkv.state.range_counts import RangeCounts, count_keys
 from raftkv.state.results import Refusal, RefusalCode, Refused
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork
 from raftkv.state.store import StateDamaged
@@ -69,7 +69,17 @@ class Reader:
     `key_meta` is a key's packed metadata: (id of the change that set the key, create revision, version, lease).
     """
 
-    __slots__ = ("_count", "_counts", "compact_revision", "get", "iterate", "listings", "now", "revision", "swept")
+    __slots__ = (
+        "_counts",
+        "compact_revision",
+        "count_entries",
+        "get",
+        "iterate",
+        "listings",
+        "now",
+        "revision",
+        "swept",
+    )
 
     def __init__(
         self,
@@ -90,7 +100,7 @@ class Reader:
         self.swept = swept
         """Whether all compacted data has been deleted from the store, which happens gradually after a compaction.
         If some remains, `records` has to filter it out."""
-        self._count = count  # quickly counts the entries in [start, stop); only a view provides it
+        self.count_entries = count  # quickly counts the entries in [start, stop); only a view provides it
         self._counts = counts
         self.listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
         self.now = now or CHANGE_ID.pack(revision + 1, 0)
@@ -158,14 +168,9 @@ class Reader:
         if stop is not None and start >= stop:
             return 0
         count = None if self._counts is None else (yield from self._counts.derive(self, start, stop, cutoff))
-        if count is None and self._count is not None and cutoff == self.now:
-            count = self._count(b"c" + start, live_key_bound(stop))
-            yield SEEK_COST + count
         if count is None:
-            count = 0
-            for pairs, cost in self.scan(start, stop, cutoff):
-                count += len(pairs)
-                yield cost
+            count = yield from count_keys(self, start, stop, cutoff)
+            assert count is not None, "no limit was set on the cost"
         self.remember_count(start, stop, cutoff, count)
         return count
 

@@ -12,8 +12,17 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftkv.state.keys import CHANGE_ID, NO_CHANGE_ID, RECORD_HEAD, RECORD_HEAD_BYTES, RECORD_PREFIX, TOMBSTONE
-from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps
+from raftkv.state.keys import (
+    CHANGE_ID,
+    LIVE_KEY_PREFIX,
+    NO_CHANGE_ID,
+    RECORD_HEAD,
+    RECORD_HEAD_BYTES,
+    RECORD_PREFIX,
+    TOMBSTONE,
+    live_key_bound,
+)
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 
 if TYPE_CHECKING:
     from raftkv.state.mvcc import Reader
@@ -49,29 +58,64 @@ class RangeCounts:
 
     def derive(self, reader: Reader, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int | None]:
         """Return the number of keys in [start, stop) before the change `cutoff`, or None if counting is cheaper."""
-        oldest = CHANGE_ID.pack(max(reader.compact_revision, 0), 0)  # earlier records may have been swept
+        oldest = _oldest_cutoff(reader)
         known = max(
             (each for each in self._counts.get(stop, ()) if each.start <= start and oldest <= each.cutoff <= cutoff),
             default=None,
         )
         if known is None:
             return None
-        keys, cost_left, cost = known.keys, known.keys // 2, 0
-        if known.cutoff < cutoff:
-            for _, record in reader.iterate(RECORD_PREFIX + known.cutoff, RECORD_PREFIX + cutoff):
-                flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
-                key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
-                if known.start <= key and (stop is None or key < stop):
-                    keys += -1 if flags & TOMBSTONE else replaced_id == NO_CHANGE_ID
-                cost += 1 + len(record) // BYTES_PER_COST
-                if cost >= STEP_COST:
-                    yield cost
-                    cost_left, cost = cost_left - cost, 0
-                    if cost_left < 0:
-                        return None
-        for pairs, cost in reader.scan(known.start, start, cutoff):
-            keys -= len(pairs)
+        growth = yield from _growth(reader, known.start, stop, known.cutoff, cutoff, cost_max=known.keys // 2)
+        if growth is None:
+            return None
+        left_out = yield from count_keys(reader, known.start, start, cutoff, cost_max=known.keys // 2)
+        return None if left_out is None else known.keys + growth - left_out
+
+
+def count_keys(
+    reader: Reader, start: bytes, stop: bytes | None, cutoff: bytes, cost_max: float = float("inf")
+) -> Steps[int | None]:
+    """Count the keys in [start, stop) before the change `cutoff`. Return None if a scan costs more than `cost_max`."""
+    if stop is not None and start >= stop:
+        return 0
+    if reader.count_entries is not None and cutoff >= _oldest_cutoff(reader):
+        # A view counts live keys several times faster than a scan, so it pays to take back the changes since `cutoff`.
+        keys = reader.count_entries(LIVE_KEY_PREFIX + start, live_key_bound(stop))
+        yield SEEK_COST + keys
+        growth = yield from _growth(reader, start, stop, cutoff, reader.now, cost_max=keys)
+        if growth is not None:
+            return keys - growth
+    keys = 0
+    for pairs, cost in reader.scan(start, stop, cutoff):
+        keys += len(pairs)
+        yield cost
+        if (cost_max := cost_max - cost) < 0:
+            return None
+    return keys
+
+
+def _oldest_cutoff(reader: Reader) -> bytes:
+    return CHANGE_ID.pack(max(reader.compact_revision, 0), 0)  # earlier records may have been swept
+
+
+def _growth(
+    reader: Reader, start: bytes, stop: bytes | None, since: bytes, until: bytes, cost_max: int
+) -> Steps[int | None]:
+    """Return how many keys [start, stop) gained between two cutoffs, or None if that costs more than `cost_max`."""
+    if since == until:
+        return 0
+    if CHANGE_ID.unpack(until)[0] - CHANGE_ID.unpack(since)[0] > max(cost_max, STEP_COST):  # each has a record
+        return None
+    growth = cost = 0
+    for _, record in reader.iterate(RECORD_PREFIX + since, RECORD_PREFIX + until):
+        flags, replaced_id, _, _, _, key_length, _ = RECORD_HEAD.unpack_from(record)
+        key = record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
+        if start <= key and (stop is None or key < stop):
+            growth += -1 if flags & TOMBSTONE else replaced_id == NO_CHANGE_ID
+        cost += 1 + len(record) // BYTES_PER_COST
+        if cost >= STEP_COST:
             yield cost
-            if (cost_left := cost_left - cost) < 0:
+            cost_max, cost = cost_max - cost, 0
+            if cost_max < 0:
                 return None
-        return keys
+    return growth

@@ -49,24 +49,16 @@ class TooLarge(Exception):
 class Output:
     """Takes the keys that the reads of one request have found, and adds them to its response."""
 
-    __slots__ = ("bytes", "bytes_max", "keeps_values")
+    __slots__ = ("bytes", "bytes_max", "kept_bytes_max")
+    key_value_bytes = KEY_VALUE_BYTES_MIN
+    """How much of `bytes_max` a `KeyValue` uses up besides its key and value."""
     sorted_key_bytes = KEY_VALUE_BYTES_MIN
     """How much of `bytes_max` a key uses up while it is being sorted."""
 
     def __init__(self, bytes_max: float = float("inf")) -> None:
         self.bytes = 0
         self.bytes_max = bytes_max
-        self.keeps_values = True
-
-    def charge(self, size: int) -> None:
-        """Count the key and the value of one more `KeyValue`.
-
-        Raises:
-            TooLarge: the response exceeds the limit.
-        """
-        self.bytes += size + KEY_VALUE_BYTES_MIN
-        if self.bytes > self.bytes_max:
-            raise TooLarge
+        self.kept_bytes_max = bytes_max  # beyond this, values are only counted
 
     def add(
         self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
@@ -75,14 +67,20 @@ class Output:
 
         The records are read oldest first, because records written together share a disk block. This is ten times as
         fast as key order if the store exceeds its cache. Metadata starts with the change id, so it sorts by age.
+
+        Raises:
+            TooLarge: the response exceeds the limit.
         """
         values = [b""] * len(pairs)
+        key_metas = [key_meta for _, key_meta in pairs]
         cost = 0
-        for index in sorted(range(len(pairs)), key=lambda index: pairs[index][1]):
+        for index in sorted(range(len(pairs)), key=key_metas.__getitem__):
             key, key_meta = pairs[index]
             value = b"" if keys_only else reader.value(key, key_meta)
-            self.charge(len(key) + len(value))
-            if self.keeps_values:
+            self.bytes += len(key) + len(value) + self.key_value_bytes
+            if self.bytes > self.bytes_max:
+                raise TooLarge
+            if self.bytes <= self.kept_bytes_max:
                 values[index] = value
             cost += 1 + len(value) // BYTES_PER_COST
             if cost >= STEP_COST:

@@ -23,9 +23,9 @@ from raftkv._pb.kv_pb2 import (
     ResponseOp,
     TxnResponse,
 )
-from raftkv.state.keys import CHANGE_ID
+from raftkv.state.keys import CHANGE_ID, KEY_META
 from raftkv.state.mvcc import Pair, Reader
-from raftkv.state.ranges import Output, TooLarge, fill_range
+from raftkv.state.ranges import KEY_VALUE_BYTES_MIN, Output, TooLarge, fill_range
 from raftkv.state.results import Outline, Read, ReadResponse
 from raftkv.state.steps import SEEK_COST, Steps
 
@@ -109,14 +109,15 @@ class Encoder(Output):
     memory the response needs, and can encode it again once that much is free.
     """
 
-    __slots__ = ("_kept_bytes_max", "_keys_field", "_parts")
+    __slots__ = ("_keys_tag", "_parts")
+    key_value_bytes = KEY_VALUE_BYTES_MIN + 24  # the revisions, the version and the lease are larger than the minimum
     sorted_key_bytes = 256
 
     def __init__(self, bytes_max: int, kept_bytes_max: int) -> None:
         super().__init__(bytes_max)
-        self._kept_bytes_max = kept_bytes_max
+        self.kept_bytes_max = kept_bytes_max
         self._parts: list[bytes] = []  # the keys of the current read
-        self._keys_field: type[PutResponse | DeleteRangeResponse | RangeResponse] = RangeResponse
+        self._keys_tag = b""  # precedes each of them
 
     def encode(self, reader: Reader, outline: Outline) -> Steps[list[bytes] | None]:
         """Return the pieces, or None if the response was only measured.
@@ -138,33 +139,52 @@ class Encoder(Output):
         read = next(reads)
         if read is None:
             return [response.SerializeToString()]
-        self._parts, self._keys_field = [], type(response)
+        keys_field = response.DESCRIPTOR.fields_by_name[_KEYS_FIELD[type(response)]]
+        self._parts, self._keys_tag = [], varint(keys_field.number << 3 | 2)
         yield SEEK_COST
         found = response if isinstance(response, RangeResponse) else RangeResponse()
         yield from fill_range(reader, read.request, read.cutoff, found, self)
         return [response.SerializeToString(), *self._parts]
 
-    def charge(self, size: int) -> None:
-        super().charge(size + 24)  # the revisions, the version and the lease are larger than the minimum
-        if self.bytes > self._kept_bytes_max:
-            self.keeps_values = False
+    @property
+    def keeps_values(self) -> bool:
+        """Whether the response is still being encoded, and not only measured."""
+        return self.bytes <= self.kept_bytes_max
 
     def store(
         self, reader: Reader, pairs: list[Pair], values: list[bytes], target: RepeatedCompositeFieldContainer[KeyValue]
     ) -> None:
-        index = 0
-        while self.keeps_values and index < len(pairs):
-            part, size = self._keys_field(), 0
-            while index < len(pairs) and size < PART_BYTES:
-                (key, key_meta), value = pairs[index], values[index]
-                values[index] = b""  # the piece replaces the value in memory
-                if isinstance(part, PutResponse):
-                    kv = part.prev_kv
-                else:
-                    kv = (part.kvs if isinstance(part, RangeResponse) else part.prev_kvs).add()
-                reader.fill_key_value(kv, key, key_meta, value)
-                index, size = index + 1, size + len(key) + len(value)
-            self._parts.append(part.SerializeToString())
+        if not self.keeps_values:
+            return
+        # Writing the bytes of a `KeyValue` here takes a quarter of the time that protobuf needs to build and encode it.
+        tag, sizes = self._keys_tag, _Varints()
+        pieces: list[bytes] = []
+        size = 0
+        for index, (key, key_meta) in enumerate(pairs):
+            value, values[index] = values[index], b""  # the part replaces the value in memory
+            mod_revision, _, create_revision, version, lease = KEY_META.unpack(key_meta)
+            modified = varint(mod_revision)
+            created = modified if create_revision == mod_revision else varint(create_revision)
+            # The tags are those of key, create_revision, mod_revision, version, value and lease.
+            head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (sizes[len(key)], key, created, modified, sizes[version])
+            if value:
+                head += b"\x2a" + sizes[len(value)]
+            tail = b"\x30" + varint(lease) if lease else b""
+            length = len(head) + len(value) + len(tail)
+            pieces += (tag, sizes[length], head, value, tail)
+            if (size := size + length) >= PART_BYTES:
+                self._parts.append(b"".join(pieces))
+                pieces, size = [], 0
+        if pieces:
+            self._parts.append(b"".join(pieces))
+
+
+class _Varints(dict[int, bytes]):
+    """Encodes each number once."""
+
+    def __missing__(self, number: int) -> bytes:
+        encoded = self[number] = varint(number)
+        return encoded
 
 
 def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:

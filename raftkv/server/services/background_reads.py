@@ -88,6 +88,8 @@ class BackgroundReads:
     async def _range(self, request: RangeRequest, context: Context | None) -> Payload:
         node = self._node
         try:
+            if request.limit > LOOP_COST_MAX and request.revision and request.key.endswith(b"\0"):
+                raise TooMuchWork  # a later page of a list, which is nearly always full
             response = node.machine.range(request, LOOP_COST_MAX)
             fill_header(node, response.header)
             response.age_us = request.max_staleness_us

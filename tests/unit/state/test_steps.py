@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from raftkv._pb import auth_pb2
-from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen
@@ -20,8 +20,8 @@ from raftkv.state.commands import CommandKind
 from raftkv.state.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
-from raftkv.state.responses import Encoder
-from raftkv.state.results import Outline, Withheld
+from raftkv.state.responses import PART_BYTES, Encoder
+from raftkv.state.results import Outline, Read, Withheld
 from raftkv.state.steps import STEP_COST, finish
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import AsUser, Driver, SessionCall, answer, group, op
@@ -253,6 +253,53 @@ def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
     assert kv.store.reads < 8 * 5000  # counting the rest for each page would read 25 times
 
 
+@pytest.mark.parametrize("changes", [0, 3, 200], ids=["none", "few", "more than a page"])
+def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) -> None:
+    chance, kv = random.Random(changes), filled(2000)
+    revision, counts = kv.machine.revision, [range_counts.RangeCounts() for _ in range(3)]
+    start = b"k/"
+    for number in range(20):
+        for _ in range(changes):
+            key = chance.choice([b"j/%06d", b"k/%06d", b"k/%06d/a", b"l/%06d"]) % chance.randrange(2000)
+            put, delete = PutRequest(key=key), DeleteRangeRequest(key=key)
+            kv.apply(*chance.choice([[put], [delete], [delete, put], [put, delete]]))
+        if number == 10:
+            kv.compact(revision)
+            kv.sweep()
+        view, machine = kv.machine.view(), kv.machine
+        reader = Reader(view, machine.revision, machine.compact_revision, count=view.count, counts=counts[number % 3])
+        page = ranges.read_range(reader, RangeRequest(key=start, range_end=b"k0", limit=100, revision=revision))
+        assert (page.count, page.kvs[0].key) == (2000 - 100 * number, b"k/%06d" % (100 * number))
+        start = page.kvs[-1].key + b"\0"
+
+
+def test_a_view_counts_the_recent_past_without_a_scan() -> None:
+    kv = filled(1000)
+    revision = kv.machine.revision
+    kv.delete(b"k/000010", b"k/000020")
+    kv.put(b"k/new")
+    kv.store.reads = 0
+    reader = Reader(kv.store, kv.machine.revision, kv.machine.compact_revision, count=kv.store.view().count)
+    assert ranges.read_range(reader, RangeRequest(**K, count_only=True, revision=revision)).count == 1000
+    assert kv.store.reads == 11  # the changes
+
+
+@pytest.mark.parametrize("keys_only", [False, True])
+def test_keys_are_encoded_as_protobuf_encodes_them(keys_only: bool) -> None:
+    kv = Driver()
+    leases = (0, 1, -1, (1 << 63) - 1, -(1 << 63))
+    kv.apply(*(LeaseGrantRequest(ID=lease, TTL=60) for lease in leases[1:]))
+    kv.apply(*[PutRequest(key=b"k/often")] * 130)
+    for number, size in enumerate((0, 1, 127, 128, 16_383, 16_384, PART_BYTES, 5)):
+        kv.apply(PutRequest(key=b"k/%d" % number + bytes(size % 200), value=bytes(size), lease=leases[number % 5]))
+    request, reader = RangeRequest(**K, keys_only=keys_only), kv.machine.reader()
+    parts = finish(Encoder(1 << 30, 1 << 30).encode(reader, Outline(RangeResponse(), [Read(request, reader.now)])))
+    found = kv.machine.range(request).kvs
+    assert {each.lease for each in found} == set(leases)
+    assert b"".join(parts[1:]) == RangeResponse(kvs=found).SerializeToString()
+    assert len(parts) == (2 if keys_only else 3)
+
+
 @pytest.mark.parametrize("sort", [{}, {"sort_target": "CREATE", "sort_order": "ASCEND"}])
 def test_the_head_of_a_long_line_costs_as_much_as_that_of_a_short_one(sort: dict[str, str]) -> None:
     reads = []
@@ -296,7 +343,8 @@ def test_remembered_counts_and_orders_equal_the_store(seed: int, monkeypatch: py
             **chance.choice([{}, {"max_create_revision": revision - 3}, {"min_create_revision": revision // 2}]),
         )
         plain = Reader(kv.store, revision, kv.machine.compact_revision)
-        assert kv.machine.range(request) == ranges.read_range(plain, request)
+        reader = kv.machine.reader(chance.choice([None, kv.machine.view()]))
+        assert ranges.read_range(reader, request) == ranges.read_range(plain, request)
 
 
 def test_long_keys_and_values_are_sorted_by_all_their_bytes() -> None:

@@ -123,6 +123,21 @@ async def test_counts_and_first_keys_of_a_long_range(served: Served) -> None:
             assert (list(first.kvs), first.count, first.more) == (everything[:7], 250, True)
 
 
+async def test_a_later_page_of_a_list_is_read_only_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    await fill(served, 700)
+    first = await served.kv.Range(pb.RangeRequest(key=b"key/", range_end=b"key0", limit=300))
+    await served.kv.DeleteRange(pb.DeleteRangeRequest(key=b"key/00400"))
+    request = pb.RangeRequest(
+        key=first.kvs[-1].key + b"\0", range_end=b"key0", limit=300, revision=first.header.revision
+    )
+    monkeypatch.delattr(StateMachine, "range")
+    page = await served.kv.Range(request)
+    assert [kv.key for kv in page.kvs] == [b"key/%05d" % n for n in range(300, 600)]
+    assert (page.count, page.more) == (400, True)
+    await served.kv.Compact(pb.CompactionRequest(revision=page.header.revision))
+    assert (await failure(served.kv.Range(request))).code() == Code.OUT_OF_RANGE
+
+
 async def test_large_values_are_read_in_a_thread(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     await fill(served, 64, bytes(200_000))
     on_loop, value = [], Reader.value
