@@ -219,9 +219,9 @@ MUTANTS = (
     (reads_need_no_permission, 2),
     (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
-    (the_sweep_goes_too_far, 33),
-    (a_refresh_counts_before_it_is_confirmed, 20),
-    (readers_see_half_a_batch, 10),
+    (the_sweep_goes_too_far, 34),
+    (a_refresh_counts_before_it_is_confirmed, 0),
+    (readers_see_half_a_batch, 23),
     (a_heartbeat_sent_asleep_reaches_nobody, 5),
     (a_prolonged_sleep_ends_late, 1),
 )
@@ -229,6 +229,7 @@ MUTANTS = (
 
 @pytest.mark.parametrize(("mutant", "seed"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a failed run ends tasks that have not begun
 def test_a_seed_finds_the_mutant(mutant: Patch, seed: int) -> None:
     _, failure = find_by_seed(mutant, lambda seed: run(seed, 0), seed, seeds_max=200)
     assert not isinstance(failure.__cause__, TypeError | AttributeError), "the mutant itself is broken"
