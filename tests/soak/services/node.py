@@ -65,6 +65,6 @@ class CheckedMember(Member):
         return storage
 
     def set_data_aside(self, facts: Any) -> None:
-        assert not facts["committed"], "a node gives up data that took writes, although no disk was lost"
+        assert not facts.get("committed", True), "a node gives up data that took writes, although no disk was lost"
         self.cluster.counts["nodes that started over"] += 1
         super().set_data_aside(facts)
