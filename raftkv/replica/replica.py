@@ -44,19 +44,11 @@ BATCH_COMMANDS_MIN = 256
 because the cost is per message, not per byte. A lone caller that waits for each result is never delayed, since nothing
 is in flight when it submits its next command."""
 
-BATCH_HOLD_TICKS = 2
+BATCH_HOLD_TICKS = 1
 """A smaller batch is held back for at most this long after the previous one. Otherwise, on a slow network, concurrent
 writes would take two round trips: that of the previous batch, and their own."""
 
-UNHELD_ENTRIES_MAX = 4
-"""If its last entry was small and yet took `BATCH_HOLD_TICKS` to commit, the leader holds nothing back until this many
-entries are in flight. On such a network, a write would wait for most of the hold. The rest of `ENTRIES_IN_FLIGHT_MAX`
-is left for batches, so that a burst of single writes cannot make the others wait for a whole round trip."""
-
-SMALL_ENTRY_COMMANDS_MAX = 64
-"""An entry with more commands may be slow because the nodes are busy, and then batching pays off."""
-
-ENTRIES_IN_FLIGHT_MAX = 8
+ENTRIES_IN_FLIGHT_MAX = 16
 """While this many entries are uncommitted, the leader proposes nothing, and all commands wait. Likewise,
 a follower holds small batches back once it has forwarded this many without applying an entry. If nothing is committed,
 their callers time out, and only a command that is still queued can be dropped and reported as not executed."""
@@ -113,10 +105,9 @@ class Replica:
         self._reconnected_peers: set[NodeId] = set()  # commands sent to these peers before the reconnect may be lost
         # For each in-flight write: (write number, messages to send once the write is durable).
         self._held_messages: deque[tuple[int, tuple[tuple[NodeId, Message], ...]]] = deque()
-        # Index -> (term, command groups, tick) for each entry that this node has proposed. With this cache, the node
-        # need not decode its own entries when it applies them.
-        self._proposed: dict[int, tuple[int, Sequence[Group], int]] = {}
-        self._unheld_entries_max = 1  # with fewer entries in flight, the leader proposes at once
+        # Index -> (term, command groups) for each entry that this node has proposed. With this cache, the node need not
+        # decode its own entries when it applies them.
+        self._proposed: dict[int, tuple[int, Sequence[Group]]] = {}
         self._applied_term = 0  # the term of the last applied entry; 0 until one is applied
         self._applied = raft.status().applied  # the applied index
         self._ticks = 0
@@ -367,8 +358,7 @@ class Replica:
                 self._forward(leader, commands)
             return
         uncommitted_count = raft.log.last - raft.log.commit
-        is_unheld = uncommitted_count < self._unheld_entries_max
-        if uncommitted_count < self._entries_in_flight_max and (is_unheld or self._is_batch_due()):
+        if uncommitted_count == 0 or (uncommitted_count < self._entries_in_flight_max and self._is_batch_due()):
             self._batch_due_tick = self._ticks + self._batch_hold_ticks
             self._propose()
 
@@ -405,7 +395,7 @@ class Replica:
             # `force` skips the limit on uncommitted bytes, since `accepts_proposals` was checked above.
             term, first_index = raft.propose([encode_batch(batch) for batch in batches], force=True)
             for offset, batch in enumerate(batches):
-                self._proposed[first_index + offset] = (term, batch, self._ticks)
+                self._proposed[first_index + offset] = (term, batch)
             for group in groups:
                 if group.origin != raft.node_id:
                     # Raft may send a new entry to only a majority at first. Include the follower that forwarded this
@@ -413,16 +403,11 @@ class Replica:
                     raft.include_in_next_append(group.origin)
 
     def _groups_of(self, entry: Entry) -> Sequence[Group]:
-        """Return the decoded commands of a committed entry. If this node proposed it, note how long it took."""
+        """Return the decoded commands of a committed entry."""
         proposed = self._proposed.pop(entry.index, None)
         if proposed is not None:
-            term, groups, proposed_tick = proposed
+            term, groups = proposed
             if term == entry.term:  # otherwise another leader has replaced the proposed entry
-                is_network_slow = (
-                    self._ticks - proposed_tick >= self._batch_hold_ticks
-                    and sum([len(group.commands) for group in groups]) <= SMALL_ENTRY_COMMANDS_MAX
-                )
-                self._unheld_entries_max = UNHELD_ENTRIES_MAX if is_network_slow else 1
                 return groups
         return decode_batch_or_empty(entry.data) if entry.kind is EntryKind.NORMAL else ()
 

@@ -8,14 +8,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, InstallSnapshot, ReadIndex, Vote, VoteReply
 from raftkv.raft.types import ConfState, EntryKind, Role, SnapshotMeta
 from raftkv.replica.effects import Forward, PeerMessage
-from raftkv.replica.replica import (
-    BATCH_HOLD_TICKS,
-    ENTRIES_IN_FLIGHT_MAX,
-    FORGET_TICKS,
-    SMALL_ENTRY_COMMANDS_MAX,
-    UNHELD_ENTRIES_MAX,
-    Replica,
-)
+from raftkv.replica.replica import BATCH_HOLD_TICKS, ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
 from tests.unit.replica import nodes
 from tests.unit.replica.nodes import Node, Table
@@ -186,37 +179,15 @@ def test_commands_wait_while_forwarded_ones_are_under_way(three: Table) -> None:
 def test_commands_do_not_wait_for_a_slow_round_trip(three: Table, node_id: int) -> None:
     node = three[node_id]
     sent_counts = []
-    for tick in range(2 * BATCH_HOLD_TICKS + 1):  # nothing is delivered
-        node.propose(b"%d" % tick)
+    for number in range(5):  # nothing is delivered
+        node.propose(b"%d" % number)
         node.turn()
         sent_counts.append(len(node.writes if node_id == 1 else node.forwards()))
-        node.replica.tick()
+        if number % 2:
+            node.replica.tick()
     assert sent_counts == [1, 1, 2, 2, 3]
     three.settle()
     assert node.answered() == [b"0", b"1", b"2", b"3", b"4"]
-
-
-def test_a_few_commands_do_not_wait_at_all_after_a_slow_commit_of_a_small_entry(three: Table) -> None:
-    leader = three[1]
-
-    def entries_of_a_burst_after(commands: int, round_trip_ticks: int) -> int:
-        for _ in range(commands):
-            leader.propose(b"")
-        leader.turn()
-        for _ in range(round_trip_ticks):
-            leader.replica.tick()
-        three.settle()
-        last = leader.raft.log.last
-        for _ in range(2 * ENTRIES_IN_FLIGHT_MAX):
-            leader.propose(b"")
-            leader.turn()
-        entries = leader.raft.log.last - last
-        three.settle()
-        return entries
-
-    assert entries_of_a_burst_after(SMALL_ENTRY_COMMANDS_MAX, BATCH_HOLD_TICKS) == UNHELD_ENTRIES_MAX
-    assert entries_of_a_burst_after(1, BATCH_HOLD_TICKS - 1) == 1
-    assert entries_of_a_burst_after(SMALL_ENTRY_COMMANDS_MAX + 1, BATCH_HOLD_TICKS) == 1
 
 
 def test_abandoned_commands_do_not_pile_up_behind_a_leader_that_commits_nothing(three: Table) -> None:
