@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import sys
 
-from raftkv import process_title, standard_streams
+from raftkv import launcher, process_title, standard_streams
 from raftkv.local import lifeline
 
 standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
 if __name__ == "__main__":
+    launcher.postpone_collections()
     process_title.hide_arguments()  # the arguments may contain secrets, which `ps` would show
     if sys.argv[1:2] == ["node"] and sys.platform != "win32":
         from raftkv.server.process import hangup

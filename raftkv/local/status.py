@@ -151,10 +151,9 @@ class Probe:
 
     async def _call(self, method: str, request: Message, response_type: type[ResponseT], timeout_s: float) -> ResponseT:
         """Call a unary method such as "Maintenance/Status" and return its response. Raise NoAnswer on failure."""
-        import grpc.aio
-
         from raftkv.client.connections.endpoint import LIMITS
         from raftkv.rpc.channel import SHUTDOWN, TRANSIENT_FAILURE, Channel
+        from raftkv.rpc.grpc_library import rpc_errors
 
         # A new channel connects at once, without a backoff. One whose event loop has ended is shut down.
         if self._channel is None or self._channel.get_state() in (TRANSIENT_FAILURE, SHUTDOWN):
@@ -165,7 +164,7 @@ class Probe:
         )
         try:
             return await start(request, timeout=timeout_s)
-        except grpc.aio.AioRpcError as error:
+        except rpc_errors() as error:
             reason = error.details() or error.code().name
             # A call without any credentials fails with INVALID_ARGUMENT, so it is recognized by its error text.
             is_auth_error = error.code().name in _AUTH_ERROR_CODES or reason.endswith("user name is empty")

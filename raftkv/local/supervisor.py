@@ -579,7 +579,10 @@ class AsyncLocalCluster:
         """Return whether all these nodes accept connections. Raise NodeExited if any has exited."""
         for name in names:
             self._processes[name].check_alive()
-        return all(await asyncio.gather(*map(self._is_listening, names)))
+        for name in names:  # one at a time, because polling takes CPU time from the nodes that are starting
+            if not await self._is_listening(name):
+                return False
+        return True
 
     async def _is_listening(self, name: str) -> bool:
         """Return whether the node accepts connections on its client port."""

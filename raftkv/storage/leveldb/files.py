@@ -90,7 +90,7 @@ def log_files(path: Path) -> list[Path]:
     return sorted(files, key=lambda file: int(file.stem))
 
 
-def link_or_copy(table: Path, target: Path) -> None:
+def link_or_copy(table: Path | str, target: Path | str) -> None:
     """Hard-link an (immutable) LevelDB table, or copy it if the file system does not support links."""
     try:
         os.link(table, target)

@@ -39,9 +39,10 @@ def use_up_mappings(data_dir: Path) -> str:
     shutil.rmtree(directory, ignore_errors=True)
     try:
         directory.mkdir()
-        (directory / "table").write_bytes(table)
+        original = f"{directory}/table"
+        Path(original).write_bytes(table)
         for number in keys:
-            link_or_copy(directory / "table", directory / f"{number:06}.ldb")
+            link_or_copy(original, f"{directory}/{number:06}.ldb")  # a `Path` for each would cost as much as its link
         (directory / "MANIFEST-0").write_bytes(manifest_of_tables(keys, len(table)))
         (directory / "CURRENT").write_text("MANIFEST-0\n")
         database = leveldb.DB(str(directory), create_if_missing=False, max_open_files=4 * _MAPPINGS_MAX)
