@@ -13,6 +13,7 @@ is reset. The Raft layer then resends whatever is still needed.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
@@ -99,6 +100,8 @@ class Link:
         self._call: Call | None = None  # None while disconnected
         self._opening: Call | None = None  # a stream that the peer has not answered yet
         self._is_greeting_outdated = False  # whether the greeting has changed since the stream's metadata was made
+        self.peer_is_up = asyncio.Event()
+        """Set this to end the pause after a dial that did not reach the peer."""
 
     @property
     def address(self) -> str:
@@ -167,12 +170,16 @@ class Link:
         failures = 0
         while True:
             address = self.address
+            self.peer_is_up.clear()
             try:
                 status = await self._run_stream(address)
             except OSError as error:  # includes TimeoutError
                 self._log.unreachable(address, error)
                 failures += 1
                 self._deprioritize(address)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(RECONNECT_BACKOFF.pause_s(failures)):
+                        await self.peer_is_up.wait()
             else:
                 if status.code in CONNECTION_LOST_CODES:
                     failures = 0
@@ -180,7 +187,8 @@ class Link:
                     failures += 1
                     self._log.refused(address, status)
                     self._handler.on_refused(self.peer, from_status(status))
-            await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
+                # This pause is never cut short, or two nodes that end each other's streams would dial without rest.
+                await asyncio.sleep(RECONNECT_BACKOFF.pause_s(failures))
 
     def _deprioritize(self, address: str) -> None:
         """Move an address that has failed to the end of the list."""
@@ -313,8 +321,9 @@ class Peers:
         return link is not None and link.is_connected
 
     def prefer(self, peer: NodeId, address: str) -> None:
-        """Try `address` first, because `peer` has announced it. Do nothing while the stream to `peer` is open."""
+        """Try `address` next and at once, because `peer` has announced it. Do nothing while its stream is open."""
         self._links[peer].prefer([address])
+        self._links[peer].peer_is_up.set()
 
     def address(self, peer: NodeId) -> str | None:
         """Return the address that is in use or will be tried next for `peer`, or None if the peer is unknown."""

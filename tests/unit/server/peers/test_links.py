@@ -12,6 +12,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from raftkv._pb.raft_pb2 import PeerBatch
+from raftkv.backoff import Backoff
 from raftkv.raft.messages import Append, Heartbeat
 from raftkv.raft.types import Entry, EntryKind
 from raftkv.replica.admission.gate import Caller
@@ -290,6 +291,26 @@ async def test_a_removed_member_still_gets_what_is_sent_at_once(monkeypatch: pyt
         await asyncio.wait(tasks)
     assert len(tasks) == 1
     assert not peers.has_link(2)
+
+
+async def test_a_peer_that_was_unreachable_is_dialled_when_it_announces_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "RECONNECT_BACKOFF", Backoff(3600, 3600))
+    dialled = []
+
+    async def dial(at: str, timeout_s: float) -> Connection:
+        dialled.append(at)
+        raise ConnectionRefusedError
+
+    peers = Peers(1, 7, dial)
+    peers.handler = cast("Any", Named())
+    async with asyncio.TaskGroup() as group:
+        peers.update(lambda coroutine, name: group.create_task(coroutine), {2: ["old:1"]})
+        await eventually(lambda: dialled)
+        peers.prefer(2, "new:1")
+        await eventually(lambda: len(dialled) > 1)
+        monkeypatch.setattr(links, "CLOSE_AFTER_REMOVAL_S", 0.01)
+        peers.update(lambda coroutine, name: group.create_task(coroutine), {})
+    assert dialled == ["old:1", "new:1"]
 
 
 @pytest.mark.parametrize("works", [False, True])
