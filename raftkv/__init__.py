@@ -1,7 +1,7 @@
 """raftkv: a linearizable key-value and lock service that you install with pip.
 
-This package re-exports the client SDK, for example `raftkv.AsyncClient` and `raftkv.Client`. The SDK and gRPC are
-imported on first use, to keep `import raftkv` and `raftkv --help` fast.
+This package re-exports the client SDK, for example `raftkv.AsyncClient` and `raftkv.Client`. The SDK is imported
+on first use, to keep `import raftkv` and `raftkv --help` fast.
 """
 
 from __future__ import annotations

@@ -65,8 +65,6 @@ from raftkv.client.quotas import Quotas
 from raftkv.rpc import grpc_library
 from raftkv.rpc.grpc_library import grpc
 
-grpc_library.load()  # now, instead of in the event loop when a call first fails
-
 DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()
 DEFAULT_BREAKER: Final = BreakerConfig()
@@ -151,6 +149,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         trace_ratio: float | None = None,
         discover: Discovery = "replacements",
     ) -> None:
+        grpc_library.load()  # now, or it would delay the first retry after a failure
         url: dict[str, Any] = {}
         if isinstance(endpoints, str) and is_url(endpoints):
             url = settings_from_url(endpoints)

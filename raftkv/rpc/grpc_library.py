@@ -1,7 +1,7 @@
 """`grpc`: the library of that name, imported on first use and without its fork handlers.
 
 A call that succeeds needs nothing of the library, whose import would add an eighth to the time of `raftkv get`.
-`AsyncClient` loads it at once, so that a program's first failure does not hold up its event loop.
+Creating an `AsyncClient` loads it, so that a program's first failure does not hold up its event loop.
 
 The fork handlers are designed for the synchronous gRPC stack. With grpc.aio, the handlers run only partially. As a
 result, about a third of forked children segfault before running any of their own code. (Measured with grpcio 1.85.1: 7

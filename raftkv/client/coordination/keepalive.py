@@ -40,6 +40,8 @@ if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
     from raftkv.client.coordination.lease import Lease
 
+    _Stream = grpc.aio.StreamStreamCall[lease_pb2.LeaseKeepAliveRequest, lease_pb2.LeaseKeepAliveResponse]
+
 RENEW_INTERVAL_FRACTION: Final = 1 / 3  # the renewal interval, as a fraction of the ttl
 RENEW_TIMEOUT_FRACTION: Final = 1 / 6  # the timeout of a renewal, as a fraction of the ttl
 LATE_RESPONSE_FRACTION: Final = 1 / 2  # how long a stream is still read after that timeout, as a fraction of the ttl
@@ -48,8 +50,6 @@ CLIENT_CLOSED_REASON: Final = "the client was closed"
 REVOKED_REASON: Final = "its lease was revoked"
 REOPEN_DELAY_S: Final = 0.1  # the delay before reopening the stream
 LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
-
-_Stream = grpc.aio.StreamStreamCall[lease_pb2.LeaseKeepAliveRequest, lease_pb2.LeaseKeepAliveResponse]
 
 
 class _RenewalTimeout(Exception):

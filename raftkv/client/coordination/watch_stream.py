@@ -56,14 +56,14 @@ from raftkv.rpc.grpc_library import grpc
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
 
+    _Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
+
 QUEUE_BATCHES_MAX: Final = 16  # a watch's queue is full when it holds this many unread batches
 WATCH_CLOSED_MESSAGE: Final = "the watch was closed"  # a `Closed` error with this message silently ends the iteration
 BACKOFF: Final = Retry()  # the default retry policy, which sets the pause before a gRPC stream is reopened
 PROGRESS_INTERVAL_S: Final = 1.0  # how often etcd is asked how far a watch has got
 PROGRESS_REQUESTS_PER_S_MAX: Final = 100  # to one node; with more watches, the interval is longer
 AUTH_FAULT_KINDS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
-
-_Stream = grpc.aio.StreamStreamCall[watch_pb2.WatchRequest, watch_pb2.WatchResponse]
 
 
 class WatchGroup:

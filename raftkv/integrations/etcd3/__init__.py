@@ -3,7 +3,6 @@
 The modules have that library's names, because programs import from them. See docs/build/etcd3.md.
 """
 
-# `etcdrpc` comes first: it loads the SDK, which must be the one to import grpc, without its fork handlers.
 from raftkv.integrations.etcd3 import etcdrpc, events, exceptions, leases, locks, members, transactions, utils, watch
 from raftkv.integrations.etcd3.client import Etcd3Client, client
 from raftkv.integrations.etcd3.exceptions import Etcd3Exception

@@ -6,9 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final
 
-import grpc
-
 from raftkv import Closed, ConfigError, InvalidRequest, RaftkvError
+from raftkv.rpc.grpc_library import grpc
 
 
 class Etcd3Exception(Exception):

@@ -14,18 +14,10 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
-from typing import Any, Final
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, Final
 
 from grpc import StatusCode
-from prometheus_client import ProcessCollector
-from prometheus_client.core import (
-    CounterMetricFamily,
-    GaugeMetricFamily,
-    HistogramMetricFamily,
-    Metric,
-    UnknownMetricFamily,
-)
-from prometheus_client.exposition import choose_encoder
 
 import raftkv
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, NOSPACE, AlarmType
@@ -45,6 +37,9 @@ from raftkv.server.process.tls import NodeTls
 from raftkv.server.services import Services
 from raftkv.server.services.maintenance import ETCD_VERSION
 from raftkv.state.results import RefusalCode
+
+if TYPE_CHECKING:
+    from prometheus_client.core import Metric
 
 _BUCKET_BOUNDS: Final = (*map(str, Histogram.bounds), "+Inf")
 _METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
@@ -74,6 +69,8 @@ class _Scrape:
     families: Sequence[Metric]
 
     def collect(self) -> Iterator[Metric]:
+        from prometheus_client import ProcessCollector
+
         yield from self.families
         yield from ProcessCollector(registry=None).collect()
 
@@ -98,9 +95,16 @@ class Metrics:
         self._tls = tls
         self._encode_lock = asyncio.Lock()  # scrapes run one at a time, so they occupy at most one thread
         self._key_counting: asyncio.Task[None] | None = None
+        self._has_library = False
 
     async def handle_scrape(self, connection: HttpConnection, request: HttpRequest) -> None:
         """Respond to a scrape. The values are collected on the event loop and encoded in a thread."""
+        if not self._has_library:
+            # The import would add a twentieth to a node's start. It runs in a thread, so that heartbeats go on.
+            await asyncio.to_thread(import_module, "prometheus_client.core")
+            self._has_library = True
+        from prometheus_client.exposition import choose_encoder
+
         encode, content_type = choose_encoder(request.headers.get("accept", ""))
         is_compressed = _accepts_gzip(request.headers.get("accept-encoding", ""))
 
@@ -287,6 +291,8 @@ class Metrics:
         yield _gauge("raftkv_lock_waiters", "Waiting Lock and Campaign calls.", self._services.waiters.calls.total)
 
     def _process_metrics(self) -> Iterator[Metric]:
+        from prometheus_client.core import UnknownMetricFamily
+
         node = self._node
         yield _gauge(
             "etcd_server_version",
@@ -342,6 +348,8 @@ def _by_success(durations: Durations) -> dict[str, Histogram]:
 
 
 def _gauge(name: str, help_text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    from prometheus_client.core import GaugeMetricFamily
+
     family = GaugeMetricFamily(name, help_text, labels=labels)
     for label_values, value in _series(values):
         family.add_metric(label_values, value)
@@ -349,6 +357,8 @@ def _gauge(name: str, help_text: str, values: float | Mapping[Any, float], *labe
 
 
 def _counter(name: str, help_text: str, values: float | Mapping[Any, float], *labels: str) -> Metric:
+    from prometheus_client.core import CounterMetricFamily
+
     family = CounterMetricFamily(name, help_text, labels=labels)
     for label_values, value in _series(values):
         family.add_metric(label_values, value)
@@ -356,6 +366,8 @@ def _counter(name: str, help_text: str, values: float | Mapping[Any, float], *la
 
 
 def _histogram(name: str, help_text: str, values: Histogram | Mapping[Any, Histogram], *labels: str) -> Metric:
+    from prometheus_client.core import HistogramMetricFamily
+
     family = HistogramMetricFamily(name, help_text, labels=labels)
     for label_values, histogram in _series(values):
         family.add_metric(

@@ -46,13 +46,24 @@ def test_a_client_command_loads_nothing_that_only_other_commands_need() -> None:
     assert loaded.isdisjoint(("raftkv.client.client", "raftkv.client.results", "raftkv.client.txn"))
 
 
+def test_a_node_loads_nothing_that_its_start_does_not_need() -> None:
+    loaded = modules_loaded_by("import raftkv.cli.node.command, raftkv.server.node")
+    assert loaded.isdisjoint(("prometheus_client", "http.server", "raftkv.client.client", "raftkv.dashboard"))
+
+
 def test_looking_for_the_local_cluster_does_not_load_its_supervisor() -> None:
     code = "from raftkv.cli.common.options import _default_connection\n_default_connection()"
     assert "raftkv.local.supervisor" not in modules_loaded_by(code)
 
 
-@pytest.mark.parametrize("module", ["raftkv.client.public", "raftkv.client.client", "raftkv.recipes.blocking"])
-def test_a_client_loads_grpc_at_once_and_without_its_fork_handlers(module: str) -> None:
+def test_importing_the_sdk_does_not_load_grpc() -> None:
+    assert "grpc" not in modules_loaded_by(
+        "from raftkv import *; import raftkv.recipes.blocking, raftkv.local.blocking"
+    )
+
+
+@pytest.mark.parametrize("client", ["AsyncClient", "Client"])
+def test_a_new_client_loads_grpc_at_once_and_without_its_fork_handlers(client: str) -> None:
     code = f"""
 import os, sys
 os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
@@ -61,7 +72,8 @@ def note(event, arguments):
     if event == "import" and arguments[0] == "grpc._cython.cygrpc":
         seen.append(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
 sys.addaudithook(note)
-import {module}
+import raftkv
+raftkv.{client}("127.0.0.1:1")
 assert set(seen) == {{"0"}}
 assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
 """
