@@ -6,14 +6,15 @@ exit if the supervisor dies.
 
 from __future__ import annotations
 
+import gc
 import sys
 
-from raftkv import launcher, process_title, standard_streams
+from raftkv import process_title, standard_streams
 from raftkv.local import lifeline
 
 standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
 if __name__ == "__main__":
-    launcher.postpone_collections()
+    gc.set_threshold(100_000)  # as in `launcher`: collections during the imports find little
     process_title.hide_arguments()  # the arguments may contain secrets, which `ps` would show
     if sys.argv[1:2] == ["node"] and sys.platform != "win32":
         from raftkv.server.process import hangup

@@ -9,15 +9,11 @@ import sys
 from raftkv import process_title
 
 
-def postpone_collections() -> None:
-    """Garbage collections during the imports and at exit find little, and cost `raftkv get` a fifth of its time."""
-    gc.set_threshold(100_000)
-    atexit.register(gc.freeze)
-
-
 def main() -> None:
     """Hide the command-line arguments, which may contain secrets, from tools such as `ps`. Then run the CLI."""
-    postpone_collections()
+    # Garbage collections during the imports and at exit find little, and cost `raftkv get` a fifth of its time.
+    gc.set_threshold(100_000)
+    atexit.register(gc.freeze)
     process_title.hide_arguments()
     if sys.argv[1:2] == ["node"] and sys.platform != "win32":
         from raftkv.server.process import hangup
