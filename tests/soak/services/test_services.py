@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -204,17 +205,17 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS = (
-    (a_session_forgets_its_answers, 0),
+    (a_session_forgets_its_answers, 3),
     (the_sdk_calls_an_unknown_outcome_a_failure, 0),
     (a_new_member_is_never_promoted, 0),
-    (a_clean_stop_leaves_half_a_batch, 40),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 92),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 4),
+    (a_clean_stop_leaves_half_a_batch, 16),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 16),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 124),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 60),
     (reads_skip_the_quorum, 2),
     (watches_skip_what_a_snapshot_brings, 6),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 48),
+    (waiters_sleep_through_a_release, 19),
     (watches_outlive_their_permission, 2),
     (reads_need_no_permission, 2),
     (quotas_refuse_nothing, 4),
@@ -229,6 +230,9 @@ MUTANTS = (
 
 @pytest.mark.parametrize(("mutant", "seed"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
 @pytest.mark.full
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a seed that fails abandons the SDK's tasks
 def test_a_seed_finds_the_mutant(mutant: Patch, seed: int) -> None:
     _, failure = find_by_seed(mutant, lambda seed: run(seed, 0), seed, seeds_max=200)
     assert not isinstance(failure.__cause__, TypeError | AttributeError), "the mutant itself is broken"
+    del failure
+    gc.collect()  # or those tasks would warn during a later test
