@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import subprocess
 import sys
@@ -204,24 +205,24 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS = (
-    (a_session_forgets_its_answers, 0),
+    (a_session_forgets_its_answers, 3),
     (the_sdk_calls_an_unknown_outcome_a_failure, 0),
     (a_new_member_is_never_promoted, 0),
-    (a_clean_stop_leaves_half_a_batch, 40),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 92),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 4),
+    (a_clean_stop_leaves_half_a_batch, 16),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 16),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 124),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 60),
     (reads_skip_the_quorum, 2),
     (watches_skip_what_a_snapshot_brings, 6),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 48),
+    (waiters_sleep_through_a_release, 19),
     (watches_outlive_their_permission, 2),
     (reads_need_no_permission, 2),
     (quotas_refuse_nothing, 4),
     (the_sweep_frees_no_space, 2),
-    (the_sweep_goes_too_far, 34),
-    (a_refresh_counts_before_it_is_confirmed, 0),
-    (readers_see_half_a_batch, 23),
+    (the_sweep_goes_too_far, 33),
+    (a_refresh_counts_before_it_is_confirmed, 20),
+    (readers_see_half_a_batch, 10),
     (a_heartbeat_sent_asleep_reaches_nobody, 5),
     (a_prolonged_sleep_ends_late, 1),
 )
@@ -229,7 +230,9 @@ MUTANTS = (
 
 @pytest.mark.parametrize(("mutant", "seed"), MUTANTS, ids=[mutant.__name__ for mutant, _ in MUTANTS])
 @pytest.mark.full
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a failed run ends tasks that have not begun
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # a seed that fails abandons the SDK's tasks
 def test_a_seed_finds_the_mutant(mutant: Patch, seed: int) -> None:
     _, failure = find_by_seed(mutant, lambda seed: run(seed, 0), seed, seeds_max=200)
     assert not isinstance(failure.__cause__, TypeError | AttributeError), "the mutant itself is broken"
+    del failure
+    gc.collect()  # or those tasks would warn during a later test
