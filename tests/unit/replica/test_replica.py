@@ -8,7 +8,7 @@ from raftkv.raft.config import RaftConfig
 from raftkv.raft.messages import Append, AppendReply, Heartbeat, InstallSnapshot, ReadIndex, Vote, VoteReply
 from raftkv.raft.types import ConfState, EntryKind, Role, SnapshotMeta
 from raftkv.replica.effects import Forward, PeerMessage
-from raftkv.replica.replica import BATCH_HOLD_TICKS, ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
+from raftkv.replica.replica import ENTRIES_IN_FLIGHT_MAX, FORGET_TICKS, Replica
 from raftkv.state.commands import Command, decode_batch
 from tests.unit.replica import nodes
 from tests.unit.replica.nodes import Node, Table
