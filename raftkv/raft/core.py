@@ -407,10 +407,6 @@ class Raft:
         """Campaign now instead of after the election timeout. The pre-vote comes first as usual."""
         election.campaign(self, election.REQUESTED)
 
-    def hasten_first_election(self) -> None:
-        """In a cluster that has had no election, schedule a campaign for the earliest time that the timeout allows."""
-        election.hasten_first(self)
-
     def peer_connected(self, peer: NodeId, store: Store, term: Term, last: Index, *, blank: bool = False) -> None:
         """Handle a new incoming stream from `peer`, and check whether the peer has lost log entries.
 

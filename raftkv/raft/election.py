@@ -394,17 +394,6 @@ def _schedule_by_rank(raft: Raft, lost_leader: NodeId) -> None:
         campaign(raft, _campaign_reason(raft))
 
 
-def hasten_first(raft: Raft) -> None:
-    """Let the voters of a new cluster campaign by rank, as soon as `election_ticks` have passed.
-
-    They must not campaign earlier. They may have lost their disks, and the other members need that long to connect.
-    """
-    if raft.conf.founders and raft.term == 0:
-        # Not a shorter timeout: a scheduled campaign gives way to another node's pre-vote, which avoids split votes.
-        stagger = _rank(raft, raft.node_id) * raft.config.campaign_stagger_ticks
-        raft.candidacy.campaign_delay = raft.config.election_ticks + stagger
-
-
 def _campaign_reason(raft: Raft) -> str:
     """Return the reason to report for a campaign that this node starts on its own."""
     return LEADER_DEAD if raft.candidacy.leader_is_dead else TIMEOUT

@@ -27,35 +27,6 @@ def test_with_all_members_present_the_cluster_is_formed_at_once() -> None:
     assert [record.store for record in conf.stores] == [node.store.id for node in cluster]
 
 
-def test_a_hastened_first_election_begins_after_the_shortest_timeout_and_not_before() -> None:
-    cluster = forming(5, 1, 2, 3, 4, 5)
-    for node in cluster:
-        node.raft.election_timeout = 2 * FAST.election_ticks - 1
-        node.raft.hasten_first_election()
-    cluster.tick(FAST.election_ticks - 1)
-    assert {(node.raft.role, node.raft.term) for node in cluster} == {(Role.FOLLOWER, 0)}
-    cluster.tick(1)
-    assert (cluster[1].raft.role, cluster[1].raft.term) == (Role.LEADER, 1)
-
-
-def test_only_the_first_election_is_hastened() -> None:
-    cluster = forming(5, 1, 2, 3)
-    cluster.wait_leader()
-    for node in (cluster[1], cluster[2], Cluster(3)[1]):
-        node.raft.hasten_first_election()
-        assert node.raft.candidacy.campaign_delay == -1
-
-
-def test_a_hastened_campaign_is_dropped_when_a_leader_appears() -> None:
-    cluster = forming(5, 1, 2, 3, 4)
-    cluster.wait_leader()
-    cluster[5].restart()
-    cluster[5].raft.hasten_first_election()
-    assert cluster[5].raft.candidacy.campaign_delay > 0
-    cluster.tick(3)
-    assert cluster[5].raft.candidacy.campaign_delay == -1
-
-
 def test_no_cluster_is_formed_without_all_founders() -> None:
     cluster = forming(5, 1, 2, 4, 5)
     cluster.tick(200)
