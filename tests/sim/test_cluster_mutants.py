@@ -264,7 +264,7 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, 
 
 # Each mutant, and a seed that finds it.
 MUTANTS = {
-    own_write_counts_before_it_is_done: 0,
+    own_write_counts_before_it_is_done: 2,
     acknowledges_before_the_disk: 0,
     holds_nothing_back: 0,
     commits_entries_of_earlier_terms: 17,
@@ -289,7 +289,7 @@ RARE = {
     reads_before_its_term_has_committed: 91,
     proposes_in_another_term_than_it_was_sent_in: 27,
     believes_an_append_without_looking_where_it_joins: 32,
-    a_quiet_heartbeat_counts_as_answered: 2,
+    a_quiet_heartbeat_counts_as_answered: 4,
 }
 """The mutants that only many seeds find."""
 
