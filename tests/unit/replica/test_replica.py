@@ -363,8 +363,10 @@ def test_leader_only_commands_go_before_those_of_clients(three: Table) -> None:
     assert leader.answered() == ["ended", "another", b"own"]
 
 
-def test_leader_only_commands_are_not_forwarded(three: Table) -> None:
+def test_leader_only_commands_are_not_forwarded() -> None:
     """Neither by a deposed leader nor by a follower. Clients' commands are forwarded."""
+    three = Table(3, batch_hold_ticks=2)  # so that commands are still queued when the leader learns of its successor
+    three.elect(1)
     three.cut = {1}
     three[1].replica.propose(1, b"sent", "sent", leader_only=True)
     three[1].propose(b"client's, sent")
