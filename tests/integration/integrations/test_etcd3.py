@@ -286,14 +286,6 @@ def test_a_dropped_client_is_closed_once_its_watches_have_ended(etcd, endpoint):
     until(lambda: gc.collect() >= 0 and state.current is raftkv.ConnectionState.LOST)
 
 
-def test_the_sdk_is_the_one_to_import_grpc():
-    """Otherwise grpc installs its fork handlers, which crash forked children."""
-    code = (
-        "from raftkv.integrations import etcd3; import grpc; assert not grpc._cython.cygrpc.is_fork_support_enabled()"
-    )
-    subprocess.run([sys.executable, "-c", code], check=True)
-
-
 @pytest.mark.full
 @pytest.mark.parametrize("kind", KINDS)
 def test_tls_and_login_by_variables_and_by_arguments(kind, tmp_path, monkeypatch):

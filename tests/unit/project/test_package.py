@@ -62,8 +62,10 @@ def test_importing_the_sdk_does_not_load_grpc() -> None:
     )
 
 
-@pytest.mark.parametrize("client", ["AsyncClient", "Client"])
-def test_a_new_client_loads_grpc_at_once_and_without_its_fork_handlers(client: str) -> None:
+@pytest.mark.parametrize(
+    "use", ["raftkv.AsyncClient('127.0.0.1:1')", "raftkv.Client('127.0.0.1:1')", "import raftkv.integrations.etcd3"]
+)
+def test_a_new_client_loads_grpc_at_once_and_without_its_fork_handlers(use: str) -> None:
     code = f"""
 import os, sys
 os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
@@ -73,7 +75,7 @@ def note(event, arguments):
         seen.append(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
 sys.addaudithook(note)
 import raftkv
-raftkv.{client}("127.0.0.1:1")
+{use}
 assert set(seen) == {{"0"}}
 assert "GRPC_ENABLE_FORK_SUPPORT" not in os.environ
 """
