@@ -125,7 +125,7 @@ def test_from_etcd_to_raftkv_through_a_failover_and_back(etcd: str, tmp_path: Pa
         check_that_all_works()
         check_lists_from_the_cache(store, tmp_path / "second")
         # kube-apiserver has compacted raftkv.
-        first_answer(lambda: "compacted" in etcdctl.run("get", EVENT_KEY, f"--rev={before_failover}").stderr)
+        first_answer(lambda: b"compacted" in etcdctl.run_bytes("get", EVENT_KEY, f"--rev={before_failover}").stderr)
         old_list = f"{CONFIG_MAPS}?resourceVersion={before_failover}&resourceVersionMatch=Exact"
         first_answer(lambda: api.status(old_list) == 410)
 
