@@ -13,7 +13,7 @@ from bench.kit import growth_charts, growth_results
 PAGE = Path(__file__).parents[1] / "docs" / "start" / "performance.md"
 SYSTEMS = {"raftkv": "#0f9488", "etcd": "#64748b", "etcd, tuned": "#b4bfcd"}
 PANELS = [  # title, the table's rows, and the number of systems in them
-    ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Planned stop"], 3),
+    ("Time without a write, ms (lower is better)", ["Leader killed", "Leader frozen", "Leader partitioned"], 3),
     (
         "Operations per second (higher is better)",
         ["Puts, Python", "Reads, Python", "Puts, etcd's Go client", "Reads, etcd's Go client"],

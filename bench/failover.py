@@ -12,8 +12,7 @@ writing, each with the endpoints of all nodes. At the end, every acknowledged wr
 With `--idle-s`, the writers pause for that long before each event and go on at its moment, from which the gap counts.
 
 Writes have a short deadline, because one that etcd's failed leader has taken cannot be retried. With a long deadline,
-the gap would be that deadline, not the time of etcd's failover. In the mode `cut`, etcd's gap mostly shows how
-long the SDK stays with the old leader.
+the gap would be that deadline, not the time of etcd's failover.
 """
 
 from __future__ import annotations
