@@ -7,16 +7,22 @@ One line of the summary says what a run has left out.
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import gc
 import inspect
 import os
+import random
 import shutil
 import signal
-from collections.abc import Iterator
+from collections.abc import Callable, Generator, Iterator
 from typing import Any
 
 import hypothesis
 import pytest
+
+from tests.support.patience import starting_nodes
+from tests.support.stalls import Stalls
 
 # Fixed examples and no time limit for each, on every machine. `--hypothesis-profile default` tries new examples.
 hypothesis.settings.load_profile("ci")
@@ -33,8 +39,16 @@ def system_tests_wanted() -> bool:
     return os.environ.get("RAFTKV_TEST_SYSTEM", "") not in {"", "0"}
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stall", action="store_true", help="freeze the tests' processes at random for up to 1.5 s")
+    parser.addoption("--stall-seed", type=int, metavar="N", help="like --stall, with the schedule of an earlier run")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[LEFT_OUT] = dict.fromkeys(LEVELS, 0)
+    seed = getattr(config, "workerinput", {}).get("stall_seed", config.getoption("stall_seed"))
+    if seed is not None or config.getoption("stall"):
+        config.pluginmanager.register(Stalls(random.randrange(1_000_000) if seed is None else seed))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell ignores it for what it runs in the background, and every process that tests start would inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -53,6 +67,27 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     own, given = item.get_closest_marker("timeout"), item.config.getoption("timeout")
     if own and given and given > own.args[0]:
         item.add_marker(pytest.mark.timeout(given), append=False)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    with starting_nodes(patient=not item.get_closest_marker("failover")):
+        return (yield)
+
+
+@pytest.fixture(scope="session")
+def _shared_cluster(pytestconfig: pytest.Config) -> Iterator[Callable[[bool], Any]]:
+    from raftkv.testing.plugin import _running_cluster
+
+    with contextlib.ExitStack() as stack:
+        size = pytestconfig.getoption("--raftkv-nodes")
+        yield functools.cache(lambda is_for_failover: stack.enter_context(_running_cluster(nodes=size)))
+
+
+@pytest.fixture
+def _raftkv_session_cluster(_shared_cluster: Callable[[bool], Any], request: pytest.FixtureRequest) -> Any:
+    """Stands behind `raftkv_cluster`. Tests of failover share a cluster of their own, with the product's timings."""
+    return _shared_cluster(bool(request.node.get_closest_marker("failover")))
 
 
 @pytest.fixture

@@ -21,7 +21,14 @@ from tests.browser.firefox import firefox
 from tests.support.commands import Terminal, wait_gone
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.system,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.failover,
+]
 
 
 @pytest.fixture(scope="module")

@@ -30,7 +30,14 @@ from tests.browser.browsers import click, serving
 from tests.support.commands import Terminal
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.system,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.failover,
+]
 
 NAMES = ("n1", "n2", "n3")
 ALL_IN_CONTACT = re.compile(r"s\. 3 of 3 nodes in contact; a write needs 2\.$")

@@ -189,6 +189,7 @@ async def test_watch(client: aetcd.Client, p: bytes) -> None:
         await anext(aiter(late))
 
 
+@pytest.mark.failover
 async def test_the_leaders_death(mortal: Cluster, p: bytes) -> None:
     """Reads, writes, a lease, a lock and a watch of a client at a follower go on."""
     host, port = mortal.followers()[0].split(":")

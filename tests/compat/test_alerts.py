@@ -26,7 +26,7 @@ from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]
 
 LONG_S = 100_000
 

@@ -11,7 +11,7 @@ from tests.compat.running import Running, grant, running, wait_queued
 from tests.support.clusters import Cluster, Etcdctl, put_surely
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.system, pytest.mark.integration]
+pytestmark = [pytest.mark.system, pytest.mark.integration, pytest.mark.failover]
 
 
 def events(watch: Running) -> list[dict[str, Any]]:

@@ -75,6 +75,7 @@ def test_more_keys_than_one_page(cluster: Cluster, etcdctl: Etcdctl, target: Etc
     assert "00099" in contents(target, prefix)
 
 
+@pytest.mark.failover
 def test_nothing_is_lost_when_leaders_die(mortal: Cluster, etcdctl: Etcdctl, target: Etcdctl, prefix: str) -> None:
     written: dict[str, str] = {}
 

@@ -88,6 +88,7 @@ def check_lists_from_the_cache(store: Cluster, folder: Path) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("etcd", ETCDS)
+@pytest.mark.failover
 def test_from_etcd_to_raftkv_through_a_failover_and_back(etcd: str, tmp_path: Path) -> None:
     with (
         running_cluster(etcd, tmp_path / "store", 3, command=STORE_COMMANDS[etcd], tls=True) as store,

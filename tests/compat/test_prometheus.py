@@ -21,7 +21,7 @@ from tests.support import ROOT
 from tests.support.clusters import get_json, running_cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.system]
+pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]
 
 OBSERVE = ROOT / "cluster" / "observe"
 RULES = yaml.safe_load((OBSERVE / "alerts.yml").read_text())["groups"][0]["rules"]

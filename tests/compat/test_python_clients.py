@@ -31,6 +31,7 @@ def test_leases(cluster: Cluster, prefix: str) -> None:
 
 
 @pytest.mark.parametrize("client", CLIENTS)
+@pytest.mark.failover
 def test_the_leaders_death(mortal: Cluster, client: str, prefix: str) -> None:
     """The client knows the followers only: not all of these clients find another member when theirs is gone."""
     tell_while_leaders_die(client, prefix, mortal, mortal.followers(), 1)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.failover]
 
 BESIDE_ETCD = {"etcd"}
 NEED_PROGRAMS = {"dashboard", "kubernetes", *BESIDE_ETCD}

@@ -14,6 +14,7 @@ from raftkv.storage.leveldb.binding import leveldb
 pytestmark = [pytest.mark.integration, pytest.mark.smoke]
 
 
+@pytest.mark.failover
 def test_a_cluster_outlives_its_leader_and_a_full_restart(raftkv_fresh_cluster: LocalCluster) -> None:
     cluster = raftkv_fresh_cluster
     with raftkv.Client(cluster.endpoints, timeout=20) as client:

@@ -13,8 +13,6 @@ from raftkv.local.ports import reserve_free
 from tests.support.commands import NODE
 from tests.support.waiting import until
 
-PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")
-"""Flags for tests that need the leader to stay. By default, a leader that stands still for 150 ms may be replaced."""
 OFTEN = ("--snapshot-entries", "20", "--snapshot-catchup-entries", "5")
 """Flags that make a node cut its log after a few writes."""
 

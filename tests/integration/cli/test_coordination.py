@@ -97,6 +97,7 @@ def test_a_lease_from_grant_to_revoke(terminal: Terminal, client: Client) -> Non
     assert terminal.call("lease", "timetolive", id_) == f"lease {id_} already expired\n"
 
 
+@pytest.mark.failover
 def test_keep_alive_outlives_the_leader_and_ends_with_the_lease(
     terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
 ) -> None:
@@ -126,6 +127,7 @@ def test_keep_alive_ends_clean_on_ctrl_c_and_leaves_the_lease(terminal: Terminal
 # --- watch ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.failover
 def test_a_watch_loses_nothing_while_leaders_die(
     terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
 ) -> None:
@@ -203,6 +205,7 @@ def test_a_watch_ends_when_its_reader_has_closed_the_pipe(terminal: Terminal, cl
     assert watching.stderr.read() == ""
 
 
+@pytest.mark.failover
 def test_a_watch_runs_a_command_for_each_change_while_leaders_die(
     terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
 ) -> None:
@@ -387,6 +390,7 @@ def test_a_command_does_not_outlive_the_process_that_keeps_its_lock(terminal: Te
     client.revoke_lease(client.range("orphan/", prefix=True).items[0].lease)  # other tests count leases
 
 
+@pytest.mark.failover
 def test_a_lock_excludes_others_while_leaders_die(
     terminal: Terminal, client: Client, raftkv_cluster: LocalCluster
 ) -> None:

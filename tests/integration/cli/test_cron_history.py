@@ -23,7 +23,7 @@ from raftkv.recipes.blocking import Job, JobRun, Jobs
 from tests.support.commands import RAFTKV, environment
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.failover]
 
 History = dict[tuple[str, datetime], JobRun]  # by runner and scheduled time
 EVERY = timedelta(seconds=1)

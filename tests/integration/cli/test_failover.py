@@ -15,7 +15,7 @@ from tests.support.commands import ask_raftkv, run_raftkv
 from tests.support.ports import own_port
 from tests.support.proxies import AnswerLost, Gate, Overheard, proxied_cluster
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.failover]
 
 # The timeout ends before gRPC's keepalive would close a silent connection.
 GET = ("get", "wanted", "--timeout", "15s")

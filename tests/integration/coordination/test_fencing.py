@@ -153,6 +153,7 @@ async def test_without_guards_the_same_program_does_corrupt() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.full
+@pytest.mark.failover
 async def test_holders_stopped_at_random_while_leaders_die() -> None:
     rng = random.Random(7)
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=30) as client:

@@ -87,6 +87,7 @@ async def test_a_lease_through_any_node_ends_in_time(endpoints: tuple[str, ...])
 
 
 @pytest.mark.parametrize("how", ["kill", "stop", "pause"])
+@pytest.mark.failover
 async def test_no_lease_is_lost_early_when_the_leader_goes(how: str) -> None:
     async with AsyncLocalCluster(3) as cluster:
         leader = await cluster.wait_leader()
@@ -122,6 +123,7 @@ async def test_no_lease_is_lost_early_when_the_leader_goes(how: str) -> None:
         assert await holder.alive(*left, *kept) == kept
 
 
+@pytest.mark.failover
 async def test_leases_end_however_often_the_leader_goes() -> None:
     async with AsyncLocalCluster(3) as cluster:
         leader = await cluster.wait_leader()

@@ -16,7 +16,7 @@ from tests.support.clusters import installed_a_snapshot
 from tests.support.load import Pace, history
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
 
 async def let_one_need_a_snapshot(cluster: AsyncLocalCluster, client: AsyncClient) -> str:

@@ -31,6 +31,7 @@ from tests.support.waiting import eventually
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.failover
 async def test_writes_are_done_exactly_once_while_every_node_dies(
     client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:
@@ -54,6 +55,7 @@ async def test_writes_are_done_exactly_once_while_every_node_dies(
     assert client.stats().outcomes_unknown == 0
 
 
+@pytest.mark.failover
 async def test_a_watch_loses_nothing_while_every_node_dies(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     pace = Pace()
     written: list[tuple[int, bytes]] = []
@@ -107,6 +109,7 @@ async def test_compacted_history_is_said(client: AsyncClient) -> None:
     assert caught.value.compact_revision == last
 
 
+@pytest.mark.failover
 async def test_a_lease_lives_through_the_death_of_every_node(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     began = clock.now()
     async with client.lease(10) as lease:
@@ -150,6 +153,7 @@ async def test_an_abandoned_lease_runs_out_and_the_event_says_so(client: AsyncCl
     assert lease.state is LeaseState.LOST
 
 
+@pytest.mark.failover
 async def test_locks_exclude_while_leaders_die(
     client: AsyncClient, other: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:

@@ -13,7 +13,7 @@ from tests.integration.coordination.contenders import NAME, Contenders, violatio
 from tests.support.load import Pace, Writers, history
 from tests.support.users import PASSWORD, QUICK_HASHES
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
 
 async def switch_on(root: AsyncClient) -> None:

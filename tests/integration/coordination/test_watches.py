@@ -40,6 +40,7 @@ class Stream:
 
 
 @pytest.mark.slow
+@pytest.mark.failover
 async def test_watches_survive_the_death_of_leaders() -> None:
     """On a node that lives nothing is missed, repeated or out of order, and elsewhere a watch can be taken up again."""
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=15.0) as client:

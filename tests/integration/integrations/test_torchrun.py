@@ -236,6 +236,7 @@ def test_case(case, cluster, machines):
 
 
 @on_both
+@pytest.mark.failover
 def test_additions_count_once_while_leaders_are_killed(cluster, machines):
     counting = machines.start("python", CASES, "count", **address(cluster))
     until(lambda: keys(cluster, "count/keys/"), timeout_s=PATIENCE_S)

@@ -20,7 +20,13 @@ from raftkv.local.control import ask_cluster, fetch_status
 from raftkv.testing.checkers import CHECKERS, History, check
 from tests.support.commands import RAFTKV, run_raftkv
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(240),
+    pytest.mark.failover,
+]
 
 
 def scenario(folder: Path, duration_s: float, *faults: str) -> list[str]:

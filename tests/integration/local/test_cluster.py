@@ -76,6 +76,7 @@ def test_data_survives_stopping_all_nodes_and_killing_all_nodes(
         assert (item.value, item.mod_revision) == (b"v", first.revision)
 
 
+@pytest.mark.failover
 async def test_a_load_loses_nothing_and_sees_no_error_when_the_leader_goes() -> None:
     async with AsyncLocalCluster(3) as cluster, AsyncClient(cluster.endpoints, timeout=30.0) as client:
         async with Load(client, writers=4, readers=2, pause_s=0.02) as load:

@@ -72,6 +72,7 @@ def test_a_cut_goes_one_way(cluster: LocalCluster, client: Client) -> None:
         near.get("cut", timeout=0.5)
 
 
+@pytest.mark.failover
 def test_the_proof_of_a_leaders_death_passes_the_proxies(cluster: LocalCluster) -> None:
     cluster.heal(cluster.inject("delay", "all", "1ms").id)
     before = logged(cluster, "leader_suspected")

@@ -12,13 +12,13 @@ from raftkv import AsyncClient, Client, InvalidRequest, RaftkvError
 from raftkv.local import AsyncLocalCluster, LocalCluster, LocalClusterError, UpgradeFailed, UpgradeStep
 from raftkv.local.supervisor import NODE_COMMAND
 from tests.support.callers import Callers
-from tests.support.nodes import PATIENT
 from tests.support.released import RELEASED, Release, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 WRITES_BETWEEN = 30
+PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")  # for an earlier release, which `patience.py` does not reach
 
 
 async def switch(cluster: AsyncLocalCluster, callers: Callers, names: Sequence[str], command: Sequence[str]) -> None:

@@ -13,7 +13,7 @@ import raftkv
 from tests.compat.gateway import ask, b64, opened, post, result
 from tests.support.clusters import running_cluster
 from tests.support.commands import run_raftkv
-from tests.support.nodes import PATIENT, Nodes, http, metric
+from tests.support.nodes import Nodes, http, metric
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -231,7 +231,7 @@ def test_a_stalled_leader_counts_its_late_heartbeats(tmp_path):
 
     with Nodes(tmp_path, 2) as nodes:
         for name in nodes.names:
-            nodes.start(name, *PATIENT)
+            nodes.start(name)
         for endpoint in nodes.endpoints:
             wait_healthy(endpoint)
         until(has_late_heartbeats)

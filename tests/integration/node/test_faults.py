@@ -16,7 +16,7 @@ import pytest
 import raftkv
 from raftkv._pb import kv_pb2, raft_pb2
 from raftkv.local import LocalCluster
-from tests.support.nodes import OFTEN, PATIENT, Nodes, facts
+from tests.support.nodes import OFTEN, Nodes, facts
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -238,6 +238,7 @@ def test_a_foreign_and_a_damaged_data_directory_are_refused(raftkv_fresh_cluster
     assert cluster.process(name).exit_code == 1
 
 
+@pytest.mark.failover
 def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_cluster: LocalCluster) -> None:
     cluster = raftkv_cluster
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
@@ -253,7 +254,7 @@ def test_a_frozen_leader_is_replaced_and_follows_when_it_wakes(raftkv_cluster: L
 
 
 def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_factory: Factory) -> None:
-    cluster = raftkv_cluster_factory(nodes=3, arguments=PATIENT)
+    cluster = raftkv_cluster_factory(nodes=3)
     with raftkv.Client(cluster.endpoints, timeout=20) as client:
         client.put("k", "1")
         leader = cluster.wait_leader()

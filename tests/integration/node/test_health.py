@@ -13,7 +13,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from raftkv.client import AsyncClient
 from raftkv.local import AsyncLocalCluster
-from tests.support.nodes import PATIENT, facts
+from tests.support.nodes import facts
 from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(240)]
@@ -47,7 +47,7 @@ class Node:
 
 @contextlib.asynccontextmanager
 async def cluster() -> AsyncIterator[tuple[AsyncLocalCluster, list[Node]]]:
-    async with AsyncLocalCluster(3, arguments=PATIENT) as local:
+    async with AsyncLocalCluster(3) as local:
         await local.inject("drop", "all", 0)  # the nodes move to the proxies now, which they log
         nodes = [Node(local, name) for name in local.names]
         watches = [asyncio.create_task(node.watch_health()) for node in nodes]

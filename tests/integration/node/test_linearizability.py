@@ -21,7 +21,7 @@ from raftkv.client import AsyncClient, Event, KeyValue, Put, RaftkvError
 from raftkv.local import AsyncLocalCluster
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
 KEYS = [f"h/{number}" for number in range(8)]
 

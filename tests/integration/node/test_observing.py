@@ -17,7 +17,7 @@ from raftkv.server.http.routes import ROUTES
 from tests.compat.gateway import ask, b64, opened, post, result
 from tests.support import ROOT
 from tests.support.commands import run_raftkv
-from tests.support.nodes import PATIENT, Nodes, metric
+from tests.support.nodes import Nodes, metric
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture(scope="module")
 def cluster():
-    with LocalCluster(3, arguments=PATIENT) as running:
+    with LocalCluster(3) as running:
         yield running
 
 
@@ -53,6 +53,7 @@ def test_probes_show_alarms(node, alarm, readiness):
         post(node, "maintenance/alarm", action="DEACTIVATE", alarm=alarm, memberID=1)
 
 
+@pytest.mark.failover
 def test_a_failover_and_a_lost_majority_show():
     with LocalCluster(3) as cluster:
         (dead,) = cluster.kill("leader")

@@ -11,7 +11,7 @@ from raftkv.local import AsyncLocalCluster
 from tests.support.nodes import facts
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.failover]
 
 WRITE_S = 1.0
 """Far longer than the election timeout."""

@@ -71,6 +71,7 @@ async def kill_leader(cluster: LocalCluster) -> None:
     await asyncio.to_thread(cluster.restart, name)
 
 
+@pytest.mark.failover
 async def test_a_semaphore_never_has_too_many_while_leaders_die(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -100,6 +101,7 @@ async def test_a_semaphore_never_has_too_many_while_leaders_die(
     assert (await client.range("s/.semaphore/place/", prefix=True)).count == 0
 
 
+@pytest.mark.failover
 async def test_writers_exclude_while_leaders_die(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -153,6 +155,7 @@ async def test_a_lost_permit_cancels_the_body_and_its_guard_is_refused(client: A
     assert task.cancelling() == 0
 
 
+@pytest.mark.failover
 async def test_a_queue_hands_out_each_item_once_while_leaders_die(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -237,6 +240,7 @@ async def test_a_queue_is_first_in_first_out_and_priorities_go_first(client: Asy
         await urgent.get(timeout=0.2)
 
 
+@pytest.mark.failover
 async def test_a_counter_counts_every_change_while_leaders_die(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -266,6 +270,7 @@ async def test_a_counter_counts_every_change_while_leaders_die(
     assert caught.value.code == "OUT_OF_BOUNDS"
 
 
+@pytest.mark.failover
 async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -287,6 +292,7 @@ async def test_a_barrier_lets_all_go_through_the_death_of_a_leader(
     await waiter  # who closed it is gone
 
 
+@pytest.mark.failover
 async def test_parties_meet_and_part_through_the_death_of_a_leader(
     client: AsyncClient, other: AsyncClient, cluster: LocalCluster
 ) -> None:
@@ -380,6 +386,7 @@ async def test_an_instance_comes_back_by_itself_and_followers_see_it(
 
 
 @pytest.mark.parametrize("cluster", ["raftkv"], indirect=True)  # its writer does not expect unknown outcomes
+@pytest.mark.failover
 def test_a_prefix_is_followed_through_a_dead_leader_and_a_compaction(
     raftkv_client: Client, cluster: LocalCluster
 ) -> None:

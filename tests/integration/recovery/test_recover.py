@@ -18,7 +18,7 @@ from raftkv.local import AsyncLocalCluster
 from raftkv.local.layout import Layout
 from tests.support.backups import BUMP, check_alike, check_goes_on, content, offline
 from tests.support.commands import ask_raftkv
-from tests.support.nodes import OFTEN, PATIENT, Nodes, http
+from tests.support.nodes import OFTEN, Nodes, http
 from tests.support.sessions import Talk, revision_of
 from tests.support.waiting import until
 
@@ -44,7 +44,7 @@ class Old:
 async def lose_a_majority(directory: Path) -> Old:
     """Writes, a lock and a session; then all nodes die, and the disks of all but the leader are gone."""
     async with (
-        AsyncLocalCluster(3, directory=directory, arguments=PATIENT) as cluster,
+        AsyncLocalCluster(3, directory=directory) as cluster,
         AsyncClient(cluster.endpoints, timeout=30) as client,
     ):
         old = Old(cluster.layout, await cluster.wait_leader())  # it has every write that was answered

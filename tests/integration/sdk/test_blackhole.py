@@ -12,7 +12,13 @@ from raftkv.local import AsyncLocalCluster
 from raftkv.local.faults.proxy import Conditions, ProxiedLink, Proxy
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(240),
+    pytest.mark.failover,
+]
 
 HOLE_S = 40.0
 SHORT_TTL_S = 20.0  # lost within the hole, with time to be seen at risk before

@@ -52,6 +52,7 @@ async def disturb(cluster: AsyncLocalCluster, pace: Pace) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.failover
 async def test_every_write_is_done_exactly_once_while_nodes_die() -> None:
     async with AsyncLocalCluster(5) as cluster:
         failed: list[str] = []
@@ -87,6 +88,7 @@ async def test_every_write_is_done_exactly_once_while_nodes_die() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.mark.failover
 async def test_large_writes_are_done_exactly_once_while_nodes_die() -> None:
     """Almost as large as a node takes, so that a kill finds most of them half sent or half replicated."""
     value = bytes(1_400_000)

@@ -59,6 +59,7 @@ async def busy(client: AsyncClient) -> AsyncIterator[Pace]:
     assert {item.key.decode(): item.text async for item in client.scan("load/")} == acknowledged
 
 
+@pytest.mark.failover
 async def test_killing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     waited_s = []
     async with busy(client) as pace:
@@ -73,6 +74,7 @@ async def test_killing_the_leader_is_not_noticed(client: AsyncClient, raftkv_clu
     assert sorted(waited_s)[1] < 2.0, waited_s  # a machine that stood still shows in one, what is slow in us in each
 
 
+@pytest.mark.failover
 async def test_stopping_each_node_in_order_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     """A rolling restart. A node that is told to stop finishes what it holds; its health sends new calls elsewhere."""
     async with busy(client) as pace:
@@ -84,6 +86,7 @@ async def test_stopping_each_node_in_order_is_not_noticed(client: AsyncClient, r
             await pace.wait_turns()
 
 
+@pytest.mark.failover
 async def test_freezing_the_leader_is_not_noticed(client: AsyncClient, raftkv_cluster: LocalCluster) -> None:
     async with busy(client) as pace:
         frozen = await asyncio.to_thread(raftkv_cluster.pause, "leader")
@@ -185,6 +188,7 @@ def _add_one(item) -> str:
     return str(int(item.text) + 1 if item else 1)
 
 
+@pytest.mark.failover
 def test_the_blocking_client_from_threads_through_a_failover(
     blocking_client: Client, raftkv_cluster: LocalCluster
 ) -> None:

@@ -15,7 +15,13 @@ from tests.soak.cluster.rounds import RESTORE, UPGRADE, WEIGHTS, Soak, play
 from tests.soak.finding import Finding
 from tests.support import ROOT
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(600),
+    pytest.mark.failover,
+]
 
 # A member leaves early, because fewer nodes need less CPU.
 KINDS = (

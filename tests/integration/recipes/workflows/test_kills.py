@@ -17,7 +17,13 @@ from tests.integration.recipes.faults import running
 from tests.support.etcd_user import url
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.failover,
+]
 
 
 async def test_everything_happens_once(cluster: LocalCluster, client: AsyncClient) -> None:

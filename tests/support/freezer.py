@@ -1,0 +1,117 @@
+"""Freezes a process and some of its descendants at random, until that process ends: `freezer.py PID SEED LOG`.
+
+A process is frozen only while its parent is, and resumes before it. So a test or a supervisor never sees a child
+frozen, and cannot stop it on purpose during a freeze, which SIGCONT would undo. What is already stopped is left alone.
+
+Each freeze is a line of JSON in LOG, written before the processes resume.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import random
+import signal
+import sys
+import time
+from pathlib import Path
+from typing import TextIO
+
+import psutil
+
+FREEZE_S = (0.1, 1.5)
+BETWEEN_S = (0.5, 2.5)
+SETTLE_S = 0.05
+"""The time for a process to stop, and for any SIGSTOP that it has just sent to take effect."""
+
+
+class Freezer:
+    """Tells the guard about each process before it stops it, and after it has resumed it."""
+
+    def __init__(self, guard: TextIO) -> None:
+        self.guard = guard
+        self.frozen: list[psutil.Process] = []
+
+    def freeze(self, root: psutil.Process, seconds: float, share: float, choices: random.Random) -> dict[str, object]:
+        """Stop `root`, and each child of a stopped process with the probability `share`. Describe the freeze."""
+        began, generation, names = time.time(), [root], []
+        while generation := [process for process in generation if self._stop(process)]:
+            time.sleep(SETTLE_S)
+            children = []
+            for process in generation:
+                with contextlib.suppress(psutil.Error):
+                    names.append(f"{process.pid} {' '.join(process.cmdline()[1:])[:120]}")
+                    children += process.children()
+            generation = [child for child in children if choices.random() < share]
+        time.sleep(max(0, began + seconds - time.time()))
+        return {"began": began, "ended": time.time(), "processes": names}
+
+    def _stop(self, process: psutil.Process) -> bool:
+        with contextlib.suppress(psutil.Error):
+            # A process that waits for the disk may have a test's SIGSTOP pending.
+            if process.status() in (psutil.STATUS_RUNNING, psutil.STATUS_SLEEPING):
+                self.frozen.append(process)
+                print(process.pid, file=self.guard, flush=True)
+                process.suspend()
+                return True
+        return False
+
+    def thaw(self) -> None:
+        while self.frozen:
+            with contextlib.suppress(psutil.Error):
+                self.frozen[-1].resume()  # psutil checks that the pid has not been reused
+            self.frozen.pop()
+        print(file=self.guard, flush=True)
+
+
+def freeze_at_random(root: psutil.Process, seed: str, log: Path, guard: TextIO) -> None:
+    freezer, schedule = Freezer(guard), random.Random(seed)
+    while True:
+        time.sleep(schedule.uniform(*BETWEEN_S))
+        if not root.is_running() or root.status() == psutil.STATUS_ZOMBIE:
+            return
+        seconds, share = schedule.uniform(*FREEZE_S), schedule.choice([0, 0.5, 0.5, 1])
+        try:
+            freeze = freezer.freeze(root, seconds, share, random.Random(schedule.random()))
+            with log.open("a") as file:
+                print(json.dumps(freeze), file=file)
+        finally:
+            freezer.thaw()
+
+
+def thaw_after_freezer(messages: TextIO) -> None:
+    """The guard: wait for the freezer's end, even by SIGKILL, and resume what it has left stopped."""
+    frozen: list[psutil.Process] = []
+    for line in messages:
+        with contextlib.suppress(psutil.Error):
+            frozen = [*frozen, psutil.Process(int(line))] if line.strip() else []
+    for process in reversed(frozen):
+        with contextlib.suppress(psutil.Error):
+            process.resume()
+
+
+def main() -> None:
+    """Print the pids of the freezer and its guard, and leave both running outside of the tree that they freeze."""
+    pid, seed, log = sys.argv[1:]
+    root, (read_end, write_end) = psutil.Process(int(pid)), os.pipe()
+    for is_freezer in (True, False):
+        if child := os.fork():
+            print(child, flush=True)
+            continue
+        os.setsid()  # out of the reach of Ctrl-C and Ctrl-Z, and of a signal to the other's group
+        os.close(sys.stdout.fileno())
+        with contextlib.suppress(psutil.NoSuchProcess, BrokenPipeError):
+            if is_freezer:
+                os.close(read_end)
+                signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+                freeze_at_random(root, seed, Path(log), os.fdopen(write_end, "w"))
+            else:
+                os.close(write_end)
+                signal.signal(signal.SIGTERM, signal.SIG_IGN)
+                thaw_after_freezer(os.fdopen(read_end))
+        os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,51 @@
+"""Makes a node wait 3 s for a silent leader, and a leader as long for its silent followers. See `patience.py`.
+
+Python runs this file in every process that has its folder in PYTHONPATH, so it imports nothing of raftkv by itself.
+"""
+
+import os
+import sys
+from importlib.machinery import PathFinder
+
+PATIENCE_TICKS = 300
+SOURCE = os.path.realpath(f"{__file__}/../../../../raftkv") + os.sep
+
+
+def wait_for_the_leader(module):
+    def at_least_patient(method):
+        def call(self, *arguments):
+            method(self, *arguments)
+            self.ticks = max(self.ticks, PATIENCE_TICKS)
+
+        return call
+
+    timeout = module.ElectionTimeout
+    timeout.__init__, timeout._update_timeout = map(at_least_patient, (timeout.__init__, timeout._update_timeout))
+
+
+def wait_for_the_followers(module):
+    is_active, active_at = module._quorum_active, {}
+
+    def was_active(raft):
+        if is_active(raft):
+            active_at[raft] = raft.now
+        return raft.now - max(active_at.get(raft, 0), raft.leader_since) < PATIENCE_TICKS
+
+    module._quorum_active = was_active
+
+
+PATCHES = {"raftkv.raft.election_timeout": wait_for_the_leader, "raftkv.raft.leader_tick": wait_for_the_followers}
+
+
+class Patcher:
+    @staticmethod
+    def find_spec(name, path, target=None):
+        spec = PathFinder.find_spec(name, path) if name in PATCHES else None
+        if spec is not None and os.path.realpath(spec.origin).startswith(SOURCE):  # not an earlier release
+            execute = spec.loader.exec_module
+            spec.loader.exec_module = lambda module: (execute(module), PATCHES[name](module))
+        return spec
+
+
+if "node" in sys.orig_argv:
+    sys.meta_path.insert(0, Patcher)

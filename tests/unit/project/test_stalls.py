@@ -1,0 +1,84 @@
+"""`--stall` freezes the processes of its own run, says so where a test fails, and leaves none of them stopped."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from tests.support import ROOT
+from tests.support.stalls import FREEZER
+from tests.support.waiting import until
+
+DETACHED = ("sh", "-c", 'exec 3<&0; "$@" <&3 &', "sh")  # out of the reach of this run's own freezer
+SLEEPER = (sys.executable, "-c", "import time; time.sleep(600)")
+PARENT = f"""
+import os, signal, subprocess, sys
+running, stopped = subprocess.Popen({SLEEPER}), subprocess.Popen({SLEEPER})
+stopped.send_signal(signal.SIGSTOP)
+os.waitpid(stopped.pid, os.WUNTRACED)
+print(running.pid, stopped.pid, flush=True)
+sys.stdin.read()
+"""
+STALLED_TEST = """
+import time
+
+def test_that_depends_on_real_time():
+    while True:
+        before = time.monotonic()
+        time.sleep(0.01)
+        assert time.monotonic() - before < 1.1
+"""
+SEED = "1236"  # its first freeze comes soon, is long, and reaches every child
+
+
+def is_stopped(process):
+    return process.status() == psutil.STATUS_STOPPED
+
+
+def has_ended(process):
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return process.status() == psutil.STATUS_ZOMBIE
+    return True
+
+
+@pytest.mark.parametrize("end", ["SIGKILL", "SIGTERM", "of the parent"])
+def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tmp_path):
+    with contextlib.ExitStack() as stack:
+        words = [*DETACHED, sys.executable, "-c", PARENT]
+        shell = stack.enter_context(subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        running, stopped = (psutil.Process(int(pid)) for pid in shell.stdout.readline().split())
+        parent = running.parent()
+        stack.callback(running.kill)
+        stack.callback(stopped.kill)
+        pids = subprocess.check_output([*FREEZER, str(parent.pid), SEED, tmp_path / "log"])
+        freezer, guard = (psutil.Process(int(pid)) for pid in pids.split())
+
+        until(lambda: is_stopped(running) and is_stopped(parent))
+        if end == "of the parent":
+            parent.kill()
+        else:
+            freezer.send_signal(getattr(signal, end))
+        until(lambda: has_ended(freezer) and has_ended(guard))
+        assert not is_stopped(running)
+        assert has_ended(parent) or not is_stopped(parent)
+        assert is_stopped(stopped)
+
+
+def test_the_report_of_a_failure_names_the_seed_and_the_freezes(tmp_path):
+    (tmp_path / "test_stalled.py").write_text(STALLED_TEST)
+    done = subprocess.run(
+        [*DETACHED, sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "--stall-seed=16", "--timeout=60"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert "1 failed" in done.stdout, done.stdout + done.stderr
+    assert "stalls: --stall-seed=16\n" in done.stdout
+    assert re.search(r"s\) frozen for \d\.\d\d s: the test\n.* it failed\n", done.stdout), done.stdout
