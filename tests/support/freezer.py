@@ -15,13 +15,15 @@ import random
 import signal
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TextIO
 
 import psutil
 
-FREEZE_S = (0.1, 1.5)
-BETWEEN_S = (0.5, 2.5)
+CALM_S = (0.5, 2.5)
+LONG_S = (0.3, 1.5)
+SHORT_S, BETWEEN_SHORT_S, SHORT_COUNT = (0.12, 0.25), (0.005, 0.05), 8
 SETTLE_S = 0.05
 """The time for a process to stop, and for any SIGSTOP that it has just sent to take effect."""
 
@@ -42,7 +44,7 @@ class Freezer:
             for process in generation:
                 with contextlib.suppress(psutil.Error):
                     names.append(f"{process.pid} {' '.join(process.cmdline()[1:])[:120]}")
-                    children += process.children()
+                    children += process.children() if share else []
             generation = [child for child in children if choices.random() < share]
         time.sleep(max(0, began + seconds - time.time()))
         return {"began": began, "ended": time.time(), "processes": names}
@@ -65,15 +67,28 @@ class Freezer:
         print(file=self.guard, flush=True)
 
 
-def freeze_at_random(root: psutil.Process, seed: str, log: Path, guard: TextIO) -> None:
-    freezer, schedule = Freezer(guard), random.Random(seed)
+def schedule(choices: random.Random) -> Iterator[tuple[float, float, float]]:
+    """Yield the pause before each freeze, its length, and its share of the children.
+
+    A long freeze outlasts a time limit. A burst of short ones is more likely to hit a window of a few milliseconds.
+    """
     while True:
-        time.sleep(schedule.uniform(*BETWEEN_S))
+        calm_s = choices.uniform(*CALM_S)
+        if choices.random() < 0.6:
+            yield calm_s, choices.uniform(*LONG_S), choices.choice([0, 0.5, 0.5, 1])
+        else:
+            for number in range(SHORT_COUNT):
+                yield choices.uniform(*BETWEEN_SHORT_S) if number else calm_s, choices.uniform(*SHORT_S), 0
+
+
+def freeze_at_random(root: psutil.Process, seed: str, log: Path, guard: TextIO) -> None:
+    freezer, choices = Freezer(guard), random.Random(f"{seed}/children")
+    for pause_s, seconds, share in schedule(random.Random(seed)):
+        time.sleep(pause_s)
         if not root.is_running() or root.status() == psutil.STATUS_ZOMBIE:
             return
-        seconds, share = schedule.uniform(*FREEZE_S), schedule.choice([0, 0.5, 0.5, 1])
         try:
-            freeze = freezer.freeze(root, seconds, share, random.Random(schedule.random()))
+            freeze = freezer.freeze(root, seconds, share, choices)
             with log.open("a") as file:
                 print(json.dumps(freeze), file=file)
         finally:

@@ -33,7 +33,7 @@ def test_that_depends_on_real_time():
         time.sleep(0.01)
         assert time.monotonic() - before < 1.1
 """
-SEED = "1236"  # its first freeze comes soon, is long, and reaches every child
+SEED = "2159"  # its first freeze comes soon, is long, and reaches every child
 
 
 def is_stopped(process):
@@ -72,7 +72,7 @@ def test_what_was_frozen_runs_again_and_what_a_test_has_stopped_does_not(end, tm
 def test_the_report_of_a_failure_names_the_seed_and_the_freezes(tmp_path):
     (tmp_path / "test_stalled.py").write_text(STALLED_TEST)
     done = subprocess.run(
-        [*DETACHED, sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "--stall-seed=16", "--timeout=60"],
+        [*DETACHED, sys.executable, "-m", "pytest", "-p", "tests.conftest", "-q", "--stall-seed=133", "--timeout=60"],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
         capture_output=True,
@@ -80,5 +80,5 @@ def test_the_report_of_a_failure_names_the_seed_and_the_freezes(tmp_path):
         check=False,
     )
     assert "1 failed" in done.stdout, done.stdout + done.stderr
-    assert "stalls: --stall-seed=16\n" in done.stdout
+    assert "stalls: --stall-seed=133\n" in done.stdout
     assert re.search(r"s\) frozen for \d\.\d\d s: the test\n.* it failed\n", done.stdout), done.stdout
