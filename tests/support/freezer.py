@@ -24,6 +24,7 @@ import psutil
 CALM_S = (0.5, 2.5)
 LONG_S = (0.3, 1.5)
 SHORT_S, BETWEEN_SHORT_S, SHORT_COUNT = (0.12, 0.25), (0.005, 0.05), 8
+ACTIVITY_WAIT_S = 0.1
 SETTLE_S = 0.05
 """The time for a process to stop, and for any SIGSTOP that it has just sent to take effect."""
 
@@ -81,12 +82,21 @@ def schedule(choices: random.Random) -> Iterator[tuple[float, float, float]]:
                 yield choices.uniform(*BETWEEN_SHORT_S) if number else calm_s, choices.uniform(*SHORT_S), 0
 
 
+def wait_for_activity(process: psutil.Process, choices: random.Random) -> None:
+    """A test waits most of the time, but a freeze does the most harm in the middle of an exchange of messages."""
+    deadline = time.monotonic() + ACTIVITY_WAIT_S
+    while process.status() == psutil.STATUS_SLEEPING and time.monotonic() < deadline:
+        time.sleep(0.0002)
+    time.sleep(choices.uniform(0, 0.002))
+
+
 def freeze_at_random(root: psutil.Process, seed: str, log: Path, guard: TextIO) -> None:
     freezer, choices = Freezer(guard), random.Random(f"{seed}/children")
     for pause_s, seconds, share in schedule(random.Random(seed)):
         time.sleep(pause_s)
         if not root.is_running() or root.status() == psutil.STATUS_ZOMBIE:
             return
+        wait_for_activity(root, choices)
         try:
             freeze = freezer.freeze(root, seconds, share, choices)
             with log.open("a") as file:
