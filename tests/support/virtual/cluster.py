@@ -203,6 +203,7 @@ class Cluster:
     member_class = Member
 
     def __init__(self, seed: int = 0) -> None:
+        self._seed = seed
         self.scheduler = Scheduler(seed)
         self.random = self.scheduler.random
         self.network = Network(self.scheduler)
@@ -263,6 +264,8 @@ class Cluster:
         patch.setattr(time, "clock_gettime", _on_virtual_loops(time.clock_gettime, lambda loop, _: loop.time()))
         patch.setattr(time, "time", _on_virtual_loops(time.time, lambda _: self.wall_clock()))
         patch.setattr(random, "_urandom", _on_virtual_loops(random._urandom, lambda _, n: self.random.randbytes(n)))
+        seed, seeds = random.Random.seed, random.Random(self._seed)
+        patch.setattr(random.Random, "seed", lambda each, a=None: seed(each, seeds.random() if a is None else a))
         stack.callback(random.setstate, random.getstate())
         random.seed(self.random.getrandbits(64))
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())

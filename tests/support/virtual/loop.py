@@ -80,9 +80,10 @@ class Loop(asyncio.AbstractEventLoop):
     """The event loop of one process. Its clock has an offset and runs at `rate`."""
 
     def __init__(self, scheduler: Scheduler, name: str, network: Network | None = None, rate: float = 1.0) -> None:
+        self.network = network
         if network is not None:
             self.sock_connect, self.create_connection = network.sock_connect, network.create_connection
-            self.connect_accepted_socket = network.connect_accepted_socket
+            self.connect_accepted_socket, self.create_server = network.connect_accepted_socket, network.create_server
         self.scheduler = scheduler
         self.name = name
         self.busy_until = 0.0

@@ -62,7 +62,7 @@ class Network:
         for end in [end for end in self.ends if end.loop is loop]:
             end.sever()
 
-    def listen(self, address: str, server: Server) -> None:
+    def listen(self, address: str, server: Server | Listener) -> None:
         """Like `bind` and `start` of the server."""
         self._servers[address] = (running(), server)
         server._acceptors.append(SimpleNamespace(close=lambda: self._servers.pop(address, None)))
@@ -122,11 +122,33 @@ class Network:
         self._connect(near, far, address, lambda server: server._on_accepted(far))
         return await self.connect_accepted_socket(factory, near)
 
+    async def create_server(self, factory: Callable[[], Any], host: str, port: int, **_: Any) -> Listener:
+        listener = Listener(self, factory)
+        self.listen(f"{host}:{port}", listener)
+        return listener
+
     async def connect_accepted_socket(self, factory: Callable[[], Any], pipe: Pipe) -> tuple[Pipe, Any]:
         pipe.set_protocol(protocol := factory())
         protocol.connection_made(pipe)
         pipe.resume_reading()
         return pipe, protocol
+
+
+class Listener:
+    """An asyncio server. To the network it looks like a `Server`."""
+
+    def __init__(self, network: Network, factory: Callable[[], Any]) -> None:
+        self._network, self._factory = network, factory
+        self._acceptors: list[Any] = []
+
+    def _on_accepted(self, pipe: Pipe) -> None:
+        running().spawn(self._network.connect_accepted_socket(self._factory, pipe))
+
+    async def start_serving(self) -> None:
+        pass
+
+    def close(self) -> None:
+        self._acceptors[0].close()
 
 
 class Connection:

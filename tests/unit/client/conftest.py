@@ -1,54 +1,92 @@
-"""Fake clusters, and clients and proxies that are closed after the test."""
+"""Fake clusters, and clients and proxies that are closed after the test.
+
+An async test here runs in virtual time, with the SDK's own timers. One that needs real sockets, as grpc.aio's channels
+and threads do, has the mark `real_time`. The SDK is patient in such a test, and in a synchronous one.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from typing import Any
 
 import pytest
 
 from raftkv.client import AsyncClient, Timeout
+from tests.support.patience import make_sdk_patient
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
 from tests.unit.client.leasing import Clock, LeasingNode, started
+from tests.unit.client.session_nodes import Table, with_sessions
+
+Run = Callable[[Coroutine[Any, Any, Any]], Any]
+
+
+@pytest.fixture(autouse=True)
+def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Run | None]:
+    """Runs a coroutine on the loop of an async test. A fixture here is synchronous, and calls this."""
+    is_async = inspect.iscoroutinefunction(request.function)
+    if is_async and not request.node.get_closest_marker("real_time"):
+        yield request.getfixturevalue("virtual").run
+        return
+    make_sdk_patient(monkeypatch)
+    with contextlib.closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
+        yield runner.run if is_async else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    test, fixtures = inspect.unwrap(pyfuncitem.obj, stop=inspect.iscoroutinefunction), pyfuncitem.funcargs
+    if not inspect.iscoroutinefunction(test):
+        return None
+    fixtures["run"](test(**{name: fixtures[name] for name in inspect.signature(test).parameters}))
+    return True
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[FakeCluster]:
+def cluster(run: Run) -> Iterator[FakeCluster]:
     """Three nodes; member 1 leads."""
     cluster = FakeCluster()
     cluster.nodes = [FakeNode(cluster, member_id) for member_id in (1, 2, 3)]
     for node in cluster.nodes:
-        await node.start()
+        run(node.start())
     yield cluster
     for node in cluster.nodes:
-        await node.stop()
+        run(node.stop())
 
 
 @pytest.fixture
-async def make_client(cluster: FakeCluster) -> AsyncIterator[Callable[..., AsyncClient]]:
+def table(cluster: FakeCluster, run: Run) -> Table:
+    """Replaces the nodes of `cluster` by three with the session stream."""
+    return run(with_sessions(cluster))
+
+
+@pytest.fixture
+def make_client(cluster: FakeCluster, run: Run, request: pytest.FixtureRequest) -> Iterator[Callable[..., AsyncClient]]:
     """Creates clients of the cluster, and closes them after the test."""
     clients: list[AsyncClient] = []
+    attempt_s = 5.0 if request.node.get_closest_marker("real_time") else 1.0
 
     def make(*nodes: FakeNode | Proxy | str, **settings: Any) -> AsyncClient:
         chosen = [n if isinstance(n, str) else n.endpoint for n in nodes or cluster.nodes]
-        settings.setdefault("timeout", Timeout(total=20.0, attempt=1.0))  # enough for a busy machine
+        settings.setdefault("timeout", Timeout(total=20 * attempt_s, attempt=attempt_s))
         client = AsyncClient(chosen, **settings)
         clients.append(client)
         return client
 
     yield make
     for client in clients:
-        await client.close()
+        run(client.close())
 
 
 @pytest.fixture
-async def make_proxy() -> AsyncIterator[Callable[[FakeNode], Awaitable[Proxy]]]:
+def make_proxy(run: Run) -> Iterator[Callable[[FakeNode], Awaitable[Proxy]]]:
     """Creates proxies in front of nodes, and stops them after the test."""
-    async with contextlib.AsyncExitStack() as proxies:
-        yield lambda node: proxies.enter_async_context(Proxy(node))
+    proxies = contextlib.AsyncExitStack()
+    yield lambda node: proxies.enter_async_context(Proxy(node))
+    run(proxies.aclose())
 
 
 @pytest.fixture
@@ -94,10 +132,10 @@ def cluster_in_thread() -> Iterator[str]:
 
 
 @pytest.fixture
-async def node() -> AsyncIterator[LeasingNode]:
-    node = await started()
+def node(run: Run) -> Iterator[LeasingNode]:
+    node = run(started())
     yield node
-    await node.stop()
+    run(node.stop())
 
 
 @pytest.fixture

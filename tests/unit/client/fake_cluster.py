@@ -1,4 +1,6 @@
-"""Nodes to test the SDK against: real grpc.aio servers on real sockets, with behaviour that a test scripts.
+"""Nodes to test the SDK against: gRPC servers with behaviour that a test scripts.
+
+In virtual time, a node is raftkv's own server on the virtual network. On a real loop, it is grpc.aio's on a socket.
 
 `FakeCluster` is a store, a term and a leader; `FakeNode` one server of it. A node's `script` decides before the store
 does: it may answer, fail, or wait. `Proxy` stands between a client and a node and can freeze or reset the connection.
@@ -7,6 +9,7 @@ does: it may answer, fail, or wait. `Proxy` stands between a client and a node a
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -14,9 +17,14 @@ import grpc
 import grpc.aio
 
 from raftkv._pb import cluster_pb2, kv_pb2, maintenance_pb2
+from raftkv.client import AsyncClient
 from raftkv.local.faults import proxy
+from raftkv.rpc.limits import Limits
+from raftkv.rpc.methods import MethodServer
 from tests.support.ports import own_port
+from tests.support.virtual.loop import Loop
 
+Services = dict[str, dict[str, grpc.RpcMethodHandler]]
 Script = Callable[[str, Any, Any], Awaitable[Any]]
 
 
@@ -44,58 +52,61 @@ class FakeNode:
         self.watching = 0  # health streams that are open
         self.shows_leader = True
         self.knows_leader = True
-        self.options: tuple[tuple[str, int], ...] = ()
-        self._server: grpc.aio.Server | None = None
+        self.message_bytes_max = 4 << 20
+        self._server: grpc.aio.Server | MethodServer | None = None
 
     @property
     def endpoint(self) -> str:
         return f"127.0.0.1:{self.port}"
 
     async def start(self) -> None:
-        self._server = grpc.aio.server(options=[("grpc.so_reuseport", 0), *self.options])
-        self._server.add_generic_rpc_handlers(tuple(self._handlers()))
-        self.port = self._server.add_insecure_port(f"127.0.0.1:{self.port or own_port()}")
-        assert self.port, "the port is taken"
+        self.port = self.port or own_port()
+        if isinstance(loop := asyncio.get_running_loop(), Loop):
+            self._server = MethodServer({}, Limits(message_bytes_max=self.message_bytes_max, calls_max=1000))
+            for service, methods in self._services().items():
+                self._server.add_registered_method_handlers(service, methods)
+            loop.network.listen(self.endpoint, self._server)
+            return
+        options = [("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", self.message_bytes_max)]
+        handlers = [grpc.method_handlers_generic_handler(*service) for service in self._services().items()]
+        self._server = grpc.aio.server(handlers=handlers, options=options)
+        assert self._server.add_insecure_port(self.endpoint), "the port is taken"
         await self._server.start()
 
     async def stop(self) -> None:
         """Abruptly: calls in flight break."""
         if self._server is not None:
-            await self._server.stop(None)
+            await self._server.stop(0)
             self._server = None
 
-    def _handlers(self) -> list[grpc.GenericRpcHandler]:
-        kv = {
-            "Range": (kv_pb2.RangeRequest, self.cluster.range),
-            "Put": (kv_pb2.PutRequest, self.cluster.put),
-            "DeleteRange": (kv_pb2.DeleteRangeRequest, self.cluster.delete),
-            "Txn": (kv_pb2.TxnRequest, self.cluster.txn),
+    def _services(self) -> Services:
+        unary = {
+            "KV": {
+                "Range": (kv_pb2.RangeRequest, self.cluster.range),
+                "Put": (kv_pb2.PutRequest, self.cluster.put),
+                "DeleteRange": (kv_pb2.DeleteRangeRequest, self.cluster.delete),
+                "Txn": (kv_pb2.TxnRequest, self.cluster.txn),
+            },
+            "Maintenance": {
+                "Status": (maintenance_pb2.StatusRequest, self._status),
+                "MoveLeader": (maintenance_pb2.MoveLeaderRequest, self.cluster.move_leader),
+            },
+            "Cluster": {"MemberList": (cluster_pb2.MemberListRequest, self.cluster.member_list)},
         }
-        maintenance = {
-            "Status": (maintenance_pb2.StatusRequest, self._status),
-            "MoveLeader": (maintenance_pb2.MoveLeaderRequest, self.cluster.move_leader),
+        services = {
+            f"etcdserverpb.{service}": {name: self._unary(name, *what) for name, what in methods.items()}
+            for service, methods in unary.items()
         }
-        members = {"MemberList": (cluster_pb2.MemberListRequest, self.cluster.member_list)}
-        services = [
-            grpc.method_handlers_generic_handler(
-                f"etcdserverpb.{service}", {name: self._unary(name, *what) for name, what in methods.items()}
-            )
-            for service, methods in (("KV", kv), ("Maintenance", maintenance), ("Cluster", members))
-        ]
-        streams = {
-            "Snapshot": grpc.unary_stream_rpc_method_handler(
-                self._snapshot,
-                request_deserializer=maintenance_pb2.SnapshotRequest.FromString,
-                response_serializer=maintenance_pb2.SnapshotResponse.SerializeToString,
-            )
-        }
-        services.append(grpc.method_handlers_generic_handler("etcdserverpb.Maintenance", streams))
+        services["etcdserverpb.Maintenance"]["Snapshot"] = grpc.unary_stream_rpc_method_handler(
+            self._snapshot,
+            request_deserializer=maintenance_pb2.SnapshotRequest.FromString,
+            response_serializer=maintenance_pb2.SnapshotResponse.SerializeToString,
+        )
         if self.has_health:
-            health = {
+            services["grpc.health.v1.Health"] = {
                 "Watch": grpc.unary_stream_rpc_method_handler(self._watch_health),
                 "Check": grpc.unary_unary_rpc_method_handler(self._check_health),
             }
-            services.append(grpc.method_handlers_generic_handler("grpc.health.v1.Health", health))
         return services
 
     def _unary(self, name: str, request_class: Any, answer: Callable[[Any], Any]) -> grpc.RpcMethodHandler:
@@ -261,6 +272,26 @@ class Proxy(proxy.Proxy):
     def reset(self) -> None:
         for task in self.links:
             task.cancel()
+
+
+async def quiet(seconds: float = 0.5) -> None:
+    """Let clients and nodes finish what they are doing. Only in virtual time is a pause certain to be enough."""
+    assert isinstance(asyncio.get_running_loop(), Loop)
+    await asyncio.sleep(seconds)
+
+
+async def settled(client: AsyncClient) -> None:
+    """Connect, and let the client learn who leads and who else answers."""
+    await client.connect()
+    await quiet()
+
+
+@contextlib.asynccontextmanager
+async def mute_socket() -> AsyncIterator[str]:
+    """The address of a socket that accepts connections and never answers."""
+    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", port := own_port())
+    yield f"127.0.0.1:{port}"
+    server.close()
 
 
 class Tools:

@@ -16,7 +16,7 @@ import pytest
 
 from raftkv._pb import common_pb2, kv_pb2, lease_pb2, lock_pb2, watch_pb2
 from raftkv.client import AsyncClient
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Refused
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Refused, Services
 
 MakeClient = Callable[..., AsyncClient]
 NO_LEASE = Refused(grpc.StatusCode.NOT_FOUND, "etcdserver: requested lease not found")
@@ -122,7 +122,7 @@ class LeasingNode(FakeNode):
         self.has_leader = True  # else streams are refused
         self.serves_locks = True  # as nodes of raftkv do; those of etcd serve them in another way
 
-    def _handlers(self) -> list[grpc.GenericRpcHandler]:
+    def _services(self) -> Services:
         keep_alive = grpc.stream_stream_rpc_method_handler(
             self._keep_alive,
             request_deserializer=lease_pb2.LeaseKeepAliveRequest.FromString,
@@ -146,12 +146,8 @@ class LeasingNode(FakeNode):
             ),
             "LeaseKeepAlive": keep_alive,
         }
-        return [
-            *super()._handlers(),
-            grpc.method_handlers_generic_handler("etcdserverpb.Lease", lease),
-            grpc.method_handlers_generic_handler("etcdserverpb.Watch", {"Watch": watch}),
-            grpc.method_handlers_generic_handler("raftkv.v1.Lock", {"Lock": lock}),
-        ]
+        own = {"etcdserverpb.Lease": lease, "etcdserverpb.Watch": {"Watch": watch}, "raftkv.v1.Lock": {"Lock": lock}}
+        return super()._services() | own
 
     async def _lock(self, request: lock_pb2.LockRequest, context: Any) -> lock_pb2.LockResponse:
         self.calls.append("Lock")

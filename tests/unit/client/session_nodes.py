@@ -9,7 +9,7 @@ import grpc
 
 from raftkv._pb import kv_pb2, session_pb2, state_pb2
 from raftkv.client.calls.session import WINDOW
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Services
 
 Rule = Callable[[session_pb2.SessionRequest], session_pb2.SessionError | str | None]
 
@@ -39,20 +39,26 @@ class SessionNode(FakeNode):
         self.batches: list[int] = []
         self.requests: list[session_pb2.SessionRequest] = []
         self.cancelled: list[int] = []
+        self.streams = 0  # those that are open
 
-    def _handlers(self) -> list[grpc.GenericRpcHandler]:
+    def _services(self) -> Services:
         stream = grpc.stream_stream_rpc_method_handler(
             self._stream,
             request_deserializer=session_pb2.SessionRequests.FromString,
             response_serializer=session_pb2.SessionResponses.SerializeToString,
         )
-        return [
-            *super()._handlers(),
-            grpc.method_handlers_generic_handler("raftkv.v1.Session", {"Stream": stream}),
-        ]
+        return super()._services() | {"raftkv.v1.Session": {"Stream": stream}}
 
     async def _stream(self, requests: Any, context: Any) -> AsyncIterator[session_pb2.SessionResponses]:
         self.calls.append("Stream")
+        self.streams += 1
+        try:
+            async for answer in self._answers(requests, context):
+                yield answer
+        finally:
+            self.streams -= 1
+
+    async def _answers(self, requests: Any, context: Any) -> AsyncIterator[session_pb2.SessionResponses]:
         async for message in requests:
             self.batches.append(len(message.requests))
             self.cancelled.extend(message.cancelled)

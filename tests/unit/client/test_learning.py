@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import grpc
 import pytest
@@ -16,6 +17,7 @@ from raftkv.client.connections.health import Health
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import quiet
 from tests.unit.client.leasing import Clock, LeasingCluster, LeasingNode, MakeClient
 
 
@@ -55,13 +57,17 @@ class Learnt:
 
 
 @pytest.fixture
-async def learnt() -> AsyncIterator[Learnt]:
+def opened(run: Callable[..., Any]) -> Iterator[Callable[[], Learnt]]:
     # The client is opened and its background tasks never get a turn, so that nothing else changes what is known.
     client = AsyncClient("127.0.0.1:1")
-    pool = client._context.pool
-    pool.ensure_open()
-    yield Learnt(pool, pool.endpoints[0])
-    await client.close()
+
+    def open_client() -> Learnt:
+        pool = client._context.pool
+        pool.ensure_open()
+        return Learnt(pool, pool.endpoints[0])
+
+    yield open_client
+    run(client.close())
 
 
 LEFT = {"suspect", "choices forgotten"}
@@ -76,22 +82,26 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("kind", list(FaultKind))
-async def test_each_kind_of_fault_changes_what_it_says(kind: FaultKind, learnt: Learnt) -> None:
+async def test_each_kind_of_fault_changes_what_it_says(kind: FaultKind, opened: Callable[[], Learnt]) -> None:
+    learnt = opened()
     assert learnt.learn(kind) == CHANGES.get(kind, set())
 
 
-async def test_broken_connections_open_the_breaker_and_silence_does_not(learnt: Learnt) -> None:
+async def test_broken_connections_open_the_breaker_and_silence_does_not(opened: Callable[[], Learnt]) -> None:
     """Time also runs out because the cluster is slow, or the caller gave it little."""
+    learnt = opened()
     assert "breaker open" not in learnt.learn(FaultKind.NO_RESPONSE, times=10)
     assert "breaker open" in learnt.learn(FaultKind.UNREACHABLE, times=10)
 
 
-async def test_a_refusal_proves_that_the_node_answers(learnt: Learnt) -> None:
+async def test_a_refusal_proves_that_the_node_answers(opened: Callable[[], Learnt]) -> None:
+    learnt = opened()
     learnt.learn(FaultKind.UNREACHABLE)
     assert "suspect" not in learnt.learn(FaultKind.OVERLOADED)
 
 
-async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(learnt: Learnt) -> None:
+async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(opened: Callable[[], Learnt]) -> None:
+    learnt = opened()
     epoch = learnt.endpoint.breaker.connection_epoch
     learnt.endpoint.became_ready()
     update_routing_after_fault(
@@ -114,7 +124,7 @@ async def test_streams_leave_a_node_that_has_no_leader(
     client = make_client(leader, follower)
     clock = Clock(monkeypatch)
     await client.put("k", "v")
-    await eventually(lambda: all(each.member_id for each in client._context.pool.endpoints))
+    await quiet()
     lease = await client.lease(9)
     clock.advance(4)
     await eventually(lambda: lease.remaining() > 8)
@@ -126,7 +136,8 @@ async def test_streams_leave_a_node_that_has_no_leader(
         await node.stop()
 
 
-async def test_a_late_refusal_does_not_hide_that_a_node_is_in_service_again(learnt: Learnt) -> None:
+async def test_a_late_refusal_does_not_hide_that_a_node_is_in_service_again(opened: Callable[[], Learnt]) -> None:
+    learnt = opened()
     fault = fault_from_status(grpc.StatusCode.UNAVAILABLE, "", [("raftkv-error", "OUT_OF_SERVICE")])
     learnt.endpoint.health = Health.SERVING
     update_routing_after_fault(learnt.pool, learnt.endpoint, learnt.endpoint.breaker.connection_epoch, fault)

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client import AsyncClient, LeaseLost, LeaseNotFound, LeaseState, OutcomeUnknown
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.fake_cluster import Tools, quiet
 from tests.unit.client.leasing import Clock, LeasingNode
 
 
@@ -164,11 +164,7 @@ async def test_a_renewal_that_a_follower_delays_goes_to_the_leader(node: Leasing
             follower.renewing.clear()
         client = await stack.enter_async_context(AsyncClient([each.endpoint for each in node.cluster.nodes]))
         await client.put("a", "")
-        pool = client._context.pool
-        await eventually(lambda: all(each.is_ready() and each.member_id for each in pool.endpoints))
-        for endpoint in pool.endpoints:  # a stream goes to a follower only if that follower has responded recently
-            pool.router.mark_alive(endpoint)
-        pool.router.clear_route_cache()
+        await quiet()
         lease = await client.lease(60)
         clock.advance(20)
         await eventually(lambda: any(follower.count("KeepAlive") for follower in followers))

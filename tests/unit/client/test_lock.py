@@ -15,6 +15,7 @@ from raftkv.client import (
     AsyncClient,
     Closed,
     ConfigError,
+    ConnectionState,
     DeadlineExceeded,
     Lock,
     LockLost,
@@ -23,7 +24,7 @@ from raftkv.client import (
     OutcomeUnknown,
 )
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.fake_cluster import Tools, quiet
 from tests.unit.client.leasing import Clock, LeasingNode, MakeClient
 
 SHORT_S = 0.3  # a ttl after a third of which keys are watched; with a clock that stands still, no lease runs out
@@ -266,7 +267,7 @@ async def test_a_lock_that_ran_out_names_the_node_that_did_not_answer(
     clock.advance(4)
     await eventually(lambda: node.count("KeepAlive") == 1)
     clock.advance(2)
-    await eventually(lambda: client._context.pool.shared_objects["keepalive"].failure != "")
+    await quiet(2)
     clock.advance(4)
     with pytest.raises(LockLost, match=f"no renewal was confirmed within 9 s: {node.endpoint} did not answer"):
         lock.check()
@@ -284,7 +285,7 @@ async def test_a_waiter_whose_lease_runs_out_raises_even_if_no_node_can_be_reach
     waiter = asyncio.create_task(client.lock("x", ttl=9).acquire())
     await eventually(lambda: node.count("Lock" if serves_locks else "Watch") == 1)
     await node.stop()
-    await eventually(lambda: not client._context.pool.endpoints[0].is_ready())
+    await eventually(lambda: client.state.current is not ConnectionState.CONNECTED)
     clock.advance(10)
     with pytest.raises(LockLost):
         async with asyncio.timeout(10):
@@ -346,7 +347,6 @@ async def test_a_cluster_that_does_not_answer_is_not_taken_for_another_holder(
 ) -> None:
     """All requests of one acquisition share one time limit: that of the client, or the shorter one of the lock."""
     client = make_client(node, timeout=1)
-    await client.put("connected", "", timeout=30)  # on a busy machine, connecting alone can use up the limit
     node.script = tools.holding(asyncio.Event(), "Txn", "LeaseGrant")
     async with asyncio.timeout(10):
         with pytest.raises(DeadlineExceeded, match=f"did not answer within {timeout or 1:g} s") as caught:
@@ -494,7 +494,6 @@ async def test_an_adoption_can_be_repeated_after_the_cluster_did_not_answer(
 ) -> None:
     token = (await make_client(node).lock("x").acquire()).hand_over()
     client = make_client(node, timeout=0.3)
-    await client.connect(timeout=30)  # on a busy machine, connecting alone can use up the limit
     node.renewing.clear()
     with pytest.raises(DeadlineExceeded):
         await client.adopt_lock(token).acquire()

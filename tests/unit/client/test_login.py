@@ -156,6 +156,7 @@ async def test_an_overloaded_node_is_left_alone_as_long_as_it_says(cluster, make
     assert (caught.value.code, caught.value.retry_after_s) == ("TOO_MANY_REQUESTS", 3600)
 
 
+@pytest.mark.real_time
 async def test_status_passes_on_the_warning_of_an_exposed_node(cluster, make_client, monkeypatch, capsys):
     monkeypatch.setattr(FakeNode, "_status", lambda *_: maintenance_pb2.StatusResponse(exposure="open to all"))
     await with_sessions(cluster)  # new nodes, with that answer

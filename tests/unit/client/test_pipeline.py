@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -16,27 +15,32 @@ from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
 from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, PROBE_TIMEOUT_S, SILENCE_S
 from raftkv.client.calls.session import WINDOW, ServerSession
-from raftkv.client.calls.session_stream import ChannelStream, DirectStream
+from raftkv.client.calls.session_stream import ChannelStream
 from raftkv.client.connections.monitor import ABANDON_AFTER_S
+from tests.support.ports import own_port
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy
-from tests.unit.client.session_nodes import SessionNode, Table, nodes_of, puts_only, refusal, with_sessions
+from tests.unit.client.session_nodes import SessionNode, Table, nodes_of, puts_only, refusal
 
 MakeClient = Callable[..., AsyncClient]
 
 
-@pytest.fixture(params=[DirectStream, ChannelStream])
+@pytest.fixture(params=["own channel", pytest.param("grpc.aio", marks=pytest.mark.real_time)])
 def make_client(request: pytest.FixtureRequest, make_client: MakeClient) -> MakeClient:
-    """Creates clients with either kind of stream."""
-    if request.param is DirectStream:
+    """Creates clients with either kind of channel."""
+    if request.param == "own channel":
         return make_client
     return partial(make_client, channel_options=[("grpc.primary_user_agent", "test")])
 
 
-@pytest.fixture
-async def table(cluster: FakeCluster) -> Table:
-    """Replaces the nodes of `cluster` by three with the session stream."""
-    return await with_sessions(cluster)
+def asked_for(node: SessionNode, key: bytes) -> int:
+    return sum(key in request.payload for request in node.requests)
+
+
+async def write_through(node: SessionNode, client: AsyncClient) -> None:
+    """Write until the client's stream has moved to this node."""
+    while not asked_for(node, b"before"):
+        await client.put("before", "1")
 
 
 async def test_concurrent_calls_leave_together(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
@@ -93,7 +97,7 @@ async def test_a_request_that_grpc_refuses_is_refused_alone(
     """It ends the stream, and would do so again, so the other calls in flight are sent again without it."""
     for node in nodes_of(cluster):
         await node.stop()
-        node.options = (("grpc.max_receive_message_length", 1_000_000),)
+        node.message_bytes_max = 1_000_000
         await node.start()
     client = make_client()
     await client.put("a", "1")
@@ -112,13 +116,14 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
 ) -> None:
     for node in nodes_of(cluster):
         await node.stop()
-        node.options = (("grpc.max_receive_message_length", 1_000_000),)
+        node.message_bytes_max = 1_000_000
         await node.start()
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.shared_objects["pipeline"]
+    at = client._context.pool.shared_objects["pipeline"]  # nothing else shows that the request has begun to leave
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
-    await eventually(lambda: at._largest_call is not None)
+    while at._largest_call is None:  # noqa: ASYNC110 - it is refused a moment later
+        await asyncio.sleep(0)
     given_up.cancel()
     await asyncio.gather(client.put("large", bytes(900_000)), client.put("small", "1"))
     assert sorted(table.executed) == [b"a", b"large", b"small"]
@@ -134,7 +139,7 @@ async def test_a_call_that_is_given_up_between_two_attempts_makes_room_for_the_n
     for node in nodes_of(cluster):
         node.rule = once
     client = make_client()
-    first = asyncio.create_task(client.put("first", "1", timeout=3))
+    first = asyncio.create_task(client.put("first", "1", timeout=4))
     await eventually(lambda: client.stats().retries > 0)
     following = asyncio.create_task(client.put("next", "1", timeout=20))
     with pytest.raises(DeadlineExceeded):
@@ -169,7 +174,7 @@ async def test_the_session_is_ended_with_the_client(
     client = make_client()
     await client.put("a", "1")
     assert table.answers
-    # After it has told the node, `close` cuts the stream. A busy node might not have read the message by then.
+    # After it has told the node, `close` cuts the stream. grpc.aio might not have passed the message on by then.
     client._context.pool.disconnect_callbacks.append(lambda: eventually(lambda: not table.answers))
     await client.close()
     assert not table.answers
@@ -184,34 +189,26 @@ async def test_the_stream_moves_from_a_frozen_leader_to_a_follower(
     leader, *followers = nodes_of(cluster)
     proxy = await make_proxy(leader)
     client = make_client(proxy, *followers)
-    await client.put("before", "1")
-    pool = client._context.pool
-    at = pool.shared_objects["pipeline"]
-    while at._endpoint is not pool.router.leader():
-        await client.put("before", "1")
+    await write_through(leader, client)
 
     proxy.set(is_cut=True)
     for node in followers:
         node.rule = lambda request: "mute"  # they hold requests until there is a leader
         node.set_serving(False)
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
-
-    def asked_for_it(node: SessionNode) -> bool:
-        return any(b"meanwhile" in request.payload for request in node.requests)
-
-    await eventually(lambda: any(map(asked_for_it, followers)))
-    mine, other = sorted(followers, key=asked_for_it, reverse=True)
-    asked = len(mine.requests)
+    await eventually(lambda: any(asked_for(node, b"meanwhile") for node in followers))
+    other, mine = sorted(followers, key=lambda node: asked_for(node, b"meanwhile"))
+    streams = mine.count("Stream")
     await asyncio.sleep(3 * ABANDON_AFTER_S)
-    assert at._endpoint.address == mine.endpoint  # only the frozen node has not reported that it cannot serve
-    assert len(mine.requests) == asked
+    # The client stays, because only the frozen node has not reported that it cannot serve.
+    assert (asked_for(mine, b"meanwhile"), asked_for(other, b"meanwhile")) == (1, 0)
+    assert (mine.count("Stream"), mine.streams) == (streams, 1)
     assert not waiting.done()
 
     other.rule = None
     other.set_serving(True)  # so `mine` is the node that is cut off
-    async with asyncio.timeout(10):
-        await waiting
-    assert at._endpoint.address == other.endpoint
+    await waiting
+    assert asked_for(other, b"meanwhile") == 1
 
 
 async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
@@ -219,38 +216,29 @@ async def test_the_stream_moves_from_a_leader_that_is_cut_off_to_its_successor(
 ) -> None:
     """The old leader is alive and accepts writes, but cannot commit any of them."""
     client = make_client()
-    await client.put("before", "1")
-    pool = client._context.pool
-    at = pool.shared_objects["pipeline"]
-    while at._endpoint is not pool.router.leader():
-        await client.put("before", "1")
-    old, heir, _ = nodes_of(cluster)
-    assert at._endpoint.address == old.endpoint
+    old, heir, third = nodes_of(cluster)
+    await write_through(old, client)
     old.rule = lambda request: "mute"
     waiting = asyncio.create_task(client.put("meanwhile", "1"))
-    await eventually(lambda: any(b"meanwhile" in request.payload for request in old.requests))
+    await eventually(lambda: asked_for(old, b"meanwhile"))
     cluster.elect(2)
-    async with asyncio.timeout(10):
-        await waiting
-    assert at._endpoint.address == heir.endpoint
+    await waiting
+    assert (asked_for(heir, b"meanwhile"), asked_for(third, b"meanwhile")) == (1, 0)
 
 
 async def test_a_node_that_is_only_slow_keeps_the_stream(
-    cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
+    cluster: FakeCluster, table: Table, make_client: MakeClient
 ) -> None:
-    monkeypatch.setattr(pipeline, "PROBE_TIMEOUT_S", 10.0)  # enough for a node on a busy machine
     client = make_client()
-    await client.put("a", "1")
-    pool = client._context.pool
-    at = pool.shared_objects["pipeline"]
-    while at._endpoint is not pool.router.leader():
-        await client.put("a", "1")
-    (leader,) = (node for node in nodes_of(cluster) if node.endpoint == at._endpoint.address)
+    leader = nodes_of(cluster)[0]
+    await write_through(leader, client)
     leader.rule = lambda request: "mute"
-    waiting = asyncio.create_task(client.put("b", "1"))
+    probes = leader.count("Check")
+    waiting = asyncio.create_task(client.put("slow", "1"))
     await asyncio.sleep(5 * (SILENCE_S + PROBE_TIMEOUT_S))
-    assert at._endpoint.address == leader.endpoint
-    assert [request.seq for request in leader.requests].count(leader.requests[-1].seq) == 1  # not sent again
+    await eventually(lambda: leader.count("Check") > probes)
+    assert [asked_for(node, b"slow") for node in nodes_of(cluster)] == [1, 0, 0]
+    assert leader.streams == 1
     waiting.cancel()
     await asyncio.gather(waiting, return_exceptions=True)
 
@@ -313,7 +301,7 @@ async def test_the_stream_follows_the_leader_even_under_load(
                 return members[0]
 
     done = asyncio.Event()
-    async with asyncio.timeout(20), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(60), asyncio.TaskGroup() as group:
         for number in range(8):
             group.create_task(write(number))
         for _ in range(3):
@@ -363,10 +351,8 @@ def test_numbers_stay_within_the_window_and_are_never_given_twice(choices: list[
 
 
 async def test_calls_that_time_out_before_a_node_is_connected_are_forgotten(make_client: MakeClient) -> None:
-    with socket.socket() as bound:  # and does not listen
-        bound.bind(("127.0.0.1", 0))
-        client = make_client(f"127.0.0.1:{bound.getsockname()[1]}")
-        for _ in range(10):
-            with pytest.raises(DeadlineExceeded):
-                await client.put("k", bytes(1000), timeout=0.02)
-        assert not pipeline.get_or_create_pipeline(client._context.pool)._queue
+    client = make_client(f"127.0.0.1:{own_port()}")
+    for _ in range(10):
+        with pytest.raises(DeadlineExceeded):
+            await client.put("k", bytes(1000), timeout=0.02)
+    assert not pipeline.get_or_create_pipeline(client._context.pool)._queue

@@ -19,16 +19,10 @@ from raftkv.client import (
     Unavailable,
 )
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode
-from tests.unit.client.session_nodes import Table, nodes_of, puts_only, refusal, with_sessions
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, quiet, settled
+from tests.unit.client.session_nodes import Table, nodes_of, puts_only, refusal
 
 MakeClient = Callable[..., AsyncClient]
-
-
-@pytest.fixture
-async def table(cluster: FakeCluster) -> Table:
-    """Replaces the nodes of `cluster` by three with the session stream."""
-    return await with_sessions(cluster)
 
 
 @pytest.mark.parametrize(("code", "number"), [("NO_LEADER", 14), ("LEADER_CHANGED", 14), ("TIMEOUT", 14)])
@@ -167,8 +161,7 @@ async def test_a_deadline_is_an_unknown_outcome_only_after_sending(
         await client.put("b", "1", timeout=2)
     for node in cluster.nodes:
         await node.stop()
-    await eventually(lambda: not any(endpoint.is_ready() for endpoint in client._context.pool.endpoints))
-    await eventually(lambda: client._context.pool.shared_objects["pipeline"]._stream is None)
+    await quiet()
     with pytest.raises(DeadlineExceeded):
         await client.put("c", "1", timeout=0.3)
 
@@ -186,9 +179,7 @@ async def test_only_calls_that_were_never_sent_become_unary_calls(
     silent = session_pb2.SessionMethod.Value(f"SESSION_METHOD_{silent_about}")
     first.rule = lambda request: "mute" if request.method == silent else None
     client = make_client()
-    await client.get("k", serializable=True)
-    router = client._context.pool.router
-    await eventually(lambda: getattr(router.leader(), "address", "") == first.endpoint)
+    await settled(client)
     writing = asyncio.create_task(client.put("k", "v", timeout=4))
     await eventually(lambda: any(request.method == silent for request in first.requests))
     await first.stop()

@@ -11,16 +11,11 @@ from raftkv._pb import session_pb2
 from raftkv.client import AsyncClient, Timeout
 from raftkv.client.errors import Closed, DeadlineExceeded, FutureRevision, Unavailable
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeCluster
-from tests.unit.client.session_nodes import Table, nodes_of, refusal, with_sessions
+from tests.unit.client.fake_cluster import FakeCluster, quiet
+from tests.unit.client.session_nodes import Table, nodes_of, refusal
 
 MakeClient = Callable[..., AsyncClient]
 RANGE = session_pb2.SESSION_METHOD_RANGE
-
-
-@pytest.fixture
-async def table(cluster: FakeCluster) -> Table:
-    return await with_sessions(cluster)
 
 
 def reads_of(cluster: FakeCluster) -> list[session_pb2.SessionRequest]:
@@ -47,8 +42,7 @@ async def test_serializable_reads_share_a_stream_to_a_follower(
 ) -> None:
     client = make_client()
     await client.put("k", "v")
-    router = client._context.pool.router
-    await eventually(lambda: all(map(router._is_proven, client._context.pool.endpoints)))
+    await quiet()
     found = await asyncio.gather(*(client.get("k", serializable=True) for _ in range(50)))
     assert {item.text for item in found if item} == {"v"}
     leader, *followers = nodes_of(cluster)
@@ -107,7 +101,7 @@ async def test_a_read_that_failed_or_ended_is_never_of_unknown_outcome(
     for node in nodes_of(cluster):
         node.rule = lambda request: refusal("NOT_LEADER", 14, "unknown") if request.method == RANGE else None
     with pytest.raises(Unavailable) as refused:
-        await client.get("k", timeout=2)  # enough for a second attempt on a busy machine
+        await client.get("k", timeout=2)
     assert refused.value.attempts > 1
     for node in nodes_of(cluster):
         node.rule = lambda request: "mute" if request.method == RANGE else None

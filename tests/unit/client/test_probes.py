@@ -15,6 +15,8 @@ from raftkv.client.connections.monitor import orders_progress
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server
+from tests.support.ports import own_port
+from tests.support.virtual.loop import running
 
 PROBE_S = 1.0
 
@@ -34,10 +36,9 @@ async def test_other_data_is_a_sign_of_life(sends_data):
 
     handlers = {health.CHECK_PATH: check, SESSION_STREAM.path: lambda _: asyncio.Event().wait()}
     server = Server(handlers, Limits(keepalive_s=600, batches_writes=True))
-    port = await server.bind("127.0.0.1:0")
-    await server.start()
+    running().network.listen(address := f"127.0.0.1:{own_port()}", server)
     endpoint = Endpoint(
-        f"127.0.0.1:{port}",
+        address,
         options=(),
         interceptors=(),
         breaker=BreakerConfig(),

@@ -20,15 +20,9 @@ from raftkv.client.calls.session_stream import (
 )
 from raftkv.client.connections.addresses import is_proxied
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
-from tests.unit.client.session_nodes import Table, nodes_of, with_sessions
+from tests.unit.client.session_nodes import Table, nodes_of
 
 MakeClient = Callable[..., AsyncClient]
-
-
-@pytest.fixture
-async def table(cluster: FakeCluster) -> Table:
-    """Replaces the nodes of `cluster` by three with the session stream."""
-    return await with_sessions(cluster)
 
 
 def stream_of(client: AsyncClient) -> SessionStream:
@@ -56,6 +50,7 @@ async def test_a_plain_endpoint_gets_a_direct_stream(
     assert isinstance(stream_of(client), DirectStream)
 
 
+@pytest.mark.real_time
 async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
     recorder = Recorder()
     client = make_client(interceptors=[recorder])
@@ -64,12 +59,14 @@ async def test_interceptors_see_the_stream(cluster: FakeCluster, table: Table, m
     assert "/raftkv.v1.Session/Stream" in recorder.seen
 
 
+@pytest.mark.real_time
 async def test_options_apply_to_the_stream(cluster: FakeCluster, table: Table, make_client: MakeClient) -> None:
     client = make_client(channel_options=[("grpc.primary_user_agent", "test")])
     await client.put("a", "1")
     assert isinstance(stream_of(client), ChannelStream)
 
 
+@pytest.mark.real_time
 async def test_a_proxy_variable_does_not_hide_a_cluster_on_this_machine(
     cluster: FakeCluster, table: Table, make_client: MakeClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -87,6 +84,7 @@ async def test_tls_applies_to_the_stream() -> None:
         assert endpoint.tls_settings is not None
 
 
+@pytest.mark.real_time
 async def test_the_error_names_the_variable_of_a_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("http_proxy", "http://user:secret@127.0.0.1:1")
     async with AsyncClient("cluster.test:2379") as client:
@@ -132,9 +130,7 @@ async def test_a_node_that_stops_between_two_writes_is_replaced(
     client = make_client()
     for number in range(len(cluster.nodes)):
         await client.put(f"k{number}", "v")
-        stream = stream_of(client)
-        assert isinstance(stream, DirectStream)
-        (node,) = (each for each in cluster.nodes if each.endpoint == stream._endpoint.address)
+        (node,) = (each for each in nodes_of(cluster) if each.requests and b"k%d" % number in each.requests[-1].payload)
         await node.stop()
         await node.start()
     await client.put("last", "v")
@@ -152,11 +148,11 @@ async def test_a_silent_connection_is_left_although_the_channel_works(
     proxy = await make_proxy(nodes_of(cluster)[0])
     client = make_client(proxy)
     await client.put("a", "1")
-    stream = stream_of(client)
+    assert nodes_of(cluster)[0].count("Stream") == 1
     proxy.freeze_latest()
     async with asyncio.timeout(10):
         await client.put("b", "1")
-    assert stream_of(client) is not stream
+    assert nodes_of(cluster)[0].count("Stream") == 2
     assert (await client.get("b")) is not None
     assert table.executed == [b"a", b"b"]
 

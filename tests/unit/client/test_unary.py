@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 import time
 from functools import partial
 
@@ -21,6 +20,7 @@ from raftkv.client import (
     DeadlineExceeded,
     FutureRevision,
     InvalidRequest,
+    LeaderSeen,
     NoLeader,
     OutcomeUnknown,
     Overloaded,
@@ -29,25 +29,12 @@ from raftkv.client import (
     Timeout,
     Unavailable,
 )
-from raftkv.client.connections import monitor
 from tests.support.waiting import eventually
+from tests.unit.client.fake_cluster import mute_socket, quiet, settled
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 NOT_DONE = ("raftkv-executed", "no")
 PERHAPS = ("raftkv-executed", "unknown")
-
-
-async def settled(client):
-    """Wait until the client knows the leader and all member ids."""
-    pool = client._context.pool
-    pool.ensure_open()
-    router = pool.router
-    await eventually(
-        lambda: (
-            router.leader_id
-            and all(c.member_id and c.alive_generation == router.generation for c in pool.endpoints if c.is_ready())
-        )
-    )
 
 
 # --- routing ----------------------------------------------------------------------------------------------------------
@@ -104,7 +91,7 @@ async def test_a_server_that_does_not_name_the_leader_is_asked_for_it(cluster, m
     assert cluster.nodes[0].count("Put") == 1  # to the leader, see docs/build/client.md
     cluster.elect(2)
     await client.get("k")
-    await eventually(lambda: client._context.pool.router.leader_id == 2)
+    await quiet()
     await client.get("k")
     assert cluster.nodes[1].count("Range") == 1
 
@@ -125,9 +112,7 @@ async def test_a_node_of_another_cluster_is_not_used(cluster, make_client, caplo
         header.cluster_id = 99
 
     cluster.nodes[1].fill = foreign
-    await client.connect()
-    pool = client._context.pool
-    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
+    await settled(client)
     for _ in range(5):
         await client.put("k", "v")
     used = [node.count("Put") for node in cluster.nodes[:2]]
@@ -148,39 +133,37 @@ def move_to_another_cluster(node, term):
 
 async def test_the_status_of_a_node_of_another_cluster_does_not_hide_the_leader(cluster, make_client, tools):
     ours, foreign = cluster.nodes[:2]
-    client = make_client(ours)
-    await settled(client)
-    client = make_client(ours, foreign)
-    pool = client._context.pool
+    leaders = []
+    client = make_client(ours, foreign, event_hooks={"leader": leaders.append})
     first = asyncio.Event()  # our cluster has answered first
     foreign.script = tools.holding(first, "Status")
-    pool.ensure_open()
-    await eventually(lambda: pool.cluster_id)
+    await client.connect()
+    await eventually(lambda: leaders)
     move_to_another_cluster(foreign, term=50)
     first.set()
-    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
-    await eventually(lambda: pool.router.leader_id)
+    await quiet()
     assert [each.status.cluster_id for each in await client.cluster.status()] == [7, 99]
-    assert (pool.router.term, pool.router.leader_id) == (2, 1)
-    assert pool.router.leader().address == ours.endpoint
+    assert set(leaders) == {LeaderSeen(1, 2, ours.endpoint)}
+    await client.get("k")
+    assert (ours.count("Range"), foreign.count("Range")) == (1, 0)
 
 
 async def test_the_term_of_a_node_is_forgotten_if_it_proves_to_be_of_another_cluster(cluster, make_client, tools):
     ours, foreign = cluster.nodes[:2]
     move_to_another_cluster(foreign, term=50)
     foreign.script = tools.failing(UNAVAILABLE, "not yet", only="Status")
-    client = make_client(ours, foreign)
-    pool = client._context.pool
-    pool.ensure_open()
-    await eventually(
-        lambda: pool.router.leader_id == 1 and all(pool.router._is_proven(each) for each in pool.endpoints)
-    )
+    leaders = []
+    client = make_client(ours, foreign, event_hooks={"leader": leaders.append})
+    await settled(client)
     await client.put("k", "v")  # to the node that does not lead
-    assert pool.router.term == 50
-    foreign.script = None
-    pool.find_leader()
-    await eventually(lambda: (pool.router.term, pool.router.leader_id) == (2, 1))
-    assert pool.router.leader().address == ours.endpoint
+    assert leaders[-1].term == 50
+    foreign.script = tools.failing(UNAVAILABLE, "no", ("raftkv-error", "NO_LEADER"), NOT_DONE, times=1)
+    await client.get("k")  # its refusal makes the client ask all nodes for their status
+    await eventually(lambda: leaders[-1] == LeaderSeen(1, 2, ours.endpoint))
+    ours.calls.clear()
+    foreign.calls.clear()
+    await client.get("k")
+    assert (ours.count("Range"), foreign.count("Range")) == (1, 0)
 
 
 async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(cluster, make_client, caplog):
@@ -194,19 +177,19 @@ async def test_a_node_without_a_leader_does_not_say_which_cluster_is_meant(clust
 
     async def not_first(name, request, context):
         if name == "Status":
-            await eventually(lambda: any(c.cluster_id == 99 for c in pool.endpoints))
+            await eventually(lambda: stray.count("Status"))
+            await quiet(0.1)
 
     stray.fill, stray.knows_leader = fill, False
     for node in others:
         node.script = not_first
     client = make_client(*cluster.nodes)
-    pool = client._context.pool
-    pool.ensure_open()
-    await eventually(lambda: any(c.is_in_other_cluster for c in pool.endpoints))
-    assert [c.address for c in pool.endpoints if c.is_in_other_cluster] == [stray.endpoint]
+    await settled(client)
     await client.put("k", "v")
     assert stray.count("Put") == 0
-    assert "another cluster (63, not 7)" in caplog.text
+    (warning,) = (message for message in caplog.messages if "another cluster" in message)
+    assert stray.endpoint in warning
+    assert "another cluster (63, not 7)" in warning
 
 
 # --- failures ---------------------------------------------------------------------------------------------------------
@@ -286,27 +269,26 @@ async def test_reads_leave_a_frozen_leader(cluster, make_client, make_proxy):
     followers = cluster.nodes[1:]
     before = [node.count("Range") for node in followers]
     proxy.set(is_cut=False)
-    pool = client._context.pool
-    await eventually(lambda: not any(c.suspect for c in pool.endpoints))
+    await quiet(2)
     await client.get("k")
     assert [node.count("Range") for node in followers] == before
 
 
 async def test_a_socket_that_accepts_and_never_answers_is_never_used(cluster, make_client):
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        client = make_client(f"127.0.0.1:{mute.getsockname()[1]}", cluster.nodes[0], cluster.nodes[1])
+    async with mute_socket() as mute:
+        client = make_client(mute, cluster.nodes[0], cluster.nodes[1])
         await client.put("k", "v")
         assert (await client.get("k")).text == "v"
         assert client.stats().retries == 0
 
 
 async def test_a_cluster_that_never_answers_ends_the_call_in_time(make_client):
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        client = make_client(f"127.0.0.1:{mute.getsockname()[1]}")
+    async with mute_socket() as mute:
+        client = make_client(mute)
         started = time.monotonic()
         with pytest.raises(DeadlineExceeded) as caught:
             await client.put("k", "v", timeout=0.3)
-        assert 0.29 < time.monotonic() - started < 15  # the client's default would be 20
+        assert time.monotonic() - started == pytest.approx(0.3, abs=0.01)
         assert isinstance(caught.value, TimeoutError)
         assert isinstance(caught.value, ConnectionError)
         assert caught.value.attempts == 0
@@ -334,11 +316,11 @@ async def test_no_call_outlives_its_deadline(cluster, make_client, tools, total_
     started = time.monotonic()
     with pytest.raises(DeadlineExceeded):
         await client.get("k", timeout=total_s)
-    assert total_s - 0.01 < time.monotonic() - started < total_s + 10  # the client's default would be 20
+    assert time.monotonic() - started == pytest.approx(total_s, abs=0.05)
     started = time.monotonic()
     with pytest.raises(OutcomeUnknown):
         await client.put("k", "v", timeout=total_s)
-    assert total_s - 0.01 < time.monotonic() - started < total_s + 10
+    assert time.monotonic() - started == pytest.approx(total_s, abs=0.05)
 
 
 async def test_reads_go_on_through_an_election(cluster, make_client, tools):
@@ -439,18 +421,15 @@ async def test_a_node_that_says_it_does_not_serve_is_avoided(cluster, make_clien
     await settled(client)
     await client.put("k", "v")
     writer = next(node for node in cluster.nodes if node.count("Put"))
-    pool = client._context.pool
     writer.set_serving(False)
-    await eventually(
-        lambda: any(c.health.name == "NOT_SERVING" and pool.router.has_other_proven_node(c) for c in pool.endpoints)
-    )
+    await quiet()
     for _ in range(5):
         await client.put("k", "v")
     assert writer.count("Put") == 1
     # If no node can serve, one is asked all the same, because it holds requests until there is a leader.
     for node in cluster.nodes:
         node.set_serving(False)
-    await eventually(lambda: all(c.health.name == "NOT_SERVING" for c in pool.endpoints))
+    await quiet()
     await client.put("k", "v")
 
 
@@ -478,7 +457,7 @@ async def test_repeated_breaks_open_the_breaker_and_a_new_connection_closes_it(c
     writes = [asyncio.create_task(client.put("k", "v")) for _ in range(4)]
     await eventually(lambda: cluster.nodes[0].count("Put") == 4)
     changes = []
-    client._context.pool.on_state_change(changes.append)
+    client.state.on_change(changes.append)
     proxy.reset()
     assert all(isinstance(e, OutcomeUnknown) for e in await asyncio.gather(*writes, return_exceptions=True))
     assert client.stats().breakers_opened == 1
@@ -595,13 +574,15 @@ async def test_cancelling_a_call_cancels_it_on_the_server(cluster, make_client):
     await client.put("k", "v")
 
 
-async def test_clones_share_connections_and_closing_one_leaves_the_others_open(cluster, make_client):
-    client = make_client()
+async def test_clones_share_connections_and_closing_one_leaves_the_others_open(cluster, make_client, make_proxy):
+    proxy = await make_proxy(cluster.nodes[0])
+    client = make_client(proxy)
     async with client.with_options(namespace="team/", timeout=2) as clone:
         await clone.put("k", "v")
         assert (await clone.get("k")).key == b"k"
+        connections = len(proxy.links)
     assert (await client.get("team/k")).text == "v"
-    assert clone._context.pool is client._context.pool
+    assert len(proxy.links) == connections
 
 
 def test_a_client_belongs_to_one_event_loop(cluster_in_thread):
@@ -743,6 +724,7 @@ async def test_a_request_that_cannot_be_encoded_is_not_sent(cluster, make_client
     assert not any(node.calls for node in cluster.nodes)
 
 
+@pytest.mark.real_time
 async def test_an_answer_over_the_limit_of_the_client_is_too_large(cluster, make_client):
     client = make_client(channel_options=[("grpc.max_receive_message_length", 1000)])
     await client.put("k", "v" * 5000)
@@ -777,16 +759,14 @@ async def test_a_frozen_follower_does_not_get_the_writes_that_follow(cluster, ma
     writer = next(proxy for proxy, node in zip(proxies, cluster.nodes, strict=True) if node.count("Put"))
     writer.set(is_cut=True)
     stuck = asyncio.create_task(client.put("stuck", "v"))
-    pool = client._context.pool
-    await eventually(lambda: any(c.suspect for c in pool.endpoints), timeout_s=6)  # long before its time is up
+    await quiet(2)  # long before its time is up
     await client.put("k", "v")
     assert not stuck.done()
     with pytest.raises(OutcomeUnknown):
         await stuck
 
 
-async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_client, monkeypatch):
-    monkeypatch.setattr(monitor, "PROBE_TIMEOUT_S", 10.0)  # enough for a node on a busy machine
+async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_client):
     client = make_client()
     await settled(client)
 
@@ -796,10 +776,13 @@ async def test_a_slow_node_that_answers_its_probe_is_no_suspect(cluster, make_cl
 
     for node in cluster.nodes:
         node.script = slow
-    await client.put("k", "v")
-    assert sum(node.count("Check") for node in cluster.nodes) >= 1
-    assert not any(c.suspect for c in client._context.pool.endpoints)
-    assert all(c.unary_calls_in_flight == 0 for c in client._context.pool.endpoints)
+    for _ in range(3):
+        await client.put("k", "v")
+    (writer,) = (node for node in cluster.nodes if node.count("Put"))
+    probes = writer.count("Check")
+    assert probes >= 3
+    await quiet(10)
+    assert writer.count("Check") <= probes + 1, "a node without calls in flight is left alone"
 
 
 async def test_when_no_node_serves_a_read_says_that_there_is_no_leader(cluster, make_client, tools):
@@ -871,7 +854,6 @@ async def test_a_server_that_cancels_new_calls_gets_no_more(cluster, make_client
 async def test_a_call_that_ran_out_of_time_names_its_limit_and_who_did_not_answer(cluster, make_client, tools):
     node = cluster.nodes[0]
     client = make_client(node)
-    await client.put("connected", "")  # on a busy machine, connecting alone can use up the limit
     node.script = tools.holding(asyncio.Event(), "Range", "Put")
     with pytest.raises(DeadlineExceeded, match=rf"\({node.endpoint}, 1 attempt, time limit 0\.3 s\)"):
         await client.get("k", timeout=0.3)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
 import grpc
@@ -15,7 +15,7 @@ from raftkv._pb import common_pb2, watch_pb2
 from raftkv.client import AsyncClient, Compacted, Watch
 from raftkv.client.coordination.watch_stream import QUEUE_BATCHES_MAX
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeCluster, FakeNode
+from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Services
 
 MakeClient = Callable[..., AsyncClient]
 
@@ -41,13 +41,13 @@ class WatchedNode(FakeNode):
         changed.set()
         return self.cluster.revision
 
-    def _handlers(self) -> list[grpc.GenericRpcHandler]:
+    def _services(self) -> Services:
         watch = grpc.stream_stream_rpc_method_handler(
             self._watch,
             request_deserializer=watch_pb2.WatchRequest.FromString,
             response_serializer=watch_pb2.WatchResponse.SerializeToString,
         )
-        return [*super()._handlers(), grpc.method_handlers_generic_handler("etcdserverpb.Watch", {"Watch": watch})]
+        return super()._services() | {"etcdserverpb.Watch": {"Watch": watch}}
 
     def _response(self, **fields: Any) -> watch_pb2.WatchResponse:
         response = watch_pb2.WatchResponse(watch_id=1, **fields)
@@ -78,18 +78,12 @@ class WatchedNode(FakeNode):
             self.open -= 1
 
 
-@pytest.fixture(autouse=True)
-def patient_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the process stalls during a probe, the client opens its streams again. These tests count streams."""
-    monkeypatch.setattr("raftkv.client.connections.monitor.PROBE_TIMEOUT_S", 60.0)
-
-
 @pytest.fixture
-async def node(cluster: FakeCluster) -> AsyncIterator[WatchedNode]:
+def node(cluster: FakeCluster, run: Callable[..., Any]) -> Iterator[WatchedNode]:
     node = WatchedNode(cluster, 1)
-    await node.start()
+    run(node.start())
     yield node
-    await node.stop()
+    run(node.stop())
 
 
 @pytest.fixture
@@ -98,7 +92,7 @@ def client(node: WatchedNode, make_client: MakeClient) -> AsyncClient:
 
 
 def cut(client: AsyncClient) -> None:
-    """End all streams, as a node that dies would."""
+    """End all streams, as the client does when it leaves a node."""
     for endpoint in client._context.pool.endpoints:
         endpoint.cancel_streams()
 
