@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import GenericAlias
 from typing import Any, Generic, Protocol, TypeVar, overload
 
-from raftkv.client.read_back import check_same, check_untyped
+from raftkv.client.read_back import MASK, Loss, changes, losses
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -25,7 +25,7 @@ class Json(Generic[T]):
         order = (await client.get("orders/17")).decode(Json(Order))
 
     It handles dataclasses, pydantic models, TypedDicts, enums, dates, UUIDs, decimals, and containers of them. `dumps`
-    reads back what it has encoded, and refuses a value that would change, such as infinity or a pydantic secret.
+    warns if a part of the value is lost, such as NaN, which is stored as null.
 
     Args:
         type: what `loads` returns, for example `Order` or `list[Order]`. Without it, `loads` returns plain JSON values.
@@ -43,13 +43,22 @@ class Json(Generic[T]):
 
         Raises:
             TypeError: JSON cannot hold a value of this type.
-            ValueError: the value would not be read back as it is. The message names the field.
+            ValueError: the value has a pydantic secret that would become asterisks, or infinity in a typed field.
         """
         data = _encode(value)
-        if self._type is not Any:
-            check_same(value, self.loads(data), "value", _round_trip)
-        elif hasattr(value, "__dict__") or self.loads(data) != value:
-            check_untyped(value, "value", _round_trip)
+        found: list[Loss] = []
+        # Most values need no walk. Of several keys that are the same in JSON, a reader keeps one.
+        if b"null" in data or MASK in data or _shrinks_when_read(data):
+            found += losses(value, "value", self._type, _encode)
+        if refused := next((loss for loss in found if loss.is_refused), None):
+            raise ValueError(f"{refused.path} {refused.problem}")
+        if self._type is not Any and not found:
+            try:
+                found += changes(value, self.loads(data), "value", to_plain)
+            except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
+                found.append(Loss("value", f"cannot be read by {self!r} ({type(error).__name__})"))
+        if found:
+            found[0].warn()
         return data
 
     def loads(self, data: bytes, /) -> T:
@@ -110,8 +119,13 @@ def _encode(value: object) -> bytes:
     return msgspec.json.encode(value, enc_hook=_from_model)
 
 
-def _round_trip(value: object, kind: Any) -> Any:
-    return Json(kind).loads(_encode(value))
+def _shrinks_when_read(data: bytes) -> bool:
+    import msgspec
+
+    try:
+        return len(msgspec.json.encode(msgspec.json.decode(data))) < len(data)
+    except msgspec.DecodeError:  # a number that is too large
+        return False
 
 
 def _from_model(value: Any) -> Any:

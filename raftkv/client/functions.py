@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
@@ -34,17 +35,27 @@ def deferring_kind(function: Callable[..., Any]) -> str | None:
         function = function.func
     for candidate in (function, type(function).__call__):
         # A decorator around a generator may exhaust it, so only the outermost function counts.
-        if inspect.isgeneratorfunction(candidate) or inspect.isasyncgenfunction(candidate):
+        if is_generator(candidate):
             return "a generator"
         if is_manager(inspect.unwrap(candidate, stop=is_manager)):
             return "a context manager"
     return None
 
 
+def warn_if_deferring(function: Callable[..., Any], consequence: str) -> None:
+    """Warn if `function` is a generator or a context manager. It may be wrapped in something that runs it at once."""
+    if kind := deferring_kind(function):
+        warnings.warn(f"raftkv: {function!r} is {kind}, so {consequence}", RuntimeWarning, stacklevel=4)
+
+
+def is_generator(function: object) -> bool:
+    """Return whether `function` is a generator function, synchronous or not."""
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
 def deferred_kind(result: object) -> str | None:
     """Return what `result` is, if it is the body of a function that has yet to run. Otherwise return None."""
     if inspect.iscoroutine(result):
-        result.close()  # the caller's error says more than "never awaited"
         return "a coroutine"
     if inspect.isasyncgen(result) or (inspect.isgenerator(result) and result.gi_code.co_name != "<genexpr>"):
         return "a generator"

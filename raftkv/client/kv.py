@@ -425,7 +425,7 @@ class KV:
         """Write a value as JSON. It may be or contain dataclasses, pydantic models, dates and the like.
 
         Read it with `item.json()`, or with `item.decode(Json(Order))` to get the type back. The other arguments and the
-        errors are those of `put`. A value that would not be read back as it is, such as infinity, raises ValueError.
+        errors are those of `put`. `Json.dumps` says which values give a warning or a ValueError.
         """
         return await self.put(
             key,

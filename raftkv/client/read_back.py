@@ -1,94 +1,100 @@
-"""Finds the part of a value that JSON would lose. Messages name fields and types but no values, which may be secret."""
+"""Finds the parts of a value that JSON loses. Messages name fields and types but no values, which may be secret."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping
+import re
+import typing
+import warnings
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from decimal import Decimal
-from types import GenericAlias
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
+MASK: Final = b"*" * 10  # how pydantic stores a secret
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
 _ARRAYS: Final = (list, tuple, set, frozenset)
 
 
-def check_untyped(value: Any, path: str, round_trip: Callable[[Any, Any], Any]) -> None:
-    """Raise ValueError if `value` cannot be read back, even by a reader that knows its type.
+class Loss(NamedTuple):
+    """A part of a value that is not stored as it is."""
 
-    `round_trip(value, type)` encodes a value, and decodes it as that type.
-    """
-    if type(value) in _SCALARS or isinstance(value, float):
-        return _check_leaf(value, path)
-    if (fields := _fields(value)) is not None:
-        if (read := _as_own_class(value, round_trip)) is not None:
-            return check_same(value, read, path, round_trip)
-        for name, field in fields.items():
-            check_untyped(field, f"{path}.{name}", round_trip)
-    elif isinstance(value, dict):
-        if any(type(key) is not str for key in value) and len(round_trip(dict.fromkeys(value), Any)) < len(value):
-            raise ValueError(f"{path} has several keys that are the same in JSON")
-        for key, item in value.items():
-            check_untyped(item, f"{path}[{key!r}]", round_trip)
-    elif isinstance(value, _ARRAYS):
-        if _are_equal_records(value, round_trip):
-            return None
-        for index, item in enumerate(value):
-            check_untyped(item, f"{path}[{index}]", round_trip)
-    return _check_leaf(value, path)
+    path: str
+    problem: str
+    stored_as: bytes = b""
+    is_refused: bool = False
+
+    def warn(self) -> None:
+        """Warn without keys and indexes, because Python remembers each text that it has shown."""
+        path = re.sub(r"\[.*\]", "[...]", self.path, flags=re.DOTALL)
+        warnings.warn(f"raftkv: {path} {self.problem}", RuntimeWarning, stacklevel=4)
 
 
-def _as_own_class(record: Any, round_trip: Callable[[Any, Any], Any]) -> Any:
-    """Return the record as its own class reads it, or None if its readers can only get the fields."""
-    if getattr(type(record), "__parameters__", None):  # a generic class does not say what it contains
-        return None
-    try:
-        return round_trip(record, type(record))
-    except (TypeError, NameError):
-        return None
-    except ValueError:
-        if hasattr(record, "model_dump"):  # a model may leave fields out
-            stored = round_trip(record, Any)
-            if not isinstance(stored, dict) or len(stored) < len(_fields(record) or ()):
-                raise
-        return None  # every field is stored, but loosely annotated as in `note: str = None`, or under another name
-
-
-def _are_equal_records(items: Any, round_trip: Callable[[Any, Any], Any]) -> bool:
-    """Check a list of records of one class in a single round trip, which is much faster than one for each."""
-    if type(items) is not list or len(set(map(type, items))) != 1 or _fields(items[0]) is None:
-        return False
-    try:
-        return bool(round_trip(items, GenericAlias(list, type(items[0]))) == items)
-    except (TypeError, NameError, ValueError):
-        return False
-
-
-def check_same(written: Any, read: Any, path: str, round_trip: Callable[[Any, Any], Any]) -> None:
-    """Raise ValueError unless `read` holds all that `written` does. A tuple may become a list, or text a date."""
-    if written == read or (written != written and read != read):  # NaN
+def losses(value: Any, path: str, kind: Any, encode: Callable[[Any], bytes]) -> Iterator[Loss]:
+    """Yield what no reader of the JSON can get back. `kind` is the annotation that governs `value`."""
+    if isinstance(value, float):
+        if not math.isfinite(value):
+            is_refused = math.isinf(value) and "float" in repr(kind)
+            problem = "which JSON cannot hold" if is_refused else "and is stored as null"
+            yield Loss(path, f"is {value}, {problem}", b"null", is_refused)
+    elif type(value) in _SCALARS:
         return
-    _check_leaf(written, path)
+    elif hasattr(value, "get_secret_value"):
+        problem = "is a secret, which would be stored as asterisks; give it a serializer, or use a str"
+        yield Loss(path, problem, MASK, is_refused=True)
+    elif isinstance(value, dict):
+        if len(set(map(type, value))) > 1 and len({encode({key: 0}) for key in value}) < len(value):
+            yield Loss(path, "has several keys that are the same in JSON; readers get only the last")
+        for key, item in value.items():
+            yield from losses(item, f"{path}[{key!r}]", kind, encode)
+    elif isinstance(value, _ARRAYS):
+        for index, item in enumerate(value):
+            yield from losses(item, f"{path}[{index}]", kind, encode)
+    else:
+        for name, field in (_fields(value) or {}).items():
+            if next(losses(field, path, Any, encode), None) is not None:  # looking up an annotation is slow
+                found = losses(field, f"{path}.{name}", _annotation(type(value), name), encode)
+                if hasattr(value, "model_dump"):  # a model may leave the field out, or have a serializer for it
+                    stored = encode(value.model_dump(mode="json", include={name}, round_trip=True))
+                    found = (loss for loss in found if loss.stored_as in stored and stored != b"{}")
+                yield from found
+
+
+def _annotation(record_class: type, name: str) -> Any:
+    if name in (fields := getattr(record_class, "model_fields", {})):
+        return fields[name].annotation
+    try:
+        return typing.get_type_hints(record_class).get(name, Any)
+    except (NameError, TypeError):
+        return getattr(record_class, "__annotations__", {}).get(name, Any)
+
+
+def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) -> Iterator[Loss]:
+    """Yield what `read` lacks of `written`. A tuple may become a list, or text a date."""
+    if written == read or (isinstance(written, float) and not math.isfinite(written)):  # `losses` reports those
+        return
     fields, read_fields = _fields(written), _fields(read)
     if fields is not None and read_fields is not None and type(written) is type(read):
+        declared = getattr(type(written), "model_fields", {})
         for name, field in fields.items():
-            check_same(field, read_fields.get(name), f"{path}.{name}", round_trip)
+            if not getattr(declared.get(name), "exclude", False):
+                yield from changes(field, read_fields.get(name), f"{path}.{name}", to_plain)
     elif isinstance(written, dict) and read_fields is not None:  # a dict stands in for a dataclass or model
-        check_untyped(written, path, round_trip)
-        if lost := written.keys() - read_fields.keys() - round_trip(read, Any).keys():
-            raise ValueError(f"{path}[{lost.pop()!r}] is not a field of {type(read).__name__}")
+        for key in written.keys() - read_fields.keys() - set(to_plain(read)):
+            yield Loss(path, f"has the key {key!r}, which is not a field of {type(read).__name__}")
     elif isinstance(written, dict) and isinstance(read, Mapping):
         for key, item in written.items():
-            if key not in read:
-                raise ValueError(f"{path}[{key!r}] would be missing, or have a key of another type")
-            check_same(item, read[key], f"{path}[{key!r}]", round_trip)
+            if key in read:
+                yield from changes(item, read[key], f"{path}[{key!r}]", to_plain)
+            else:
+                yield Loss(f"{path}[{key!r}]", "would be missing when read, or have a key of another type")
     elif isinstance(written, (list, tuple)) and isinstance(read, (list, tuple)) and len(written) == len(read):
         for index, (item, read_item) in enumerate(zip(written, read, strict=True)):
-            check_same(item, read_item, f"{path}[{index}]", round_trip)
+            yield from changes(item, read_item, f"{path}[{index}]", to_plain)
     elif not _is_equivalent(written, read):
         other = "another value" if type(written) is type(read) else type(read).__name__
-        raise ValueError(f"{path} ({type(written).__name__}) would be read back as {other}")
+        yield Loss(path, f"({type(written).__name__}) would be read back as {other}")
 
 
 def _is_equivalent(written: Any, read: Any) -> bool:
@@ -98,13 +104,6 @@ def _is_equivalent(written: Any, read: Any) -> bool:
     if isinstance(written, _ARRAYS) and isinstance(read, _ARRAYS):  # one of them is a set
         return len(written) == len(read) and all(item in read for item in written)
     return type(written) in (str, int, float, Decimal) and type(read) not in _SCALARS  # converted as the type demands
-
-
-def _check_leaf(value: Any, path: str) -> None:
-    if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"{path} is {value}, which JSON cannot hold")
-    if hasattr(value, "get_secret_value"):
-        raise ValueError(f"{path} is a secret, which would be stored as asterisks; give it a serializer, or use a str")
 
 
 def _fields(value: Any) -> dict[str, Any] | None:

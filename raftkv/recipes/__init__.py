@@ -116,8 +116,15 @@ __all__ = [
     "time_left",
 ]
 
-# Pickles and some programs name these modules without their folder, as earlier releases did.
-for _name, _module in list(sys.modules.items()):
-    if _name.startswith(f"{__name__}.") and not _name.startswith(f"{__name__}.blocking") and _name.count(".") > 2:
-        _short_name = _name.split(".", 3)[3]
-        sys.modules[f"{__name__}.{_short_name}"] = globals()[_short_name] = _module
+# Pickles and some programs name the modules of 0.2.0 without their folder. No other module needs such a name.
+_MOVED = {
+    "caches": "base_cache cache cache_entries key_cache",
+    "coordination": "barrier bulkhead counter double_barrier following leader_task priority_queue queue"
+    " read_write_lock recipe_lock registry scheduled_task semaphore",
+    "resilience": "circuit_breaker deadlines rate_limit retrying safe_mode shared_breaker wrapping",
+    "support": "background codec names ownership shared_leases sync_async_checks transactions waiting",
+    "workflows": "attempt event_log event_snapshots idempotency saga saga.execution saga.saga saga.state saga.steps",
+}
+for _folder, _names in _MOVED.items():
+    for _name in _names.split():
+        sys.modules[f"{__name__}.{_name}"] = globals()[_name] = sys.modules[f"{__name__}.{_folder}.{_name}"]

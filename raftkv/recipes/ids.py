@@ -27,7 +27,7 @@ from typing import Final, NamedTuple, Self
 from raftkv.client import AsyncClient, ConfigError, Duration, LockLost, OutcomeUnknown, Overloaded, RaftkvError, Text
 from raftkv.client.coordination.lease import REVOKE_TIMEOUT_S, check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
-from raftkv.recipes.support.forks import register_for_fork
+from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.names import Named, recipe_key_prefix, store_or_check_setting
 from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import in_background
@@ -81,7 +81,7 @@ class Ids(Named):
         self._unused_ids: Iterator[int] = iter(())  # the unused ids of one millisecond
         self._next_check_at = 0.0  # when to recheck the wall clock and the lease, in `perf_counter` time
         self._lock = threading.Lock()  # the blocking wrapper of this class accesses this object from other threads
-        register_for_fork(self)  # a forked child process calls `_after_fork`
+        register_for_fork(self)
 
     @property
     def worker(self) -> int | None:

@@ -15,26 +15,23 @@ Otherwise `load` sets the variable during the import and then removes it, so tha
 
 from __future__ import annotations
 
-import os
+import contextlib
 import sys
 from importlib import import_module
 from types import ModuleType
 from typing import TYPE_CHECKING, Final
+
+from raftkv.host_process import default_variable
 
 FORK_SUPPORT_VARIABLE: Final = "GRPC_ENABLE_FORK_SUPPORT"
 
 
 def load() -> ModuleType:
     """Import the library, unless the process has imported it already."""
-    sets_variable = "grpc" not in sys.modules and FORK_SUPPORT_VARIABLE not in os.environ
-    if sets_variable:
-        os.environ[FORK_SUPPORT_VARIABLE] = "0"
-    try:
+    is_new = "grpc" not in sys.modules
+    with default_variable(FORK_SUPPORT_VARIABLE, "0") if is_new else contextlib.nullcontext():
         import_module("grpc")  # first, or this could deadlock with another thread that imports it
         import_module("grpc.aio")
-    finally:
-        if sets_variable:
-            os.environ.pop(FORK_SUPPORT_VARIABLE, None)
     return sys.modules["grpc"]
 
 

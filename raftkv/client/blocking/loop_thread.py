@@ -7,7 +7,6 @@ cancelled. If the call has already succeeded, its result is lost, so an optional
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import functools
 import os
@@ -18,6 +17,7 @@ from concurrent.futures import CancelledError
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
+from raftkv import host_process
 from raftkv.client.callbacks import LOG
 from raftkv.client.errors import Closed, RaftkvError
 
@@ -353,8 +353,8 @@ _shared_thread: _SharedThread | None = None
 
 @functools.cache
 def _register_shutdown() -> None:
-    # `atexit` calls the newest function first, so those that are registered from now on can still use clients.
-    atexit.register(_shut_down)
+    # Exit handlers that are registered from now on run earlier, so they can still use clients.
+    host_process.at_exit(_shut_down)
 
 
 def _shut_down() -> None:
@@ -368,5 +368,4 @@ def _reset_startup_lock() -> None:
     _startup_lock = threading.Lock()
 
 
-if hasattr(os, "register_at_fork"):  # Windows has no fork
-    os.register_at_fork(after_in_child=_reset_startup_lock)
+host_process.on_fork(in_child=_reset_startup_lock)

@@ -133,13 +133,13 @@ class _Renewal:
         return self._context
 
 
-def tls_from_environment() -> TLS | None:
+def tls_from_environment(endpoints_text: str = "") -> TLS | None:
     """Return TLS settings from RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY, or from their ETCDCTL_ equivalents.
 
-    Return None unless the environment names an https:// endpoint. The endpoints come from RAFTKV_ENDPOINTS, or from
-    ETCDCTL_ENDPOINTS if the former is not set.
+    Return None unless an endpoint begins with https://. The endpoints come from `endpoints_text`, or else from
+    RAFTKV_ENDPOINTS, or else from ETCDCTL_ENDPOINTS.
     """
-    endpoints_text = next(filter(None, map(read_env_variable, ENDPOINT_VARIABLES)), "")
+    endpoints_text = endpoints_text or next(filter(None, map(read_env_variable, ENDPOINT_VARIABLES)), "")
     if "https://" not in endpoints_text.lower():
         return None
 

@@ -6,10 +6,10 @@ machines.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import math
 import os
+import re
 import secrets
 import socket
 import threading
@@ -22,6 +22,9 @@ import torch.distributed as dist
 from torch.distributed.elastic import rendezvous
 
 from raftkv import Client, Closed, Comparison, ConfigError, Delete, Json, Key, LeaseNotFound, Op, Put, RaftkvError
+from raftkv.client.connections.credentials import user_and_password_from_environment
+from raftkv.client.connections.tls import tls_from_environment
+from raftkv.host_process import at_exit
 from raftkv.integrations.torch.keeping import LOG, KeptLease, persist
 from raftkv.integrations.torch.rounds import AGENTS, ROUND, Agent, Round, View
 from raftkv.integrations.torch.store import TTL_S, Store, below
@@ -63,7 +66,7 @@ class Handler(rendezvous.RendezvousHandler):
             threading.Thread(target=self._follow, name="raftkv-torch-watch", daemon=True).start()
             self._next_view(None, math.inf)
             self._cleanup = cleanup.pop_all()
-        atexit.register(self._leave)  # after a signal, torchrun does not call `shutdown`
+        self._cancel_leave_at_exit = at_exit(self._leave)  # after a signal, torchrun does not call `shutdown`
 
     def get_backend(self) -> str:
         return "raftkv"
@@ -162,7 +165,7 @@ class Handler(rendezvous.RendezvousHandler):
 
     def _leave(self) -> bool:
         """Remove this agent, and with the last one all keys of the run. If that fails, they expire."""
-        atexit.unregister(self._leave)
+        self._cancel_leave_at_exit()
         with self._cleanup:
             self._lease.stop()
             try:
@@ -236,13 +239,10 @@ def _connect(endpoint: str) -> Client:
         return Client()
     if endpoint.lower().startswith(("raftkv://", "etcd://")):
         return Client(endpoint)
-    before = os.environ.get("RAFTKV_ENDPOINTS")
-    os.environ["RAFTKV_ENDPOINTS"] = endpoint
+    user, password = user_and_password_from_environment()
+    if not (user and password):
+        user = password = None
     try:
-        return Client()
+        return Client(endpoint, tls=tls_from_environment(endpoint), user=user, password=password)
     except ConfigError as error:
-        raise ValueError(str(error).replace("RAFTKV_ENDPOINTS", "--rdzv-endpoint")) from None
-    finally:
-        del os.environ["RAFTKV_ENDPOINTS"]
-        if before is not None:
-            os.environ["RAFTKV_ENDPOINTS"] = before
+        raise ValueError(re.sub("^endpoints", "--rdzv-endpoint", str(error))) from None

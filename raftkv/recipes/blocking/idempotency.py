@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import ParamSpec, TypeVar, cast
 
 from raftkv.client import Client, Duration, Text
-from raftkv.recipes.support import sigterm
+from raftkv.host_process import sigterm
 from raftkv.recipes.support.codec import Codec
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 from raftkv.recipes.workflows.idempotency import KEEP_DEFAULT_S, OnceConfig, Request, Selector
@@ -77,9 +77,8 @@ def once(
                 # claims the request id and returns None. `undo` releases that claim if this thread is interrupted.
                 record = client.loop_thread.run(request.begin(), undo=lambda _: request.end())
                 if record is None:
-                    with sigterm.stopping_with(
-                        lambda: None
-                    ):  # the function has nothing to check, so it runs to its end
+                    # The function has nothing to check, so it runs to its end.
+                    with sigterm.stopping_with(lambda: None):
                         record = run_and_store(request, lambda: call_synchronous(function, *args, **kwargs))
             except BaseException:
                 client.loop_thread.schedule_release(request.end)  # releases the claim, without waiting

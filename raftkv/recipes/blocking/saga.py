@@ -20,8 +20,8 @@ from raftkv.client import Client, Closed, Duration, LockLost, Text
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
+from raftkv.host_process import sigterm
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
-from raftkv.recipes.support import sigterm
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background  # starts a task that may outlive its caller
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
+import warnings
 from collections.abc import Callable
 from datetime import tzinfo
 from functools import partial
@@ -26,15 +28,17 @@ from raftkv.client import (
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.client.blocking.twins import Wrapper
+from raftkv.host_process import sigterm
 from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
-from raftkv.recipes.support import sigterm
+from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
 from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
 T = TypeVar("T")
+R = TypeVar("R")
 LOG: Final = logging.getLogger("raftkv")
 
 
@@ -54,6 +58,7 @@ class _TaskLeadership(BlockingLeadership):
 
     def __init__(self, real: BlockingLeadership, is_stopping: Callable[[], bool]) -> None:
         super().__init__(real._leadership, real._loop_thread)
+        self.has_aborted = False  # whether `check` has raised although this process leads
         self._is_stopping = is_stopping
         self._notice = _Notice(lambda: is_stopping() or real.lost.is_set(), real.remaining)
         self.lost = self._notice
@@ -84,6 +89,7 @@ class _TaskLeadership(BlockingLeadership):
         is_over = self.lost.is_set()
         super().check()
         if is_over:
+            self.has_aborted = True
             raise NotLeading("this task was stopped", code="LOCK_LOST")
 
     def when_lost(self, callback: Callable[[], None]) -> None:
@@ -126,6 +132,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         ttl: Duration = 10.0,
         pause_s: float = 0.5,
         record: bool = True,
+        keep: Duration | None = KEEP_DEFAULT_S,
     ) -> None:
         check_client(client, Client)
         check_synchronous("work", work)
@@ -135,6 +142,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         self._value = value  # what observers of the election see while this process leads
         self._pause_s = pause_s
         self._keys = JobKeys(name, "leader") if record else None
+        self._retention = None if self._keys is None else Retention(client.async_client, self._keys, keep)
         self._expendable = self._keys  # the records that make room if a quota refuses a campaign
         self._leadership: _TaskLeadership | None = None
         self._times_led = 0
@@ -142,6 +150,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         self._candidate: BlockingLeadership | None = None  # the newest candidacy; used only in the loop thread
         self._lease_at_stop = 0
         self._was_stop_seen = False
+        self._was_aborted = False  # whether `check` has raised in the work, only because the task was stopped
         self._is_stopping = False  # a signal handler cannot safely set an event, so the loop thread sets `_stopped`
         self._stopped = threading.Event()
         self._thread: threading.Thread | None = None  # runs the task during a `with` block
@@ -150,21 +159,35 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
         if self._thread is not None:
             raise ConfigError("task", f"{self._name!r} has already been started")
-        self._thread = threading.Thread(target=self._run_until_done, name="raftkv-leader-task", daemon=True)
+        self._thread = threading.Thread(
+            target=self._run, args=(self._campaign_despite_errors,), name="raftkv-leader-task", daemon=True
+        )
         sigterm.install(self)
         self._thread.start()
         return self
 
-    def __exit__(self, *_: object) -> None:
-        assert self._thread is not None
-        self.stop()
-        self._thread.join()
-        sigterm.uninstall(self)
+    def __exit__(self, kind: object = None, *_: object) -> None:
+        is_unasked = kind is None and not self._is_stopping
+        self._stop_and_wait()
+        if is_unasked and self._was_aborted:
+            text = (
+                f"raftkv leader task {self._name!r}: the end of the `with` block has aborted the work at its `check()`."
+                " To wait for the work, call `run()` instead. To stop it on purpose, call `stop()` in the block"
+            )
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
-    def _run_until_done(self) -> None:
+    def _stop_and_wait(self) -> None:
+        assert self._thread is not None
+        try:
+            self.stop()
+            self._thread.join()
+        finally:
+            sigterm.uninstall(self)
+
+    def _campaign_despite_errors(self) -> None:
         while True:
             try:
-                self.run()
+                self._campaign_until_done()
             except SystemExit:  # a thread would end without a word
                 LOG.exception("raftkv leader task %r: the work has called sys.exit, which ends the task", self._name)
             except Exception as error:  # noqa: BLE001 - it is logged
@@ -227,13 +250,19 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
 
     def run(self) -> T | None:
         """See `raftkv.recipes.LeaderTask.run`. Return None if `stop` was called before this process became leader."""
+        return self._run(self._campaign_until_done)
+
+    def _run(self, campaign: Callable[[], R]) -> R:
+        client = self._client
         with sigterm.stopping_with(self.stop):
             try:
-                return self._campaign_until_done()
+                return campaign()
             finally:
-                if sigterm.received():
-                    leave = leader_task.leave_before_death(self._client.async_client, self._lease_at_stop)
-                    self._client.loop_thread.run(leave)
+                with contextlib.suppress(Closed):  # by the exit of the process, or for a forked child
+                    if sigterm.received():
+                        client.loop_thread.run(leader_task.leave_before_death(client.async_client, self._lease_at_stop))
+                    if self._retention is not None and self._retention.fence:
+                        client.loop_thread.run(self._retention.task_has_ended())
 
     def _campaign_until_done(self) -> T | None:
         while True:
@@ -259,6 +288,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                 if was_elected and not results:
                     LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
+                self._was_aborted = self._leadership is not None and self._leadership.has_aborted
                 self._leadership = None
             if results:
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
@@ -271,10 +301,11 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         return self._client.loop_thread.run(make_room(self._client.async_client, self._expendable))
 
     def _lead(self, leadership: _TaskLeadership, results: list[T]) -> None:
-        if self._keys is None:
+        if self._keys is None or self._retention is None:
             results.append(call_synchronous(self._work, leadership))
             return
         in_loop, runner = self._client.loop_thread.run, leader_task.candidate_value(self._value)
+        self._retention.fence = leadership.guard().token
         recorder = Recorder(self._client.async_client, self._keys, leadership.guard(), runner)
         error: BaseException | None = None
         try:
@@ -332,7 +363,7 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._leader_task.__exit__()
+        self._leader_task._stop_and_wait()
 
     def run(self) -> None:
         """Works like `raftkv.recipes.ScheduledTask.run`, until `stop` is called."""

@@ -45,11 +45,11 @@ from raftkv.client import (
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import check_seconds
+from raftkv.host_process import register_for_fork
 from raftkv.recipes.caches.cache_entries import ENTRY_OVERHEAD_BYTES, CacheEntry, EntryTable, V, estimate_size
 from raftkv.recipes.resilience.deadlines import deadline
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.failures import FailureLog
-from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -297,7 +297,7 @@ class BaseCache(abc.ABC, Generic[V]):
         self._closed = False
         self._failures = FailureLog()
         self._hits = self._loads = self._stale_answers = 0
-        register_for_fork(self)  # a forked child process calls `_after_fork`
+        register_for_fork(self)
 
     @abc.abstractmethod
     async def _read(self, key: str) -> tuple[V | None, int]:

@@ -19,6 +19,7 @@ import contextlib
 import logging
 import os
 import socket
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
@@ -36,15 +37,17 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import to_bytes
+from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
-from raftkv.recipes.support import sigterm
+from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
 from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
 T = TypeVar("T")
+R = TypeVar("R")
 # The pauses between campaigns.
 BACKOFF: Final = Backoff(0.1, 5.0, jitter=0.5)
 BACKOFF_RESET_S: Final = 10.0  # holding leadership for longer than this resets the backoff
@@ -159,7 +162,9 @@ class LeaderTask(Named, Generic[T]):
         value: what `election.observe()` shows while this process is the leader; by default `HOST:PID`.
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
-        record: whether the cluster keeps the task's history for `Jobs`. Pass False for names that are used only once.
+        record: whether the cluster keeps the task's history for `Jobs`.
+        keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once. None keeps it
+            in either case, until the job is removed.
     """
 
     def __init__(
@@ -171,6 +176,7 @@ class LeaderTask(Named, Generic[T]):
         value: Text = b"",
         ttl: Duration = 10.0,
         record: bool = True,
+        keep: Duration | None = KEEP_DEFAULT_S,
     ) -> None:
         check_client(client, AsyncClient)
         check_runs_when_called("work", work)
@@ -178,6 +184,7 @@ class LeaderTask(Named, Generic[T]):
         self._election = client.election(name, ttl)
         self._client = client
         self._keys = JobKeys(name, "leader") if record else None
+        self._retention = None if self._keys is None else Retention(client, self._keys, keep)
         self._expendable = self._keys  # the records that make room if a quota refuses a campaign
         self._work = work
         self._candidate: Leadership | None = None
@@ -190,7 +197,7 @@ class LeaderTask(Named, Generic[T]):
         if self._background is not None:
             raise ConfigError("task", f"{self._name!r} is already running")
         self._background = BackgroundTasks(f"raftkv leader task {self._name!r}")
-        self._background.start(self._run_until_done())
+        self._background.start(self._run(self._campaign_despite_errors))
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -198,10 +205,10 @@ class LeaderTask(Named, Generic[T]):
         assert background is not None
         await background.stop()
 
-    async def _run_until_done(self) -> None:
+    async def _campaign_despite_errors(self) -> None:
         while True:
             try:
-                await self.run()
+                await self._campaign_until_done()
             except Exception as error:  # noqa: BLE001 - it is logged
                 if isinstance(error, Closed) and await is_closed(self._client, self._name):
                     return
@@ -233,6 +240,9 @@ class LeaderTask(Named, Generic[T]):
             Exception: any other error raised by `work`. This process resigns first.
             Closed: the client was closed.
         """
+        return await self._run(self._campaign_until_done)
+
+    async def _run(self, campaign: Callable[[], Awaitable[R]]) -> R:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         lease = 0
 
@@ -244,9 +254,12 @@ class LeaderTask(Named, Generic[T]):
 
         with sigterm.stopping_with(lambda: loop.call_soon_threadsafe(cancel)):
             try:
-                return await self._campaign_until_done()
+                return await campaign()
             finally:
-                await leave_before_death(self._client, lease)
+                if not isinstance(sys.exception(), GeneratorExit):  # the loop is gone
+                    await leave_before_death(self._client, lease)
+                    if self._retention is not None:
+                        await self._retention.task_has_ended()
 
     async def _campaign_until_done(self) -> T:
         clock = asyncio.get_running_loop().time
@@ -288,9 +301,10 @@ class LeaderTask(Named, Generic[T]):
         async def work() -> None:
             results.append(await self._work(leadership))
 
-        if self._keys is None:
+        if self._keys is None or self._retention is None:
             await call_in_own_task(work)
             return
+        self._retention.fence = leadership.guard().token
         recorder = Recorder(self._client, self._keys, leadership.guard(), candidate_value(self._value))
         error: BaseException | None = None
         try:

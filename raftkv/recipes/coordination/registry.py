@@ -51,9 +51,9 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import to_bytes
+from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
-from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import overwrite

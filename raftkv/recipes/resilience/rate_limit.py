@@ -50,8 +50,8 @@ from raftkv.client import (
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
+from raftkv.host_process import register_for_fork
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
-from raftkv.recipes.support.forks import register_for_fork
 from raftkv.recipes.support.names import Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RETENTION_SLACK_FRACTION, RetentionLeases
 from raftkv.recipes.support.sync_async_checks import check_client
@@ -213,7 +213,7 @@ class RateLimit(Named):
         # time would underestimate the demand after a slow exchange. Batches would then shrink, causing more exchanges.
         self._last_response_at = -math.inf
         self._next_poll_at = -math.inf  # before this time, do not poll a bucket that had too few tokens
-        register_for_fork(self)  # a forked child process calls `_after_fork`
+        register_for_fork(self)
 
     async def allow(self, cost: int = 1) -> bool:
         """If `cost` tokens are available, spend them and return True. If not, return False: do not wait for a refill.

@@ -14,7 +14,7 @@ from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from raftkv.client import ConfigError
 from raftkv.client.callbacks import call_logged
-from raftkv.client.functions import deferring_kind
+from raftkv.client.functions import is_generator, warn_if_deferring
 from raftkv.recipes.support.sync_async_checks import check_synchronous, is_async, reject_coroutine
 
 T = TypeVar("T")
@@ -49,8 +49,9 @@ def decorate(
     The body of `function` must execute inside `run` or `run_async`, not later. `decorate` therefore raises TypeError
     for a generator function. Likewise, the wrapper raises TypeError if a synchronous `function` returns a coroutine.
     """
-    if kind := deferring_kind(function):
-        raise TypeError(f"{function!r} is {kind}: wrap the calls inside it instead")
+    if is_generator(function):
+        raise TypeError(f"{function!r} is a generator: wrap the calls inside it instead")
+    warn_if_deferring(function, "its body is not protected; wrap the calls inside it instead")
 
     async def wrapper_async(*args: Any, **kwargs: Any) -> Any:
         return await run_async(functools.partial(function, *args, **kwargs))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import warnings
+from functools import partial
 from typing import Any, Final, Protocol
 
-from raftkv.client import Json, RequestTooLarge
+from raftkv.client import RequestTooLarge
 from raftkv.client.keys import to_bytes
 
 VALUE_BYTES_MAX: Final = 1 << 20  # a request is limited to 1.5 MiB, and must also hold other operations
@@ -36,18 +38,19 @@ def encode(codec: Codec, value: object, label: str) -> bytes:
 
 
 def dumps_readably(codec: Codec, value: object, label: str) -> bytes:
-    """Serialize `value`. Raise ValueError if `codec` cannot read the result, or would drop a key of a dict."""
+    """Serialize `value`. Raise ValueError if `codec` cannot read the result, as no caller of the recipe could."""
     data = to_bytes(codec.dumps(value), label)
-    try:
-        if codec is json:
-            json.loads(data, object_pairs_hook=_check_keys)
-        elif not isinstance(codec, Json):  # which has made a closer check
+    if codec is json:
+        json.loads(data, object_pairs_hook=partial(_check_keys, label))
+    else:
+        try:
             codec.loads(data)
-    except Exception as error:
-        raise ValueError(f"{label} would not be read back: {error}") from error
+        except Exception as error:
+            raise ValueError(f"{label} would not be read back: {error}") from error
     return data
 
 
-def _check_keys(pairs: list[tuple[str, object]]) -> None:
+def _check_keys(label: str, pairs: list[tuple[str, object]]) -> None:
     if len(dict(pairs)) < len(pairs):
-        raise ValueError("a dict has several keys that are the same in JSON")
+        text = f"raftkv: {label} has a dict with several keys that are the same in JSON; readers get only the last"
+        warnings.warn(text, RuntimeWarning, stacklevel=1)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from raftkv.client import AsyncClient, Client, ConfigError
-from raftkv.client.functions import deferring_kind
+from raftkv.client.functions import is_generator, warn_if_deferring
 
 T = TypeVar("T")
 
@@ -42,8 +42,9 @@ def check_runs_when_called(parameter: str, function: object) -> None:
     """Raise ConfigError if `function` is not callable, or is a generator, whose body a call would not run."""
     if not callable(function):
         raise ConfigError(parameter, f"{function!r} is not a function")
-    if kind := deferring_kind(function):
-        raise ConfigError(parameter, f"{function!r} is {kind}, so calling it would not run its body")
+    if is_generator(function) or is_generator(type(function).__call__):
+        raise ConfigError(parameter, f"{function!r} is a generator, so calling it would not run its body")
+    warn_if_deferring(function, "calling it does not run its body")
 
 
 def call_synchronous(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:

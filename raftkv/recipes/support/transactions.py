@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from raftkv.backoff import Backoff
 from raftkv.client import (
     DEFAULT,
     AsyncClient,
     Branches,
+    Get,
     Guard,
     Key,
     KeyValue,
@@ -30,6 +33,8 @@ from raftkv.client import (
 )
 from raftkv.client.options import repeatable_timeout
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX
+
+NESTED_OPS_MAX: Final = 100  # etcd's limit of 128 operations includes those of the enclosing transactions
 
 
 def write_timeout(client: AsyncClient, unknown_count: int) -> TimeoutArg:
@@ -71,16 +76,36 @@ class Repeater:
             return await client.commit(branches, guards=guards)
         name, _, rest = self._recipe_key.partition(b"/.")
         marker = b"%s/.%s/retried" % (name, rest.partition(b"/")[0])
-        ops = (branches, Put(marker)) if self._unknown_count else (branches,)
+        marks = (Put(marker),) if self._unknown_count else ()
         commit = partial(client.commit, guards=guards, timeout=write_timeout(client, self._unknown_count))
         try:
-            (result, *_) = (await overwrite(client, [Key(marker)], ops, commit)).results
+            if branches.otherwise or len(branches.then) <= NESTED_OPS_MAX:
+                (result, *_) = (await overwrite(client, [Key(marker)], (branches, *marks), commit)).results
+            else:
+                result = await self._commit_flat(branches, marker, marks, commit)
         except (OutcomeUnknown, asyncio.CancelledError):
             self._unknown_count += 1
             raise
         self._unknown_count = 0
         assert isinstance(result, TxnResult), "a transaction must return a TxnResult"
         return result
+
+    async def _commit_flat(
+        self, branches: Branches, marker: bytes, marks: Sequence[Op], commit: Callable[[Branches], Awaitable[TxnResult]]
+    ) -> TxnResult:
+        """Commit a large transaction without nesting it, at the cost of another request if its condition fails."""
+        revision = self._client.revision
+        while True:
+            when = (*branches.when, Key(marker).mod_revision <= revision)
+            result = await commit(Branches(when, (*branches.then, *marks), (Get(marker),)))
+            if result.succeeded:
+                return replace(result, results=result.results[: len(branches.then)])
+            (stored,) = items_from_gets(result)
+            if stored is None or stored.mod_revision <= revision:
+                if marks:
+                    await overwrite(self._client, [Key(marker)], marks, commit)
+                return replace(result, results=())
+            revision = result.revision
 
 
 async def commit_with_retries(

@@ -7,6 +7,7 @@ import inspect
 import json
 import types
 import typing
+import warnings
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
@@ -19,25 +20,38 @@ _PLAIN: Final = (str, int, float, list, tuple, dict, type(None))
 def annotated_codec(function: Callable[..., object]) -> Json[Any] | None:
     """Return a codec for the function's return annotation, or None if there is none that can be used.
 
+    Warns if the annotation names a class that cannot be stored, because a call would fail after doing its work.
+
     Raises:
-        ConfigError: the annotation names a class that cannot be stored, so a call would fail after doing its work.
+        ConfigError: the answer has a secret, which would be stored as asterisks.
     """
     annotation = _return_annotation(function)
     if annotation is Any:
         return None
     try:
-        for model in check_decodable(annotation):
-            with contextlib.suppress(RuntimeError):  # pydantic has no schema for it
-                if '"writeOnly": true' in json.dumps(model.model_json_schema(mode="serialization"), default=str):
-                    raise TypeError(f"{model.__name__} has a secret, which would be stored as asterisks")
+        secretive = [model for model in check_decodable(annotation) if _has_secret(model)]
     except NameError:
         return None
     except TypeError as error:
         if _is_beyond_json(annotation):
-            text = f"the function returns {annotation!r}, which needs another codec, such as `pickle`: {error}"
-            raise ConfigError("codec", text) from None
+            warn_of_unfit_codec(f"the function returns {annotation!r}: {error}")
         return None
-    return Json(annotation)
+    if secretive and _is_beyond_json(annotation):
+        raise ConfigError("codec", f"{secretive[0].__name__} has a secret, which would be stored as asterisks")
+    return None if secretive else Json(annotation)
+
+
+def warn_of_unfit_codec(reason: str) -> None:
+    """Warn instead of refusing, because the function may never return a value of that class."""
+    text = f"raftkv once: {reason}. Such an answer is lost; pass another codec, such as `pickle`"
+    warnings.warn(text, RuntimeWarning, stacklevel=2)
+
+
+def _has_secret(model: Any) -> bool:
+    try:
+        return '"writeOnly": true' in json.dumps(model.model_json_schema(mode="serialization"), default=str)
+    except RuntimeError:  # pydantic has no schema for it
+        return False
 
 
 def _return_annotation(function: Callable[..., object]) -> Any:

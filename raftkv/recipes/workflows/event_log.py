@@ -137,7 +137,7 @@ class EventLog(Named):
                 still held.
         Raises:
             VersionConflict: the log has a different version.
-            ValueError: an event would not be read back as it is.
+            ValueError: the codec refuses an event, or could not read it.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """

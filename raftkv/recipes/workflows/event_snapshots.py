@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import warnings
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
@@ -55,11 +56,14 @@ class SnapshotStore:
         return b"%s/%s/" % (self._key(b"parts", name, version), token)
 
     def encode(self, state: object) -> bytes:
-        """Serialize `state` for `save`. Raise ConfigError if a JSON round trip would change it."""
+        """Serialize `state` for `save`. Raise ConfigError if a round trip through `json` would change it."""
         data = dumps_readably(self._codec, state, "state")
         is_untyped = self._codec is json or (isinstance(self._codec, Json) and self._codec._type is Any)
         if is_untyped and json.loads(data) != state:
-            raise ConfigError("state", "JSON would change the value (tuples or non-string keys); use another codec")
+            problem = "JSON would change the value (tuples or non-string keys); use another codec"
+            if self._codec is json:
+                raise ConfigError("state", problem)
+            warnings.warn(f"raftkv: state: {problem}", RuntimeWarning, stacklevel=3)
         return data
 
     async def save(self, name: str, version: int, data: bytes) -> None:

@@ -52,7 +52,7 @@ from raftkv.recipes.support.ownership import Ownership, try_to_own
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 from raftkv.recipes.support.waiting import raise_on_timeout
-from raftkv.recipes.workflows.answers import annotated_codec
+from raftkv.recipes.workflows.answers import annotated_codec, warn_of_unfit_codec
 from raftkv.recipes.workflows.attempt import Attempt
 from raftkv.shield import shield
 
@@ -104,7 +104,7 @@ def once(
 
     The decorated function raises:
         ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names
-            a class that cannot be stored; this is raised before the function runs, if possible by the decorator.
+            a pydantic model with a secret; this is raised before the function runs, if possible by the decorator.
         LockTimeout: another call with this id did not finish in time.
         LockLost: this worker lost the id while the function ran, and its result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
@@ -176,13 +176,13 @@ class OnceConfig:
         self.codec = codec
         self._function = function
         if codec is json:
-            annotated_codec(function)  # refuses a type that cannot be stored
+            annotated_codec(function)  # checks the annotation
         elif isinstance(codec, Json):
             try:
                 with contextlib.suppress(NameError):  # the type refers to a class that is defined later
                     check_decodable(codec)
             except TypeError as error:
-                raise ConfigError("codec", str(error)) from None
+                warn_of_unfit_codec(str(error))
 
     @functools.cached_property
     def typed_codec(self) -> Json[Any] | None:

@@ -66,7 +66,7 @@ with raftkv.Client(ENDPOINTS.split(","), namespace=NAMESPACE, timeout=30) as cli
     if STYLE == "own handler":
         signal.signal(signal.SIGTERM, lambda *_: task.stop())
     if KIND == "deaf":
-        from raftkv.recipes.support import sigterm
+        from raftkv.host_process import sigterm
 
         sigterm.GRACE_S = float(os.environ["GRACE_S"])
     if STYLE == "with":

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.client import ConditionFailed
-from raftkv.recipes.blocking import Jobs, ScheduledTask
+from raftkv.recipes.blocking import Jobs
 from tests.support import ROOT
 from tests.support.commands import environment
-from tests.support.released import RELEASED, unpack_once
+from tests.support.released import unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
@@ -100,12 +100,6 @@ def test_work_that_checks_nothing_dies_after_the_grace_or_a_second_signal(worker
     assert process.wait(60) == -signal.SIGTERM
 
 
-def test_the_handler_is_gone_after_the_block(blocking_client):
-    with ScheduledTask(blocking_client, "job", print, cron="@yearly"):
-        assert signal.getsignal(signal.SIGTERM) != signal.SIG_DFL
-    assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-
-
 def test_a_blocking_task_joins_although_the_history_fills_its_quota(workers, blocking_client):
     workers.start("run", "tick")
     until(lambda: len(workers.jobs.get("job").history) > 3)
@@ -119,7 +113,7 @@ def test_a_blocking_task_joins_although_the_history_fills_its_quota(workers, blo
 
 
 @pytest.mark.parametrize("endpoints", ["raftkv_cluster", pytest.param("etcd", marks=pytest.mark.system)], indirect=True)
-@pytest.mark.parametrize("version", RELEASED[1:])  # the first has no ScheduledTask
+@pytest.mark.parametrize("version", ["0.2.0", "0.3.0"])  # they have a ScheduledTask, but record nothing
 def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path_factory):
     old = unpack_once(version, tmp_path_factory).directory
     first = workers.start("async run", "tick", old)

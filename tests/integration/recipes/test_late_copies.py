@@ -240,3 +240,20 @@ async def test_a_buffered_write_is_not_undone(client: AsyncClient, other: AsyncC
             await leader.wake()
     await other.put("c/k", "new")
     await leader.wake()
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+async def test_an_attempt_takes_124_operations(
+    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, is_repeated: bool
+) -> None:
+    @once(client, key="id", name="import", keep=None)
+    async def write(id: int) -> None:
+        current_attempt().require(lock.guard())
+        current_attempt().write(*(Put(f"rows/{number}") for number in range(124)))
+
+    async with other.lock("l", ttl=60) as lock:
+        if is_repeated:
+            await client.get("any")
+            FrozenLeader(client, other, monkeypatch)
+        await write(1)
+    assert len((await other.range("rows/", prefix=True)).items) == 124

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+import raftkv
 from raftkv import AsyncClient, Client, LockLost, NoLeader, recipes
 from raftkv.recipes import CircuitBreaker, SafeMode, Step, StepAttempt, StepRefused, blocking
 from tests.support.waiting import eventually, until
@@ -326,3 +327,130 @@ def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client,
         """)
     assert worker.wait(100) == -signal.SIGTERM
     assert blocking.once(blocking_client, key="id", name="pay", timeout=0)(lambda id: "successor")("a") == result
+
+
+MAIN_THREAD_WAITS = {
+    "without the GIL": "ctypes.CDLL(None).pthread_mutex_lock(mutex)",
+    "with the GIL": "ctypes.PyDLL(None).pthread_mutex_lock(mutex)",
+}
+
+
+def stuck_worker(start: Start, kind: str, wait: str, grace_s: float) -> subprocess.Popen[str]:
+    """Start a process whose main thread waits in C code that no signal interrupts, like a database driver."""
+    worker = start(f"""
+        import ctypes
+        from raftkv.host_process import sigterm
+        sigterm.GRACE_S = {grace_s}
+        mutex = ctypes.create_string_buffer(64)
+        ctypes.CDLL(None).pthread_mutex_init(mutex, None)
+        ctypes.CDLL(None).pthread_mutex_lock(mutex)
+
+        def query(id):
+            print("waiting")
+            {MAIN_THREAD_WAITS[wait]}
+
+        if {kind == "once"}:
+            once(client, key="id", name="pay")(query)(1)
+        elif {kind == "saga"}:
+            Saga(client, "s", [Step(query)]).run(1)
+        elif {kind == "run"}:
+            LeaderTask(client, "t", query).run()
+        ran = threading.Event()
+        with ScheduledTask(client, "t", lambda _: ran.set(), every=0.1, ttl=600):
+            query(ran.wait())
+        """)
+    assert worker.stdout.readline() == "waiting\n"
+    return worker
+
+
+@pytest.mark.parametrize("kind", ["once", "saga", "run"])
+def test_the_deadline_needs_no_main_thread(start: Start, kind: str) -> None:
+    worker = stuck_worker(start, kind, "without the GIL", grace_s=0.5)
+    worker.terminate()
+    assert worker.wait(100) in (-signal.SIGTERM, -signal.SIGALRM)  # the latter if the process stands still for 2 s
+
+
+def test_a_background_task_resigns_while_the_main_thread_waits(start: Start, blocking_client: Client) -> None:
+    worker = stuck_worker(start, "with", "without the GIL", grace_s=600)
+    worker.terminate()
+    assert worker.wait(100) == -signal.SIGTERM
+    assert blocking.Jobs(blocking_client).get("t").runner is None
+
+
+@pytest.mark.parametrize("wait", MAIN_THREAD_WAITS)
+def test_the_second_signal_needs_no_python(start: Start, wait: str) -> None:
+    worker = stuck_worker(start, "once", wait, grace_s=600)
+    assert until(lambda: worker.terminate() or worker.poll()) == -signal.SIGTERM
+
+
+@pytest.mark.full
+def test_the_process_ends_although_c_code_keeps_the_gil(start: Start) -> None:
+    worker = stuck_worker(start, "once", "with the GIL", grace_s=20)
+    worker.terminate()
+    assert worker.wait(100) == -signal.SIGALRM
+
+
+def test_the_applications_handlers_and_timer_are_left_alone(start: Start) -> None:
+    worker = start("""
+        def work(leadership):
+            assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
+            previous = signal.signal(signal.SIGTERM, lambda *_: print("own handler"))
+            signal.raise_signal(signal.SIGTERM)
+            signal.signal(signal.SIGTERM, previous)
+            signal.signal(signal.SIGALRM, print)
+            signal.alarm(3000)
+            once(client, key="id", name="pay")(lambda id: signal.raise_signal(signal.SIGTERM))(1)
+            leadership.lost.wait()
+            print(signal.alarm(0) > 2000)
+
+        LeaderTask(client, "t", work, ttl=600).run()
+        """)
+    assert worker.communicate(timeout=100) == ("own handler\nTrue\n", "")
+    assert worker.returncode == -signal.SIGTERM
+
+
+def test_sigterm_has_its_default_action_after_the_work(start: Start) -> None:
+    worker = start("""
+        once(client, key="id", name="pay")(lambda id: None)(1)
+        signal.raise_signal(signal.SIGTERM)
+        print("alive")
+        """)
+    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("", -signal.SIGTERM)
+
+
+@pytest.mark.parametrize("ending", ["end of block", "stop", "error"])
+def test_work_that_the_end_of_its_block_aborts_is_not_silent(blocking_client: Client, ending: str) -> None:
+    started = threading.Event()
+
+    def work(leadership: raftkv.BlockingLeadership) -> None:
+        started.set()
+        leadership.lost.wait()
+        leadership.check()
+
+    expected = pytest.warns(RuntimeWarning, match="aborted") if ending == "end of block" else contextlib.nullcontext()
+    with expected, contextlib.suppress(KeyError), blocking.LeaderTask(blocking_client, "t", work, ttl=600) as task:
+        assert started.wait(60)
+        if ending == "stop":
+            task.stop()
+        elif ending == "error":
+            raise KeyError
+
+
+def test_a_blocking_task_leaves_nothing_under_a_quota(blocking_client: Client) -> None:
+    blocking_client.quotas.set("files/", max_keys=4)
+    try:
+        for number in range(5):
+            blocking.LeaderTask(blocking_client, f"files/{number}", lambda _: None).run()
+        assert not blocking_client.range("files/", prefix=True).items
+    finally:
+        blocking_client.quotas.delete("files/")
+
+
+def test_a_blocking_lock_decorates_whatever_is_callable(blocking_client: Client) -> None:
+    lock = blocking_client.lock("l", ttl=600)
+    assert lock(dict)(a=1) == {"a": 1}
+    assert lock(staticmethod(abs))(-1) == 1
+    with pytest.warns(RuntimeWarning, match="context manager"):
+        manager = lock(contextlib.contextmanager(lambda: (yield 5)))
+    with manager() as value:
+        assert value == 5

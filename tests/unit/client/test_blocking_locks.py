@@ -164,7 +164,7 @@ def test_a_leader_task_is_stopped_while_it_waits_or_works(client: Client, node: 
         finish.wait(30)
         return "done"
 
-    tasks = [LeaderTask(client, "boss", work) for _ in range(3)]
+    tasks = [LeaderTask(client, "boss", work, keep=None) for _ in range(3)]
     with ThreadPoolExecutor() as threads:
         leading = threads.submit(tasks[0].run)
         assert working.wait(30)

@@ -1,4 +1,4 @@
-"""Typed values, answers and events read back or are refused; decorators protect; `timeout=0` tries once."""
+"""Typed values, answers and events read back, or say what is lost; decorators protect; `timeout=0` tries once."""
 
 import asyncio
 import contextlib
@@ -7,6 +7,7 @@ import math
 from dataclasses import dataclass
 from datetime import date
 from typing import Any
+from uuid import UUID
 
 import pydantic
 import pytest
@@ -24,22 +25,45 @@ class Login(pydantic.BaseModel):
     password: pydantic.SecretStr
 
 
+class Tree(pydantic.BaseModel):
+    weights: dict[str, float] = {}
+    logins: list[Login] = []
+
+
 @pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize(
     "value",
     [
         Receipt(math.inf),
-        [math.nan],
-        [Receipt(1), Receipt(math.inf)],
+        [Receipt(1), Receipt(-math.inf)],
+        Tree(weights={"a": math.inf}),
         Login(password="sesame"),
-        Receipt(1, date.min),
-        {1: "a", "1": "b"},
+        Tree(logins=[Login(password="sesame")]),
+        Receipt(1, {"login": Login(password="sesame")}),
     ],
 )
-def test_a_value_that_would_change_is_refused(value, typed):
+def test_a_masked_secret_and_infinity_in_a_typed_field_are_refused(value, typed):
     with pytest.raises(ValueError, match=r"^value") as caught:
         (Json(type(value)) if typed else Json()).dumps(value)
     assert "sesame" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "stored", "warning"),
+    [
+        (Any, {"loss": math.nan}, b'{"loss":null}', r"value\[...\] is nan"),
+        (Any, [math.inf], b"[null]", "is inf"),
+        (Any, Receipt(math.nan), b'{"cents":null,"note":null}', "value.cents is nan"),
+        (Receipt, Receipt(1, [math.inf]), b'{"cents":1,"note":[null]}', "value.note"),
+        (Any, {1: "a", "1": "b"}, b'{"1":"a","1":"b"}', "several keys"),
+        (Receipt, Receipt(1, date.min), b'{"cents":1,"note":"0001-01-01"}', "would be read back as str"),
+        (Receipt, {"cents": 1, "tip": 2}, b'{"cents":1,"tip":2}', "not a field"),
+        (Receipt, "text", b'"text"', "cannot be read"),
+    ],
+)
+def test_other_losses_are_stored_with_a_warning(kind, value, stored, warning):
+    with pytest.warns(RuntimeWarning, match=warning):
+        assert Json(kind).dumps(value) == stored
 
 
 def test_conversions_that_lose_nothing_are_accepted():
@@ -48,17 +72,47 @@ def test_conversions_that_lose_nothing_are_accepted():
     assert Json().dumps(Receipt("free")) == b'{"cents":"free","note":null}'  # annotations bind only typed readers
 
 
-def test_a_model_that_is_only_written_must_store_all_its_fields():
-    class Renamed(pydantic.BaseModel):
-        user_id: int = pydantic.Field(serialization_alias="userId")
+def test_what_a_type_does_on_purpose_is_stored_in_silence():
+    class Page(pydantic.BaseModel):
+        page_size: int = pydantic.Field(10, serialization_alias="pageSize")
 
-    class Partial(Renamed):
-        token: str = pydantic.Field(exclude=True)
+    class User(pydantic.BaseModel):
+        stars: str = "*" * 10
+        password: pydantic.SecretStr = pydantic.Field("", exclude=True)
+        limit: float = pydantic.Field(math.inf, exclude=True)
+        token: pydantic.SecretStr | None = None
 
-    assert Json().dumps(Renamed(user_id=1)) == b'{"userId":1}'
-    for codec, value in (Json(Renamed), Renamed(user_id=1)), (Json(), Partial(user_id=1, token="t")):
-        with pytest.raises(ValueError, match="Field required"):
-            codec.dumps(value)
+        @pydantic.field_serializer("token")
+        def reveal(self, token):
+            return token.get_secret_value()
+
+    assert Json().dumps(Page(page_size=50)) == b'{"pageSize":50}'
+    for codec in Json(), Json(User):
+        assert codec.dumps(User(password="x", token="t")) == b'{"stars":"**********","token":"t"}'
+    envelope = Receipt(1, {"inner": Receipt(2), "id": UUID(int=0)})
+    assert Json().loads(Json().dumps(envelope))["note"] == {"inner": {"cents": 2, "note": None}, "id": str(UUID(int=0))}
+
+
+async def test_recipes_store_what_their_codec_can_read(make):
+    client = make()
+
+    @recipes.once(client, key="id", name="pay", codec=Json())
+    async def pay(id):
+        return Receipt(1, UUID(int=id))
+
+    @recipes.once(client, key="id", name="count")
+    async def count(id):
+        return {1: "a", "1": "b"}
+
+    assert await pay(7) == await pay(7) == {"cents": 1, "note": str(UUID(int=7))}
+    with pytest.warns(RuntimeWarning, match="several keys"):
+        assert await count(1) == {"1": "b"}
+    log = recipes.EventLog(client, "moves", codec=Json())
+    with pytest.warns(RuntimeWarning, match="tuples"):
+        await log.save_snapshot("at", recipes.LogState(0, (1, 2)))
+    assert (await log.rebuild(min, None, snapshots="at")).state == [1, 2]
+    with pytest.warns(RuntimeWarning), pytest.raises(ValueError, match="would not be read back"):
+        await recipes.EventLog(client, "typed", codec=Json(Receipt)).append("an event that would block all readers")
 
 
 async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
@@ -80,9 +134,10 @@ async def test_once_stores_a_dataclass_or_refuses_before_the_work(make):
     with pytest.warns(RuntimeWarning, match="annotate"):
         assert await once(untyped)(2) == {"cents": 6, "note": None}
     assert await once(typed)(2) == Receipt(6)
-    for function in (secret, unstorable):
-        with pytest.raises(ConfigError, match="codec"):
-            once(function)
+    with pytest.raises(ConfigError, match="secret"):
+        once(secret)
+    with pytest.warns(RuntimeWarning, match="another codec"):
+        assert await once(unstorable)(4) is None
 
 
 async def drain(events):
@@ -108,7 +163,7 @@ async def test_readers_notice_a_log_that_was_begun_again(make):
             await asyncio.wait_for(drain(events), 60)
 
 
-async def test_a_lock_decorator_is_named_by_the_call_and_refuses_what_runs_later(make):
+async def test_a_lock_decorator_is_named_by_the_call_and_warns_of_what_runs_later(make):
     client = make()
 
     @client.lock(lambda video: f"video/{video}")
@@ -123,12 +178,11 @@ async def test_a_lock_decorator_is_named_by_the_call_and_refuses_what_runs_later
     async def hides_a_generator():
         return steps()
 
-    manager = contextlib.contextmanager(steps)
-    for function in (manager, functools.partial(manager)):
-        with pytest.raises(ConfigError, match="context manager"):
-            client.lock("x")(function)
-    with pytest.raises(ConfigError, match="returned a generator"):
-        await client.lock("x")(hides_a_generator)()
+    with pytest.warns(RuntimeWarning, match="returned a generator"):
+        assert list(await client.lock("x")(hides_a_generator)()) == [None]
+    for decorator in recipes.retry(), recipes.CircuitBreaker("b"):
+        with pytest.warns(RuntimeWarning, match="context manager"), decorator(contextlib.contextmanager(steps))():
+            pass
     with pytest.raises(ConfigError, match="only be used as a decorator"):
         await client.lock(lambda: "x").acquire()
     with pytest.warns(RuntimeWarning, match="not filled in"):

@@ -1,0 +1,59 @@
+"""All that the SDK, the recipes and the adapters do to the process in which they run.
+
+No other module of theirs may handle a signal, hook into a fork or the exit, or change the environment. The manual lists
+the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, the signal in `sigterm`.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Final, Protocol
+
+
+class _Forkable(Protocol):
+    def _after_fork(self) -> None: ...
+
+
+_forkables: Final[weakref.WeakSet[_Forkable]] = weakref.WeakSet()
+
+
+def register_for_fork(owner: _Forkable) -> None:
+    """Call `owner._after_fork` in each forked child, so that it drops its parent's state. Keeps no reference."""
+    _forkables.add(owner)
+
+
+def on_fork(*, before: Callable[[], object] = lambda: None, in_child: Callable[[], object]) -> None:
+    """Call these functions at each fork, for as long as the process lives."""
+    if hasattr(os, "register_at_fork"):  # Windows has no fork
+        os.register_at_fork(before=before, after_in_child=in_child)
+
+
+def _notify_forkables() -> None:
+    for owner in tuple(_forkables):
+        owner._after_fork()
+
+
+on_fork(in_child=_notify_forkables)
+
+
+def at_exit(callback: Callable[[], object]) -> Callable[[], None]:
+    """Call `callback` at a normal exit, before those that were registered earlier. Return a function to undo that."""
+    atexit.register(callback)
+    return lambda: atexit.unregister(callback)
+
+
+@contextlib.contextmanager
+def default_variable(name: str, value: str) -> Iterator[None]:
+    """Set an environment variable during the block, unless the user has set it."""
+    if name in os.environ:
+        yield
+        return
+    os.environ[name] = value
+    try:
+        yield
+    finally:
+        os.environ.pop(name, None)

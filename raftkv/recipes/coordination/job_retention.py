@@ -1,0 +1,101 @@
+"""What becomes of the records of a `LeaderTask` that has ended. A program may use each name only once."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from collections import OrderedDict
+from typing import Final
+
+from raftkv.client import AsyncClient, Branches, Closed, Delete, Duration, Get, Key, Put, RaftkvError, RangeResult
+from raftkv.client.coordination.expiry import SharedLease
+from raftkv.lock_keys import is_contender
+from raftkv.recipes.coordination import job_records
+from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S
+from raftkv.recipes.coordination.job_records import JobKeys
+from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
+
+KEEP_DEFAULT_S: Final = 7 * 86_400.0
+ENDED_MAX: Final = 1000  # for each client
+
+# root client -> full prefix of an ended task -> the revision at which it ended; oldest first
+_ended: Final = weakref.WeakKeyDictionary[AsyncClient, OrderedDict[bytes, int]]()
+
+
+class Retention:
+    """Lets a task's records expire after `keep`. Under a quota it deletes them, as the user's keys need the room.
+
+    Attributes:
+        fence: the token of this process's last leadership, or 0. Set it when the task leads.
+    """
+
+    def __init__(self, client: AsyncClient, keys: JobKeys, keep: Duration | None) -> None:
+        self.fence = 0
+        self._client = client
+        self._keys = keys
+        self._leases = RetentionLeases(client, keep)
+
+    async def task_has_ended(self) -> None:
+        """Call this after the task has resigned for good. Like the history itself, it is given up after a while."""
+        if not self.fence or self._leases.keep_s is None:
+            return
+        fence, self.fence = self.fence, 0
+        retiring = in_background(asyncio.wait_for(self._retire(fence), 2 * WAIT_MAX_S))
+        try:
+            await asyncio.wait([retiring])
+        except asyncio.CancelledError:  # typically by the end of a block that has only waited for the work
+            await asyncio.wait([retiring])
+            raise
+        if not retiring.cancelled() and (error := retiring.exception()) and not isinstance(error, Closed):
+            LOG.warning("raftkv job %r: its history stays until the job is removed: %r", self._keys.name, error)
+
+    async def _retire(self, fence: int) -> None:
+        client, keys = self._client, self._keys
+        queue = keys.election + b"/"
+        reads = Get(keys.prefix, prefix=True), Get(queue, queue + b"."), Get(queue + b"/", keys.election + b"0")
+        result = await client.commit(Branches(then=reads))
+        own, *queued = (read.items for read in result.results if isinstance(read, RangeResult))
+        own = tuple(item for item in own if item.key == keys.record or keys.number_of(item.key) is not None)
+        with contextlib.suppress(*job_records.DAMAGE):
+            if any(item.key == keys.record and job_records.decode_record(item.value).fence > fence for item in own):
+                return  # a successor has taken over
+        has_standby = any(
+            is_contender(queue, item.key, item.lease) and item.create_revision != fence
+            for items in queued
+            for item in items
+        )
+        unchanged = (Key(keys.prefix, prefix=True).mod_revision <= result.revision,)
+        if not has_standby and await self._is_under_quota():
+            await client.commit(Branches(unchanged, tuple(Delete(item.key) for item in own)))
+            return
+
+        async def attach(lease: SharedLease) -> int:
+            puts = tuple(Put(item.key, lease=lease.id, ignore_value=True) for item in own)
+            attached = await client.commit(Branches(unchanged, puts))
+            return attached.revision if attached else 0
+
+        if own and (revision := await self._leases.write(attach)):
+            await self._remember(revision)
+
+    async def _is_under_quota(self) -> bool:
+        if not self._client.is_raftkv:
+            return False
+        prefix = self._client.namespace + self._keys.prefix
+        try:
+            quotas = await self._client.with_options(namespace=b"").quotas.list()
+        except RaftkvError:  # 0.1.0 has no quotas, and a proxy may not pass the call on
+            return False
+        return any(prefix.startswith(quota.prefix) for quota in quotas)
+
+    async def _remember(self, revision: int) -> None:
+        ended = _ended.setdefault(self._client.root, OrderedDict())
+        prefix = self._client.namespace + self._keys.prefix
+        ended[prefix] = revision
+        ended.move_to_end(prefix)
+        if len(ended) > ENDED_MAX:
+            prefix, revision = ended.popitem(last=False)
+            unchanged = Key(prefix, prefix=True).mod_revision <= revision
+            await self._client.with_options(namespace=b"").commit(
+                Branches((unchanged,), (Delete(prefix, prefix=True),))
+            )

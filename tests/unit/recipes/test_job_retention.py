@@ -1,0 +1,95 @@
+"""A program may run one `LeaderTask` for each file, so the records of tasks that have ended must not pile up."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from raftkv.recipes import Jobs, LeaderTask
+from raftkv.recipes.coordination import job_retention
+from tests.support.waiting import eventually
+
+
+@pytest.fixture
+def make(store):
+    def make():
+        store.clients.append(store.cluster.client())
+        return store.clients[-1]
+
+    return make
+
+
+async def succeed(_):
+    pass
+
+
+async def run_and_end(client, name, ending, **options):
+    started = asyncio.Event()
+
+    async def work(_):
+        started.set()
+        if ending == "fails":
+            raise ValueError
+        if ending == "is stopped":
+            await asyncio.Future()
+
+    task = LeaderTask(client, name, work, **options)
+    if ending in ("returns", "fails"):
+        with contextlib.suppress(ValueError):
+            await task.run()
+    else:
+        async with task:
+            await started.wait()
+            await asyncio.sleep(0 if ending == "is stopped" else ending)
+
+
+ENDINGS = ["returns", "fails", "is stopped", *(ms / 1000 for ms in range(0, 100, 15))]  # or a block ends this late
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_the_history_expires(make, store, ending):
+    client = make()
+    store.cluster.network.delay_s = 0.002
+    await run_and_end(client, "job", ending, keep=20)
+    await asyncio.sleep(10)
+    assert len((await Jobs(client).get("job")).history) == 1
+    await asyncio.sleep(20)
+    assert not store.items
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+async def test_nothing_stays_under_a_quota(make, store, ending):
+    await make().quotas.set("team/", max_keys=20)
+    store.cluster.network.delay_s = 0.002
+    await run_and_end(make().with_options(namespace="team/app/"), "job", ending)
+    await asyncio.sleep(1)
+    assert not store.items
+
+
+async def test_the_history_stays_on_request_or_for_a_standby(make, store):
+    client = make()
+    await client.quotas.set("team/", max_keys=20)
+    await run_and_end(client, "team/kept", "returns", keep=None)
+    assert [item.lease for item in store.items.values()] == [0, 0]
+
+    first, second = (LeaderTask(make(), "team/moved", lambda _: asyncio.Future()) for _ in range(2))
+    await first.__aenter__()
+    await eventually(lambda: first.leading)
+    async with second:
+        await asyncio.sleep(1)
+        await first.__aexit__()
+        await asyncio.sleep(1)
+        job = await Jobs(client).get("team/moved")
+        assert (job.running.outcome, [run.outcome for run in job.history]) == ("running", ["interrupted"])
+        assert store.items[b"team/moved.raftkv-job/record"].lease == 0
+
+
+async def test_a_client_keeps_only_its_latest_tasks_unless_they_run_again(make, monkeypatch):
+    monkeypatch.setattr(job_retention, "ENDED_MAX", 3)
+    client = make()
+    await LeaderTask(client, "again", succeed).run()
+    async with LeaderTask(make(), "again", lambda _: asyncio.Future()):
+        await asyncio.sleep(1)
+        for number in range(6):
+            await LeaderTask(client, f"file/{number}", succeed).run()
+        assert [job.name_text for job in await Jobs(client).list()] == ["again", "file/3", "file/4", "file/5"]
