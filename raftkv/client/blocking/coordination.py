@@ -170,6 +170,10 @@ class BlockingWatch(Block, twin=Watch):
         """See `Watch.batches`."""
         yield from self._loop_thread.iterate(self._wrapped.batches())  # a generator keeps `self` alive
 
+    def request_progress(self) -> bool:
+        """See `Watch.request_progress`."""
+        return self._loop_thread.run(as_coroutine(self._wrapped.request_progress))
+
     def close(self) -> None:
         """Close the watch. If another thread is iterating over it, that iteration stops."""
         self._loop_thread.run(self._wrapped.aclose())

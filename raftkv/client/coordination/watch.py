@@ -176,6 +176,17 @@ class Watch:
     ) -> None:
         await self.aclose()
 
+    def request_progress(self) -> bool:
+        """Ask how far the watch has got, without waiting. With `progress=True`, `batches` yields the answer.
+
+        No answer comes if the revision is unchanged, or while the watch is catching up or moving to another node.
+        Return False if the node is an etcd too old to be asked.
+        """
+        queue = self._queue
+        if queue.failure is None and queue.next_revision - 1 > self._revision:
+            queue.repeat_progress()  # a report is dropped if it arrives while there are unread batches
+        return queue.stream is None or queue.stream.request_progress()
+
     def stop(self) -> None:
         """Close the watch without blocking. Unread events are dropped, and the iteration ends."""
         self._queue.end(Closed(WATCH_CLOSED_MESSAGE))

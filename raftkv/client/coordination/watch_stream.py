@@ -151,6 +151,11 @@ class WatchQueue:
         if self._batches.empty():  # a reader may be waiting
             self._batches.put_nowait(self.failure)
 
+    def repeat_progress(self) -> None:
+        """Queue a report of `next_revision`, unless the reader has other batches to read."""
+        if self._batches.empty():
+            self._batches.put_nowait(WatchBatch((), self.next_revision - 1))
+
     # --- called by the stream ---------------------------------------------------------------------------------------
 
     @property
@@ -252,6 +257,8 @@ class WatchStream:
         self._request = request
         self._queues: dict[WatchQueue, None] = {}  # used as an ordered set
         self._cancel: Callable[[], None] = lambda: None  # cancels the `_run` task; set by `start`
+        self._connection: tuple[_Stream, Endpoint] | None = None  # the current gRPC stream and its node
+        self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
         self._ended_stream_count = 0  # the gRPC streams that have ended since a node last created the watch
         self._metadata: TokenMetadata = ()  # the auth metadata of the current gRPC stream
@@ -372,15 +379,14 @@ class WatchStream:
         epoch = endpoint.breaker.connection_epoch
         # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
         call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
+        self._connection = (call, endpoint)
         self._fragments.clear()
         self._request.start_revision = self.next_revision
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
             if not self._pool.is_raftkv_cluster:
-                progress_task = asyncio.create_task(
-                    self._request_progress(call, endpoint), name="raftkv watch progress"
-                )
+                progress_task = asyncio.create_task(self._poll_progress(endpoint), name="raftkv watch progress")
             while self.failure is None:
                 response = await call.read()
                 if not isinstance(response, watch_pb2.WatchResponse):
@@ -402,23 +408,40 @@ class WatchStream:
             # The pool abandoned the stream, because the node became unresponsive or stopped serving.
         finally:
             self.address = ""
-            if progress_task is not None:
-                progress_task.cancel()
+            for task in (progress_task, self._progress_write):
+                if task is not None:
+                    task.cancel()
+            self._connection = self._progress_write = None
             endpoint.close_stream(call)
             endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
         return True
 
-    async def _request_progress(self, call: _Stream, endpoint: Endpoint) -> None:
+    async def _poll_progress(self, endpoint: Endpoint) -> None:
         """Keep `next_revision` recent, so that a watch on quiet keys does not resume from a compacted revision.
 
         By itself, etcd reports progress every ten minutes.
         """
-        with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader learns of it too
-            while not self._pool.is_raftkv_cluster:
-                await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
-                # Before the watch is created, a report could overtake its first events.
-                if self.address and endpoint.reports_progress and not all(queue.full for queue in self._queues):
-                    await call.write(watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest()))
+        while not self._pool.is_raftkv_cluster:
+            await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
+            if endpoint.reports_progress and not all(queue.full for queue in self._queues):
+                self.request_progress()
+
+    def request_progress(self) -> bool:
+        """Ask the node for a progress report, if there is a node. Return False if its reports cannot be trusted."""
+        # Before the watch is created, a report could overtake its first events.
+        if self._connection is None or not self.address:
+            return True
+        call, endpoint = self._connection
+        if not (self._pool.is_raftkv_cluster or endpoint.reports_progress):
+            return False
+
+        async def write() -> None:
+            with contextlib.suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):  # the reader learns of it too
+                await call.write(watch_pb2.WatchRequest(progress_request=watch_pb2.WatchProgressRequest()))
+
+        if self._progress_write is None or self._progress_write.done():
+            self._progress_write = asyncio.create_task(write(), name="raftkv watch progress")
+        return True
 
     def _on_fault(self, fault: Fault, address: str) -> None:
         """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
