@@ -3,7 +3,11 @@
 The modules have that library's names, because programs import from them. See docs/build/etcd3.md.
 """
 
+import sys
+
 from raftkv.integrations.etcd3 import etcdrpc, events, exceptions, leases, locks, members, transactions, utils, watch
+from raftkv.integrations.etcd3._alias import Package as _Package
+from raftkv.integrations.etcd3._alias import install_as_etcd3
 from raftkv.integrations.etcd3.client import Etcd3Client, client
 from raftkv.integrations.etcd3.exceptions import Etcd3Exception
 from raftkv.integrations.etcd3.leases import Lease
@@ -22,6 +26,7 @@ __all__ = [
     "etcdrpc",
     "events",
     "exceptions",
+    "install_as_etcd3",
     "leases",
     "locks",
     "members",
@@ -29,3 +34,6 @@ __all__ = [
     "utils",
     "watch",
 ]
+__version__ = "0.12.0"  # of the API; libraries check it
+
+sys.modules[__name__].__class__ = _Package

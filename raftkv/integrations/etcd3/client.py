@@ -13,18 +13,18 @@ from typing import IO, Any, Final, Self, TypeAlias
 
 import raftkv
 from raftkv import Comparison, Op, Text
-from raftkv.integrations.etcd3 import etcdrpc
-from raftkv.integrations.etcd3.etcdrpc import DeleteRangeResponse, PutResponse, RangeResponse, ResponseOp
-from raftkv.integrations.etcd3.etcdrpc import KVMetadata as KVMetadata
-from raftkv.integrations.etcd3.exceptions import ConnectionFailedError, translated
+from raftkv.integrations.etcd3 import etcdrpc, locks
+from raftkv.integrations.etcd3._callbacks import Callbacks
+from raftkv.integrations.etcd3.etcdrpc import DeleteRangeResponse, KVMetadata, PutResponse, RangeResponse, ResponseOp
+from raftkv.integrations.etcd3.exceptions import ConnectionFailedError, _MembersUnreachable, translated
 from raftkv.integrations.etcd3.leases import Lease
 from raftkv.integrations.etcd3.locks import Lock
-from raftkv.integrations.etcd3.members import Alarm as Alarm
-from raftkv.integrations.etcd3.members import Member
-from raftkv.integrations.etcd3.members import Status as Status
-from raftkv.integrations.etcd3.transactions import Transactions as Transactions
+from raftkv.integrations.etcd3.members import Alarm, Member, Status
+from raftkv.integrations.etcd3.transactions import Transactions
 from raftkv.integrations.etcd3.utils import lease_to_id
 from raftkv.integrations.etcd3.watch import WatchCalls
+
+__all__ = ["Alarm", "Etcd3Client", "KVMetadata", "Status", "Transactions", "client"]
 
 Pairs: TypeAlias = Iterator[tuple[bytes, KVMetadata]]
 
@@ -65,12 +65,11 @@ class Etcd3Client(WatchCalls):
         password: str | None = None,
         grpc_options: Iterable[tuple[str, Any]] | None = None,
     ) -> None:
-        super().__init__()
-        self.timeout = timeout
+        self._sdk_timeout_s = timeout
         self.transactions = Transactions()
-        self.sdk = raftkv.Client(
+        self.sdk = self._sdk_root = raftkv.Client(
             _endpoints(host, port),
-            timeout=raftkv.Timeout(total=TIMEOUT_S if timeout is None else timeout, connect=CONNECT_TIMEOUT_S),
+            timeout=_sdk_timeout(timeout),
             tls=raftkv.TLS(ca=ca_cert, cert=cert_cert, key=cert_key) if ca_cert or cert_cert or cert_key else None,
             user=user,
             password=password,
@@ -79,12 +78,25 @@ class Etcd3Client(WatchCalls):
         )
         self._given_endpoints = self.sdk.endpoints
         self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()  # used in the loop thread only
+        self._sdk_callbacks = Callbacks(self.sdk)
         _close_when_dropped(self.sdk)
+
+    @property
+    def timeout(self) -> float | None:
+        """Seconds for a call with all its retries. A new value applies to later calls."""
+        return self._sdk_timeout_s
+
+    @timeout.setter
+    @translated()
+    def timeout(self, timeout: float | None) -> None:
+        if hasattr(self, "_sdk_root"):  # a subclass may set it before it calls `__init__`
+            self.sdk = self.sdk.with_options(timeout=_sdk_timeout(timeout))
+        self._sdk_timeout_s = timeout
 
     def close(self) -> None:
         """End the watches and close the connections. Leases and locks last until they expire."""
-        self._cancels.clear()
-        self.sdk.close()
+        self._sdk_callbacks.cancel_all()
+        self._sdk_root.close()
 
     def __enter__(self) -> Self:
         return self
@@ -137,19 +149,19 @@ class Etcd3Client(WatchCalls):
         self, sort_order: str | None = None, sort_target: str = "key", keys_only: bool = False
     ) -> RangeResponse:
         """`get_range_response` for all keys."""
-        return self.get_prefix_response("", sort_order=sort_order, sort_target=sort_target, keys_only=keys_only)
+        return self._range("", None, sort_order, sort_target, prefix=True, keys_only=keys_only)
 
     def get_range(self, range_start: Text, range_end: Text, **options: Any) -> Pairs:
         """Iterate over (value, metadata) for a range."""
-        return iter(self.get_range_response(range_start, range_end, **options).pairs())
+        return (pair for pair in self.get_range_response(range_start, range_end, **options).pairs())
 
     def get_prefix(self, key_prefix: Text, **options: Any) -> Pairs:
         """Iterate over (value, metadata) for a prefix."""
-        return iter(self.get_prefix_response(key_prefix, **options).pairs())
+        return (pair for pair in self.get_prefix_response(key_prefix, **options).pairs())
 
     def get_all(self, **options: Any) -> Pairs:
         """Iterate over (value, metadata) for all keys."""
-        return iter(self.get_all_response(**options).pairs())
+        return (pair for pair in self.get_all_response(**options).pairs())
 
     @translated()
     def put(self, key: Text, value: Text, lease: Lease | int | None = None, prev_kv: bool = False) -> PutResponse:
@@ -209,7 +221,8 @@ class Etcd3Client(WatchCalls):
     @translated()
     def refresh_lease(self, lease_id: int) -> Iterator[etcdrpc.LeaseKeepAliveResponse]:
         """Restart a lease's TTL. The one response has a `TTL` of 0 if the lease is gone."""
-        return iter([etcdrpc.LeaseKeepAliveResponse(lease_id, self.sdk.loop_thread.run(self._refresh(lease_id)))])
+        ttl = self.sdk.loop_thread.run(self._refresh(lease_id))
+        return (response for response in [etcdrpc.LeaseKeepAliveResponse(lease_id, ttl)])
 
     async def _refresh(self, lease_id: int) -> int:
         # The SDK renews a lease for one holder at a time. Closing the client before `let_run_out` would revoke it.
@@ -231,7 +244,7 @@ class Etcd3Client(WatchCalls):
 
     def lock(self, name: Text, ttl: int = 60) -> Lock:
         """Return a lock that is not acquired yet."""
-        return Lock(name, ttl, etcd_client=self)
+        return locks.Lock(name, ttl=ttl, etcd_client=self)  # programs replace the class in its module
 
     # --- the cluster ------------------------------------------------------------------------------------------------
 
@@ -239,10 +252,13 @@ class Etcd3Client(WatchCalls):
         return Member(member.id, member.name, list(member.peer_urls), list(member.client_urls), self)
 
     @property
-    @translated()
     def members(self) -> Iterator[Member]:
         """The cluster's members."""
-        return map(self._member, self.sdk.cluster.members())
+        try:
+            with translated():
+                return (self._member(each) for each in self.sdk.cluster.members())
+        except ConnectionFailedError as error:
+            raise _MembersUnreachable(*error.args) from error.__cause__
 
     @translated()
     def add_member(self, urls: Sequence[str]) -> Member:
@@ -322,6 +338,10 @@ class Etcd3Client(WatchCalls):
 
 
 client = Etcd3Client
+
+
+def _sdk_timeout(timeout: float | None) -> raftkv.Timeout:
+    return raftkv.Timeout(total=TIMEOUT_S if timeout is None else timeout, connect=CONNECT_TIMEOUT_S)
 
 
 def _endpoints(host: str | Sequence[str] | None, port: int | str | None) -> list[str] | None:

@@ -2,10 +2,33 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self
 
 from raftkv import DeleteResult, KeyValue, PutResult, RangeResult, TxnResult
+
+if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.events import Event
+
+__all__ = [
+    "CORRUPT",
+    "LOST_WRITES",
+    "NONE",
+    "NOSPACE",
+    "DeleteRangeResponse",
+    "KeyValue",
+    "LeaseKeepAliveResponse",
+    "LeaseTimeToLiveResponse",
+    "PutResponse",
+    "RangeResponse",
+    "ResponseHeader",
+    "ResponseOp",
+    "TxnResponse",
+    "WatchResponse",
+]
+
+kv_pb2 = rpc_pb2 = sys.modules[__name__]  # the generated modules, from which programs import the same names
 
 NONE, NOSPACE, CORRUPT, LOST_WRITES = 0, 1, 2, 100  # the types of alarms
 ABSENT: Final = KeyValue(b"", b"", 0, 0, 0)  # protobuf shows a missing message as an empty one
@@ -101,6 +124,17 @@ class ResponseOp:
 
     def HasField(self, name: str) -> bool:
         return name == self._kind
+
+
+@dataclass
+class WatchResponse:
+    """Events that arrived together. All events up to `header.revision` have been delivered with them."""
+
+    header: ResponseHeader
+    events: list[Event]
+
+    def __hash__(self) -> int:
+        return hash(self.header)
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import raftkv
-from raftkv.integrations.etcd3.etcdrpc import ABSENT
+from raftkv.integrations.etcd3.etcdrpc import ABSENT, ResponseHeader, WatchResponse
+
+__all__ = ["DeleteEvent", "Event", "PutEvent"]
 
 
 class Event:
@@ -18,6 +20,9 @@ class Event:
         self.version, self.prev_version = new.version, old.version
         self.lease, self.prev_lease = new.lease, old.lease
 
+    def __str__(self) -> str:
+        return f"{type(self)} key={self.key!r} value={self.value!r}"
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} key={self.key!r} value={self.value!r}>"
 
@@ -28,3 +33,8 @@ class PutEvent(Event):
 
 class DeleteEvent(Event):
     """A key was deleted, or its lease ended."""
+
+
+def _response_of(batch: raftkv.WatchBatch) -> WatchResponse:
+    events: list[Event] = [(PutEvent if event.kind == "put" else DeleteEvent)(event) for event in batch]
+    return WatchResponse(ResponseHeader(batch.revision), events)

@@ -6,8 +6,18 @@ import contextlib
 from collections.abc import Iterator
 from typing import Final
 
-from raftkv import Closed, ConfigError, InvalidRequest, RaftkvError
+from raftkv import Closed, Compacted, ConfigError, DeadlineExceeded, InvalidRequest, RaftkvError
 from raftkv.rpc.grpc_library import grpc
+
+__all__ = [
+    "ConnectionFailedError",
+    "ConnectionTimeoutError",
+    "Etcd3Exception",
+    "InternalServerError",
+    "PreconditionFailedError",
+    "RevisionCompactedError",
+    "WatchTimedOut",
+]
 
 
 class Etcd3Exception(Exception):
@@ -25,9 +35,15 @@ class InternalServerError(Etcd3Exception):
 class ConnectionFailedError(Etcd3Exception):
     """No node or no leader was found, or the response to a write was lost."""
 
+    def __str__(self) -> str:
+        return ": ".join(("etcd connection failed", *map(str, self.args)))  # programs look for python-etcd3's words
+
 
 class ConnectionTimeoutError(Etcd3Exception):
     """The client's timeout has passed without a response."""
+
+    def __str__(self) -> str:
+        return ": ".join(("etcd connection timeout", *map(str, self.args)))
 
 
 class PreconditionFailedError(Etcd3Exception):
@@ -57,6 +73,20 @@ class _Refused(grpc.RpcError):
         return _Refused, (self._code, self._details)
 
 
+class _WatchUnreachable(WatchTimedOut, ConnectionFailedError):
+    """python-etcd3 raises the first for a silent node, and the second for one that is down."""
+
+
+class _MembersUnreachable(ConnectionFailedError, grpc.RpcError):
+    """python-etcd3 does not translate the errors of `members`."""
+
+    def code(self) -> grpc.StatusCode:
+        return grpc.StatusCode.UNAVAILABLE
+
+    def details(self) -> str:
+        return str(self)
+
+
 # The gRPC status behind the SDK's codes. Some of those are the name of a status already.
 _STATUS_BY_CODE: Final = {
     **{status.name: status for status in grpc.StatusCode if status.name not in ("CANCELLED", "UNKNOWN")},
@@ -80,13 +110,17 @@ _CLASS_BY_STATUS: Final = {
 
 
 @contextlib.contextmanager
-def translated() -> Iterator[None]:
+def translated(*, is_watch: bool = False) -> Iterator[None]:
     """Raise what python-etcd3 would, with the SDK's error as its cause. Works as a decorator too."""
     try:
         yield
     except (ConfigError, Closed) as error:
         raise ValueError(str(error)) from error
     except RaftkvError as error:
+        if is_watch and isinstance(error, Compacted):
+            raise RevisionCompactedError(error.compact_revision) from error
+        if is_watch and isinstance(error, DeadlineExceeded):
+            raise _WatchUnreachable(str(error)) from error
         if error.code in _STATUS_BY_CODE:
             status = _STATUS_BY_CODE[error.code]
         elif isinstance(error, InvalidRequest):

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
 
 if TYPE_CHECKING:
     from raftkv.integrations.etcd3.client import Etcd3Client
 
+__all__ = ["Lease"]
+
 
 class Lease:
     """A lease, which expires `ttl` seconds after its grant or its last `refresh`."""
 
-    def __init__(self, lease_id: int, ttl: int, etcd_client: Etcd3Client) -> None:
+    def __init__(self, lease_id: int, ttl: int, etcd_client: Etcd3Client | None = None) -> None:
         self.id = lease_id
         self.ttl = ttl
-        self.etcd_client = etcd_client
+        self.etcd_client = cast("Etcd3Client", etcd_client)  # without one, it only stands for its ID
 
     def revoke(self) -> None:
         """End the lease and delete its keys."""

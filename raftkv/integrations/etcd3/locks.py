@@ -1,6 +1,6 @@
 """python-etcd3's lock, stored as that library stores it, so that the two exclude each other.
 
-The holder is whoever created the key `/locks/NAME`. The value is the holder's 16-byte `uuid`, and the key has a lease.
+The holder is whoever created the key `lock_prefix + name`. It has a lease, and the holder's 16-byte `uuid` as value.
 """
 
 from __future__ import annotations
@@ -16,9 +16,12 @@ from raftkv import Compacted, ConditionFailed, Delete, Key, LeaseNotFound, Outco
 from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
 from raftkv.integrations.etcd3.exceptions import translated
 from raftkv.integrations.etcd3.leases import Lease
+from raftkv.integrations.etcd3.utils import to_bytes
 
 if TYPE_CHECKING:
     from raftkv.integrations.etcd3.client import Etcd3Client
+
+__all__ = ["Lock"]
 
 T = TypeVar("T")
 PREFIX: Final = "/locks/"
@@ -28,11 +31,17 @@ ATTEMPTS_MAX: Final = 3  # of a write whose response is lost; etcd does not dedu
 class Lock:
     """A lock that is held until `release`, or until `ttl` seconds have passed without a `refresh`."""
 
-    def __init__(self, name: Text, ttl: int = 60, *, etcd_client: Etcd3Client) -> None:
+    lock_prefix: Text = PREFIX
+
+    def __init__(self, name: Text, ttl: int = 60, etcd_client: Etcd3Client | None = None) -> None:
         self.name = name
         self.ttl = ttl
-        self.etcd_client = etcd_client
-        self.key: Text = PREFIX + name if isinstance(name, str) else PREFIX.encode() + name
+        if etcd_client is not None:  # a subclass may provide it
+            self.etcd_client = etcd_client
+        prefix = self.lock_prefix
+        self.key: Text = (
+            prefix + name if isinstance(prefix, str) and isinstance(name, str) else to_bytes(prefix) + to_bytes(name)
+        )
         self.uuid = uuid.uuid4().bytes
         self.lease: Lease | None = None
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
     from raftkv.integrations.etcd3.client import Etcd3Client
 
+__all__ = ["Alarm", "Member", "Status"]
 
-@dataclass
+
+@dataclass(unsafe_hash=True)
 class Alarm:
     """`alarm_type` is a constant of `etcdrpc`. A `member_id` of 0 stands for all members."""
 
@@ -26,7 +28,10 @@ class Member:
     name: str
     peer_urls: list[str]
     client_urls: list[str]
-    etcd_client: Etcd3Client = field(repr=False)
+    etcd_client: Etcd3Client = field(default=cast("Etcd3Client", None), repr=False)
+
+    def __str__(self) -> str:
+        return f"Member {self.id}: peer urls: {self.peer_urls}, client urls: {self.client_urls}"
 
     def remove(self) -> None:
         """Take it out of the cluster."""
@@ -42,7 +47,7 @@ class Member:
         return self.etcd_client.list_alarms(self.id)
 
 
-@dataclass
+@dataclass(unsafe_hash=True)
 class Status:
     """What a member reports about itself. `leader` is None while it knows none."""
 

@@ -12,6 +12,8 @@ from raftkv.integrations.etcd3.utils import lease_to_id
 if TYPE_CHECKING:
     from raftkv.integrations.etcd3.leases import Lease
 
+__all__ = ["BaseCompare", "Create", "Delete", "Get", "Mod", "Put", "Transactions", "Txn", "Value", "Version"]
+
 
 class BaseCompare:
     """A field of a key, or of all keys in a range. `==`, `!=`, `<` and `>` make a condition of it."""

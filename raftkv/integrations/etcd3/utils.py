@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from raftkv import Text
 
 if TYPE_CHECKING:
+    from raftkv.integrations.etcd3.etcdrpc import WatchResponse
+    from raftkv.integrations.etcd3.events import Event
     from raftkv.integrations.etcd3.leases import Lease
+
+__all__ = ["increment_last_byte", "lease_to_id", "response_to_event_iterator", "to_bytes"]
 
 
 def to_bytes(maybe_bytestring: Text) -> bytes:
@@ -24,3 +29,9 @@ def increment_last_byte(byte_string: bytes) -> bytes:
 def lease_to_id(lease: Lease | int | None) -> int:
     """Return the ID of a lease, or 0 for None."""
     return int(getattr(lease, "id", lease) or 0)  # type: ignore[arg-type]
+
+
+def response_to_event_iterator(response_iterator: Iterable[WatchResponse]) -> Iterator[Event]:
+    """Iterate over the events of a watch's responses."""
+    for response in response_iterator:
+        yield from response.events

@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
-import logging
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from raftkv import BlockingWatch, Client, Closed, Compacted, DeadlineExceeded, Text
-from raftkv.integrations.etcd3.etcdrpc import ResponseHeader
-from raftkv.integrations.etcd3.events import DeleteEvent, Event, PutEvent
-from raftkv.integrations.etcd3.exceptions import RevisionCompactedError, WatchTimedOut, translated
-from raftkv.integrations.etcd3.utils import increment_last_byte, to_bytes
+from raftkv import BlockingWatch, Client, Closed, Text
+from raftkv.integrations.etcd3._callbacks import Callbacks
+from raftkv.integrations.etcd3.etcdrpc import WatchResponse
+from raftkv.integrations.etcd3.events import Event, _response_of
+from raftkv.integrations.etcd3.exceptions import WatchTimedOut, translated
+from raftkv.integrations.etcd3.utils import increment_last_byte, response_to_event_iterator, to_bytes
 
-LOG: Final = logging.getLogger("raftkv")
+__all__ = ["WatchResponse"]
+
 FILTERS: Final[dict[int, Literal["noput", "nodelete"]]] = {0: "noput", 1: "nodelete"}  # by etcd's numbers
 
 Cancel: TypeAlias = Callable[[], None]
@@ -24,25 +23,13 @@ Callback: TypeAlias = Callable[[Any], object]
 """Gets each `WatchResponse`, and the exception if the watch fails."""
 
 
-@dataclass
-class WatchResponse:
-    """Events that arrived together. All events up to `header.revision` have been delivered with them."""
-
-    header: ResponseHeader
-    events: list[Event]
-
-
 class WatchCalls:
     """Each method takes the keyword arguments of `watch_response`."""
 
     sdk: Client
+    _sdk_callbacks: Callbacks
 
-    def __init__(self) -> None:
-        self._watch_ids = itertools.count()
-        self._cancels: dict[int, Cancel] = {}
-        self._callback_lock = threading.Lock()  # programs rely on a client's callbacks running one at a time
-
-    @translated()
+    @translated(is_watch=True)
     def watch_response(
         self,
         key: Text,
@@ -54,39 +41,23 @@ class WatchCalls:
         prev_kv: bool = False,
     ) -> tuple[Iterator[WatchResponse], Cancel]:
         """Start a watch. Return its responses, and a function that ends their iteration from any thread."""
-        filters = set(filters or ())
-        if not filters <= FILTERS.keys():
-            raise ValueError(f"filters: {filters} may only contain 0 (NOPUT) and 1 (NODELETE)")
-        watch = self.sdk.watch(
-            key,
-            range_end or None,
-            start_revision=start_revision or 0,
-            prev=prev_kv,
-            progress=progress_notify,
-            filters=[FILTERS[number] for number in filters],
-        )
-        try:
-            watch.__enter__()
-        except DeadlineExceeded as error:
-            raise WatchTimedOut(str(error)) from error
+        options = _sdk_options(range_end, start_revision, filters, prev_kv)
+        watch = self.sdk.watch(key, progress=progress_notify, **options).__enter__()
         return self._responses(watch), lambda: _close(watch)
 
     def _responses(self, watch: BlockingWatch) -> Iterator[WatchResponse]:
         # This is a method, so that the iterator keeps the client from being collected and closed.
-        with translated():
+        with translated(is_watch=True):
             try:
                 for batch in watch.batches():
-                    events: list[Event] = [(PutEvent if event.kind == "put" else DeleteEvent)(event) for event in batch]
-                    yield WatchResponse(ResponseHeader(batch.revision), events)
-            except Compacted as error:
-                raise RevisionCompactedError(error.compact_revision) from error
+                    yield _response_of(batch)
             finally:
                 _close(watch)
 
     def watch(self, key: Text, **options: Any) -> tuple[Iterator[Event], Cancel]:
         """Like `watch_response`, but iterate over single events."""
         responses, cancel = self.watch_response(key, **options)
-        return (event for response in responses for event in response.events), cancel
+        return response_to_event_iterator(responses), cancel
 
     def watch_once_response(self, key: Text, timeout: float | None = None, **options: Any) -> WatchResponse:
         """Return the first response, or raise WatchTimedOut after `timeout` seconds."""
@@ -110,36 +81,28 @@ class WatchCalls:
         return self.watch_once_response(key, timeout, **options | {"progress_notify": False}).events[0]
 
     def add_watch_callback(self, key: Text, callback: Callback, *positional: Any, **options: Any) -> int:
-        """Call `callback` in a background thread with each response. Return an ID for `cancel_watch`."""
-        names = ("range_end", "start_revision", "progress_notify", "filters", "prev_kv")[: len(positional)]
-        responses, cancel = self.watch_response(key, **dict(zip(names, positional, strict=True)), **options)
-        watch_id = next(self._watch_ids)
-        self._cancels[watch_id] = cancel
+        """Call `callback` in the client's callback thread with each response. Return an ID for `cancel_watch`."""
+        return self._add_watch_callback(key, callback, *positional, **options)
 
-        def deliver(outcome: WatchResponse | Exception) -> None:
-            with self._callback_lock:
-                try:
-                    if watch_id in self._cancels:
-                        callback(outcome)
-                except Exception:
-                    LOG.exception("etcd3: the callback of the watch on %r failed", key)
-
-        def run() -> None:
-            try:
-                for response in responses:
-                    deliver(response)
-            except Exception as error:  # noqa: BLE001 - the callback gets it
-                deliver(error)
-            finally:
-                self._cancels.pop(watch_id, None)
-
-        threading.Thread(target=run, name=f"etcd3-watch-{watch_id}", daemon=True).start()
-        return watch_id
+    @translated(is_watch=True)
+    def _add_watch_callback(
+        self,
+        key: Text,
+        callback: Callback,
+        range_end: Text | None = None,
+        start_revision: int | None = None,
+        progress_notify: bool = False,
+        filters: Iterable[int] | None = None,
+        prev_kv: bool = False,
+    ) -> int:
+        options = _sdk_options(range_end, start_revision, filters, prev_kv)
+        return self._sdk_callbacks.add(
+            self.sdk.async_client.watch(key, progress=True, **options), callback, progress_notify
+        )
 
     def cancel_watch(self, watch_id: int) -> None:
         """End a watch that has a callback, unless it has ended already."""
-        if cancel := self._cancels.pop(watch_id, None):
-            cancel()
+        self._sdk_callbacks.cancel(watch_id)
 
     def watch_prefix_response(self, key_prefix: Text, **options: Any) -> tuple[Iterator[WatchResponse], Cancel]:
         """`watch_response` for a prefix."""
@@ -162,6 +125,16 @@ class WatchCalls:
     def add_watch_prefix_callback(self, key_prefix: Text, callback: Callback, **options: Any) -> int:
         """`add_watch_callback` for a prefix."""
         return self.add_watch_callback(key_prefix, callback, **options | _range_of(key_prefix))
+
+
+def _sdk_options(
+    range_end: Text | None, start_revision: int | None, filters: Iterable[int] | None, prev_kv: bool
+) -> dict[str, Any]:
+    filters = set(filters or ())
+    if not filters <= FILTERS.keys():
+        raise ValueError(f"filters: {filters} may only contain 0 (NOPUT) and 1 (NODELETE)")
+    names = [FILTERS[number] for number in filters]
+    return {"end": range_end or None, "start_revision": start_revision or 0, "prev": prev_kv, "filters": names}
 
 
 def _close(watch: BlockingWatch) -> None:

@@ -1,5 +1,6 @@
 """`raftkv.integrations.etcd3` behaves as programs for python-etcd3 expect, on raftkv and on etcd."""
 
+import asyncio
 import contextlib
 import gc
 import io
@@ -15,7 +16,7 @@ import pytest
 
 import raftkv
 from raftkv.integrations import etcd3
-from raftkv.integrations.etcd3 import etcdrpc, exceptions
+from raftkv.integrations.etcd3 import _callbacks, etcdrpc, exceptions
 from raftkv.integrations.etcd3.events import DeleteEvent, PutEvent
 from tests.support.clusters import running_cluster
 from tests.support.kinds import ALL_KINDS, KINDS
@@ -133,8 +134,11 @@ def test_a_node_that_is_down():
         with pytest.raises(exceptions.ConnectionFailedError) as caught:
             etcd.put("k", "v")
         assert isinstance(caught.value.__cause__, raftkv.Unavailable)
-        with pytest.raises(exceptions.WatchTimedOut):
-            etcd.watch("k")
+        for kind in (exceptions.WatchTimedOut, exceptions.ConnectionFailedError):
+            with pytest.raises(kind):
+                etcd.watch("k")
+            with pytest.raises(kind):
+                etcd.add_watch_callback("k", print)
 
 
 @pytest.mark.parametrize(
@@ -197,6 +201,71 @@ def test_callbacks_may_fail_use_the_client_and_cancel_their_watch(etcd, caplog):
     thread.join(TIMEOUT_S)
     assert not thread.is_alive()
     assert caplog.text.count("RuntimeError: a bug") == 2
+
+
+@pytest.mark.parametrize("backlog_max", [2, 1024])
+def test_callbacks_of_all_watches_run_in_one_thread_in_the_order_of_revisions(raftkv_cluster, monkeypatch, backlog_max):
+    """The first watch starts in the past, the second gets its events late, and the last one gets none."""
+
+    async def batches(watch, prompt=raftkv.Watch.batches):
+        async for batch in prompt(watch):
+            yield batch
+            await asyncio.sleep(0.01 if f"{prefix}1" in repr(watch) else 0)
+
+    monkeypatch.setattr(raftkv.Watch, "batches", batches)
+    monkeypatch.setattr(_callbacks, "BACKLOG_MAX", backlog_max)
+    monkeypatch.setattr(_callbacks, "HOLD_S", 10 * TIMEOUT_S)  # only the nodes' answers let an event pass
+    calls, prefix = queue.Queue(), f"order-{backlog_max}/"
+
+    def callback(response):
+        assert response.header.revision == response.events[-1].mod_revision
+        for event in response.events:
+            calls.put((event.mod_revision, threading.get_ident()))
+
+    with etcd3.client(raftkv_cluster.endpoints) as etcd, ThreadPoolExecutor(8) as threads:
+        old = etcd.put(f"{prefix}0", "v").header.revision
+        etcd.add_watch_callback(f"{prefix}0", callback, start_revision=old)
+        for number in (1, 2, "quiet"):
+            etcd.add_watch_callback(f"{prefix}{number}", callback)
+        written = list(threads.map(lambda n: etcd.put(f"{prefix}{n % 4}", "v").header.revision, range(400)))
+        expected = [old, *sorted(revision for n, revision in enumerate(written) if n % 4 != 3)]
+        revisions, idents = zip(*(calls.get(timeout=TIMEOUT_S) for _ in expected), strict=True)
+    assert (list(revisions), len(set(idents))) == (expected, 1)
+
+
+@pytest.mark.parametrize("asked_max", [0, 64])
+def test_a_quiet_watch_neither_stops_the_others_nor_hears_of_them(etcd, monkeypatch, asked_max):
+    monkeypatch.setattr(_callbacks, "ASKED_WATCHES_MAX", asked_max)
+    monkeypatch.setattr(_callbacks, "HOLD_S", 10 * TIMEOUT_S)
+    responses = queue.Queue()
+    for key in ("quiet", "k"):
+        etcd.add_watch_callback(key, responses.put)
+    for value in (b"1", b"2", b"3"):
+        etcd.put("k", value)
+        assert [event.value for event in responses.get(timeout=TIMEOUT_S).events] == [value]
+
+
+def test_the_sdk_asks_for_the_progress_of_a_quiet_watch(raftkv_cluster):
+    with raftkv.Client(raftkv_cluster.endpoints) as sdk, sdk.watch("quiet", progress=True) as watch:
+        revision = sdk.put("elsewhere", "v").revision
+        reports = watch.batches()
+        with ThreadPoolExecutor(1) as thread:
+            report = thread.submit(next, (batch for batch in reports if batch.revision >= revision))
+            try:
+                until(lambda: watch.request_progress() and report.done())
+            finally:
+                watch.close()
+        assert report.result().events == ()
+
+
+def test_a_callback_that_exits_ends_only_its_own_watch(etcd):
+    exits, responses = [], queue.Queue()
+    etcd.add_watch_callback("exit", lambda _: sys.exit(exits.append(1)))
+    etcd.add_watch_callback("k", responses.put)
+    for key in ("exit", "k") * 2:
+        etcd.put(key, "v")
+    assert [responses.get(timeout=TIMEOUT_S).events[0].version for _ in range(2)] == [1, 2]
+    assert exits == [1]
 
 
 def test_a_compacted_watch_says_where_to_resume(etcd):
@@ -314,6 +383,7 @@ def test_a_program_that_ends_in_the_middle_of_a_watch_exits_quietly(endpoint):
 import sys
 from raftkv.integrations import etcd3
 etcd = etcd3.client(sys.argv[1])
+etcd.add_watch_callback("k", id)
 events, cancel = etcd.watch("k")
 etcd.put("k", "1")
 next(events)

@@ -21,6 +21,7 @@ import fcntl, json, sys, time
 from raftkv.integrations import etcd3
 from tests.support.waiting import until
 
+etcd3._callbacks.HOLD_S = 60  # a failover may take long on a busy machine
 etcd = etcd3.client(*sys.argv[1].split(":"), timeout=60)
 etcd.get("count")
 until(lambda: len(etcd.sdk.endpoints) == 3)
@@ -37,6 +38,9 @@ TURNS = 15
 WORKER = f"""
 called = []
 etcd.add_watch_callback("count", lambda response: called.extend(int(event.value) for event in response.events))
+revisions = []
+for key in ("count", "/locks/job", "quiet"):
+    etcd.add_watch_callback(key, lambda response: revisions.extend(event.mod_revision for event in response.events))
 events, cancel = etcd.watch("count")
 print("ready", flush=True)
 for _ in range({TURNS}):
@@ -57,6 +61,7 @@ for event in events:
     if iterated[-1] == 3 * {TURNS}:
         cancel()
 until(lambda: len(called) >= len(iterated))
+assert sys.argv[3] == "etcd" or (so_far := revisions[:]) == sorted(so_far), "callbacks are out of order"
 print(json.dumps([iterated, called]))
 """
 

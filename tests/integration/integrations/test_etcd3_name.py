@@ -1,0 +1,68 @@
+"""The adapter takes the name `etcd3` when it is told to. Each case needs a new interpreter."""
+
+import subprocess
+import sys
+
+import pytest
+
+ADAPTER = "import importlib.util, pickle, pkgutil, sys\nfrom raftkv.integrations import etcd3 as adapter\n"
+CALL = "adapter.install_as_etcd3()\n"
+LIBRARY = """
+import etcd3.etcdrpc.kv_pb2
+from etcd3.client import Etcd3Client
+from etcd3.etcdrpc.rpc_pb2 import PutResponse
+from etcd3.events import PutEvent
+from unittest import mock
+
+assert etcd3 is adapter and etcd3.client is Etcd3Client is adapter.Etcd3Client
+assert (PutEvent, PutResponse) == (adapter.events.PutEvent, adapter.etcdrpc.PutResponse)
+for module in pkgutil.iter_modules(adapter.__path__):
+    if not module.name.startswith("_"):
+        ours = sys.modules[f"{adapter.__name__}.{module.name}"]
+        assert importlib.import_module(f"etcd3.{module.name}") is ours
+        assert importlib.util.find_spec(f"etcd3.{module.name}").origin == ours.__file__
+        assert all(hasattr(ours, name) for name in ours.__all__)
+error = pickle.loads(b"cetcd3.exceptions\\nWatchTimedOut\\n)R.")  # as python-etcd3 pickles it
+assert type(pickle.loads(pickle.dumps(error))) is adapter.exceptions.WatchTimedOut
+with mock.patch("etcd3.client") as fake:
+    assert etcd3.client is fake
+assert etcd3.client is Etcd3Client
+"""
+
+
+def run(code, folder):
+    return subprocess.run([sys.executable, "-c", ADAPTER + code], cwd=folder, capture_output=True, text=True).stderr
+
+
+@pytest.fixture
+def with_another(tmp_path):
+    """A folder in which another `etcd3` can be imported."""
+    (tmp_path / "etcd3").mkdir()
+    for name in ("__init__", "events"):
+        (tmp_path / "etcd3" / f"{name}.py").write_text("OTHER = True")
+    return tmp_path
+
+
+def test_the_call_may_be_repeated_and_wins_over_an_installed_library(with_another):
+    assert run(CALL * 2 + LIBRARY + CALL + LIBRARY, with_another) == ""
+
+
+def test_a_file_named_etcd3_may_make_the_call(tmp_path):
+    (tmp_path / "etcd3.py").write_text(ADAPTER + CALL)
+    assert run(LIBRARY, tmp_path) == ""
+
+
+@pytest.mark.parametrize("first", ["client import Etcd3Client", "events import PutEvent"])
+def test_a_plain_alias(first, tmp_path):
+    module, _, name = first.split()
+    check = f"assert {name} is sys.modules[adapter.__name__ + '.{module}'].{name}\n"
+    assert run(f"sys.modules['etcd3'] = adapter\nfrom etcd3.{first}\n{check}{LIBRARY}", tmp_path) == ""
+
+
+def test_importing_the_adapter_leaves_the_name_alone(with_another):
+    assert run("import etcd3.events\nassert etcd3.OTHER and etcd3.events.OTHER", with_another) == ""
+
+
+def test_the_call_comes_too_late(with_another):
+    code = f"import etcd3\ntry: {CALL}finally: from etcd3.events import OTHER"
+    assert run(code, with_another).endswith("call install_as_etcd3() before anything imports etcd3\n")
