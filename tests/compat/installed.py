@@ -8,7 +8,7 @@ from tests.support import ROOT
 
 
 def installed(name: str) -> Path:
-    """The folder for `node`, `go`, `tools`, `torch` or `servers`. The head of `.ci/install` says what each holds."""
+    """The folder `.venv-NAME`. The head of `.ci/install` says what each holds."""
     folder = ROOT / f".venv-{name}"
     assert folder.is_dir(), f"{folder} is missing: run .ci/install --full"
     return folder
