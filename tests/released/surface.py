@@ -11,8 +11,10 @@ import enum
 import json
 import pkgutil
 import re
+import tomllib
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.metadata import EntryPoint
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
@@ -34,21 +36,42 @@ MODULES = (
     "raftkv.testing",
     "raftkv.testing.checkers",
 )
+# Its name is compared here, and its members by griffe. test_stored_data.py imports it where PyTorch is installed.
+NEEDS_TORCH = "raftkv.integrations.torch.Store"
+# The modules that the etcd3 adapter exports have no `__all__` in 0.4.0. These two names are not python-etcd3's.
+INTERNAL = ("raftkv.integrations.etcd3.exceptions.translated", "raftkv.integrations.etcd3.watch.WatchCalls")
 VARIABLE = re.compile(r"(?:RAFTKV|ETCDCTL|ETCD)_[A-Z_]*[A-Z]")
 
 
-def names_of(module: ModuleType) -> list[str]:
-    if hasattr(module, "__all__"):
-        return list(module.__all__)
-    # `raftkv.recipes.blocking` has no `__all__` in 0.1.0.
+def adapters() -> list[str]:
+    if (package := find_spec("raftkv.integrations")) is None:
+        return []
+    found = pkgutil.iter_modules(package.submodule_search_locations, "raftkv.integrations.")
+    return [each.name for each in found if "._" not in each.name]
+
+
+def defined_in(module: ModuleType) -> list[str]:
     own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
     return [name for name in own if not name.startswith("_")]
 
 
+def public_values() -> Iterator[tuple[str, Any]]:
+    for module in [import_module(name) for name in (*MODULES, *adapters()) if find_spec(name)]:
+        # `raftkv.recipes.blocking` has no `__all__` in 0.1.0.
+        for name in getattr(module, "__all__", None) or defined_in(module):
+            path = f"{module.__name__}.{name}"
+            value = None if path == NEEDS_TORCH else getattr(module, name)
+            if not isinstance(value, ModuleType):
+                yield path, value
+                continue
+            for inner in {*getattr(value, "__all__", ()), *defined_in(value)}:
+                if f"{path}.{inner}" not in INTERNAL:
+                    yield f"{path}.{inner}", getattr(value, inner)
+
+
 def exports() -> Iterator[str]:
     """Really import each name: most are exported by `__getattr__`, and griffe sees only what type checkers do."""
-    modules = [import_module(name) for name in MODULES if find_spec(name)]
-    values = {f"{module.__name__}.{name}": getattr(module, name) for module in modules for name in names_of(module)}
+    values = dict(public_values())
     classes = {name: value for name, value in values.items() if isinstance(value, type)}
     yield from (f"{name} can be imported" for name in values)
     for name, value in classes.items():
@@ -58,6 +81,17 @@ def exports() -> Iterator[str]:
         if issubclass(value, enum.Enum):
             yield from (f"{name}.{member.name} is {member.value!r}" for member in value)
     yield from (f"pytest has the fixture {name}" for name in vars(plugin) if name.startswith("raftkv_"))
+
+
+def entry_points() -> Iterator[str]:
+    """Load each of them. They come from pyproject.toml, because the installed metadata are always today's."""
+    project = tomllib.loads((Path(raftkv.__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    values = dict(public_values())
+    for group, targets in {"console_scripts": project["scripts"], **project["entry-points"]}.items():
+        for name, target in targets.items():
+            loaded = EntryPoint(name, target, group).load()
+            yield f"{group} has the entry point {name}"
+            yield from (f"{name} in {group} is {path}" for path, value in values.items() if value is loaded)
 
 
 def commands(command: click.Command = cli, path: str = "raftkv") -> Iterator[tuple[str, click.Command]]:
@@ -136,5 +170,5 @@ def _types(scope: str, messages: Any, enums: Any) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    offers = {*exports(), *command_line(), *other_variables(), *protocol()}
+    offers = {*exports(), *entry_points(), *command_line(), *other_variables(), *protocol()}
     print(json.dumps({"offers": sorted(offers), "demands": demands()}))

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import functools
-import json
 import tempfile
 from pathlib import Path
-from typing import Any
 
 import griffe
 import pytest
 
-from tests.released import surface
 from tests.support import ROOT
-from tests.support.released import Release
+from tests.support.released import TODAY, WITH_ADAPTERS, Release, public_names, surface_of
 
 pytestmark = pytest.mark.slow
 
@@ -36,18 +33,13 @@ ACCEPTED = {
     "KV.update(max_retries): default 16 is now None",
 }
 # What defines the public names. Leaving out the rest halves griffe's time.
-SOURCES = ("__init__.py", "client", "local", "recipes", "testing")
+SOURCES = ("__init__.py", "client", "integrations", "local", "recipes", "testing")
 # The classes of `client.cluster` and the like, which no module exports. 0.1.0 has only the first two.
 PARTS = ("cluster.Cluster", "maintenance.Maintenance", "auth.Auth", "quotas.Quotas")
 
 
-@functools.cache
-def surface_of(release: Release) -> dict[str, Any]:
-    return dict(json.loads(release.run(surface.__file__)))
-
-
-def test_names_commands_variables_and_messages_are_still_there(release: Release) -> None:
-    old, new = surface_of(release), surface_of(Release(ROOT))
+def test_names_commands_variables_and_messages_are_still_there(version: str, release: Release) -> None:
+    old, new = surface_of(release), surface_of(TODAY)
     assert {
         "raftkv.LockLost is a RaftkvError",
         "raftkv get --prefix takes no value",
@@ -55,12 +47,20 @@ def test_names_commands_variables_and_messages_are_still_there(release: Release)
         "$RAFTKV_FENCE is used",
         "message raftkv.v1.PutRequest has LABEL_OPTIONAL TYPE_BYTES key = 1",
     } <= set(old["offers"]), "the description of the release is incomplete"
+    assert version not in WITH_ADAPTERS or {
+        "raftkv.integrations.asgi.IdempotencyMiddleware can be imported",
+        "raftkv.integrations.etcd3.events.PutEvent is a Event",
+        "raftkv.integrations.torch.Store can be imported",
+        "raftkv in apscheduler.jobstores is raftkv.integrations.apscheduler.JobStore",
+        "raftkv in celery.beat_schedulers is raftkv.integrations.celery.Scheduler",
+        "raftkv in torchrun.handlers is raftkv.integrations.torch.get_handler_creator",
+    } <= set(old["offers"]), "the description of the release's adapters is incomplete"
     lost = sorted(set(old["offers"]) - set(new["offers"]) - ACCEPTED)
     assert not lost, "no longer true:\n" + "\n".join(lost)
 
 
 def test_no_command_demands_more(release: Release) -> None:
-    old, new = surface_of(release)["demands"], surface_of(Release(ROOT))["demands"]
+    old, new = surface_of(release)["demands"], surface_of(TODAY)["demands"]
     assert not [name for command in old for name in new.get(command, ()) if name not in old[command]]
 
 
@@ -69,7 +69,8 @@ def load(directory: Path) -> griffe.Module:
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / "raftkv").mkdir()
         for name in SOURCES:
-            (Path(scratch) / "raftkv" / name).symlink_to(directory / "raftkv" / name)
+            if (directory / "raftkv" / name).exists():
+                (Path(scratch) / "raftkv" / name).symlink_to(directory / "raftkv" / name)
         package = griffe.load(
             "raftkv", search_paths=[scratch], try_relative_path=False, allow_inspection=False, resolve_aliases=True
         )
@@ -99,7 +100,7 @@ def describe(breakage: griffe.Breakage) -> str:
 
 
 def test_every_call_of_the_python_api_is_still_valid(version: str, release: Release) -> None:
-    names = [fact.split()[0] for fact in surface_of(release)["offers"] if fact.endswith(" can be imported")]
+    names = public_names(release)
     names += [f"raftkv.client.{part}" for part in (PARTS[:2] if version == "0.1.0" else PARTS)]
     old, new = as_module(load(release.directory), names), as_module(load(ROOT), names)
     # griffe takes a base class that has moved for a removed one. The test above checks the public bases.

@@ -1,23 +1,27 @@
-"""Data directories, backups and recipes' records that a release has written open whole in this checkout."""
+"""Data directories, backups, and the records of recipes and adapters that a release has written open whole today."""
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftkv import Client, Compacted, ConfigError, LockTimeout, PermissionDenied, QuotaExceeded, Unauthenticated
+from raftkv.integrations import etcd3
 from raftkv.recipes import blocking as recipes
 from raftkv.replica.levels import ROLLBACK_LEVEL
 from raftkv.state.commands import JUMP_SIZE
-from tests.released import program
+from tests.compat.installed import installed
+from tests.released import program, program_with_adapters, program_with_torch
 from tests.support.commands import NODE, call_raftkv
 from tests.support.nodes import Nodes, http
-from tests.support.released import VERSIONS, Release
+from tests.support.released import TODAY, VERSIONS, WITH_ADAPTERS, Release, unpack_once
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
@@ -170,3 +174,110 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
         with connect(nodes.endpoints, version) as client:
             assert program.everything(client) == stored["keys"]
             check_use(client, nodes.endpoints, version)
+
+
+@pytest.fixture(scope="module", params=WITH_ADAPTERS)
+def release_with_adapters(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Release:
+    return unpack_once(request.param, tmp_path_factory)
+
+
+@pytest.fixture(scope="module")
+def upgraded(release_with_adapters: Release, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Client, Any]]:
+    """A client of today's node, on what the release's jobs and adapters have stored; and what the release last read."""
+    with Nodes(tmp_path_factory.mktemp("adapters"), 1) as nodes:
+        start(nodes, release_with_adapters.command)
+        seen = json.loads(release_with_adapters.run(program_with_adapters.__file__, *nodes.endpoints))
+        stop(nodes)
+        start(nodes, NODE)
+        with Client(nodes.endpoints, timeout=60) as client:
+            yield client, seen
+
+
+def test_jobs_read_as_they_did(upgraded: tuple[Client, Any]) -> None:
+    """Each of these is left as it is by the other tests."""
+    client, seen = upgraded
+    assert {name: program_with_adapters.describe(client, name) for name in seen["jobs"]} == seen["jobs"]
+    assert [(job["paused"], [run[0] for run in job["history"]]) for job in seen["jobs"].values()] == [
+        (True, ["failed", "succeeded"]),
+        (False, ["failed"]),
+    ]
+
+
+def test_a_scheduled_task_continues_after_its_last_time(upgraded: tuple[Client, Any]) -> None:
+    client, seen = upgraded
+    times: list[datetime] = []
+    program_with_adapters.run_ticks(client, times)
+    assert min(times) > datetime.fromisoformat(seen["ticks"][-1])
+    history = recipes.Jobs(client).get("ticks").history
+    assert {seen["ticks"][0], times[0].isoformat()} <= {run.scheduled.isoformat() for run in history}
+
+
+def test_a_job_group_has_its_states_controls_and_histories(upgraded: tuple[Client, Any]) -> None:
+    client, _ = upgraded
+    with program_with_adapters.leading_group(client) as group:
+        state = until(group.states)["a/b"]
+        assert state.value == b"old"
+        assert group.is_paused("a/b")
+        assert until(group.requested) == ("a/b",)
+        assert group.claim("a/b", state.mod_revision, "new")
+        group.end(group.begin("a/b", program_with_adapters.LONG_AGO), "failed", "new")
+        assert [run.error for run in program_with_adapters.wait_for_runs(client, "group/a%2Fb", 2)] == ["new", "old"]
+
+
+def test_celery_beat_continues_from_its_last_runs(upgraded: tuple[Client, Any]) -> None:
+    client, seen = upgraded
+    with program_with_adapters.beat(client) as scheduler:
+        recipes.Jobs(client).run_now("beat/hourly")
+        program_with_adapters.wait_for_runs(client, "beat/hourly", 2, scheduler.tick)
+        assert program_with_adapters.last_run(scheduler) == seen["beat"]
+
+
+def test_apscheduler_has_its_jobs_and_runs_them(upgraded: tuple[Client, Any]) -> None:
+    client, seen = upgraded
+    with program_with_adapters.apscheduler(client) as scheduler:
+        assert program_with_adapters.jobs_of(scheduler) == seen["apscheduler"]
+        assert [job[0] for job in seen["apscheduler"]] == ["hourly", "one-off", "paused"]
+        recipes.Jobs(client).run_now("aps/hourly")
+        runs = program_with_adapters.wait_for_runs(client, "aps/hourly", 2)
+        assert [run.outcome for run in runs] == ["succeeded", "succeeded"]
+
+
+async def test_the_middleware_answers_retries_of_old_requests(upgraded: tuple[Client, Any]) -> None:
+    client, _ = upgraded
+    old = [201, {"x-version": "old", "idempotent-replayed": "true"}, b"old \xff"]
+    async with program_with_adapters.shop(client.endpoints, "new") as post:
+        assert await post("anonymous") == old
+        assert await post("of ada", user="ada") == old
+        assert await post("of ada", user="bob") == [201, {"x-version": "new"}, b"new \xff"]
+        assert (await post("anonymous", body=b"another order"))[0] == 422
+        assert (await post("large", path="/large"))[0] == 410
+
+
+def test_a_lock_of_etcd3_is_still_held(upgraded: tuple[Client, Any]) -> None:
+    client, seen = upgraded
+    with etcd3.client(*client.endpoints[0].split(":")) as etcd:
+        lock, holder = etcd.lock("held"), etcd.lock("held")
+        assert not lock.acquire(timeout=0)
+        holder.uuid = bytes.fromhex(seen["lock"])
+        assert holder.release()
+        assert lock.acquire(timeout=0)
+
+
+@pytest.mark.full
+@pytest.mark.system
+def test_torchrun_and_its_store_mix_versions(release_with_adapters: Release, tmp_path: Path) -> None:
+    def run(release: Release, *arguments: str) -> Any:
+        python = installed("torch") / "bin/python"
+        return json.loads(release.run(program_with_torch.__file__, *nodes.endpoints, *arguments, python=python))
+
+    old, new = release_with_adapters, TODAY
+    with Nodes(tmp_path, 1) as nodes, ThreadPoolExecutor() as threads:
+        start(nodes, old.command)
+        assert run(old, "store", "old") == ["old", 1, 2]
+        stop(nodes)
+        start(nodes, NODE)
+        assert run(new, "store", "new") == ["oldnew", 2, 2]
+        # Rank 0 writes the round, so each version reads the other's.
+        for run_id, versions in {"old-first": (old, new), "new-first": (new, old)}.items():
+            agents = [threads.submit(run, each, "agent", run_id, str(rank)) for rank, each in enumerate(versions)]
+            assert [agent.result() for agent in agents] == [[rank, 2, "127.0.0.1", "0,1"] for rank in (0, 1)]

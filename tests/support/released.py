@@ -6,6 +6,8 @@ The old code comes from the repository itself and runs with today's packages, by
 from __future__ import annotations
 
 import dataclasses
+import functools
+import json
 import os
 import subprocess
 import sys
@@ -22,6 +24,7 @@ VERSIONS: dict[str, dict[str, Any]] = tomllib.loads((ROOT / "docs" / "releases.t
 """The commit and the formats of each version, oldest first."""
 RELEASED = [version for version, facts in VERSIONS.items() if "commit" in facts]
 FIRST, LAST = RELEASED[0], RELEASED[-1]
+WITH_ADAPTERS = RELEASED[RELEASED.index("0.4.0") :]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,9 +43,9 @@ class Release:
         """Makes `python -m raftkv` the command of that release, when it is started in `directory`."""
         return {**os.environ, "PYTHONPATH": str(self.directory)}
 
-    def run(self, *arguments: object) -> str:
+    def run(self, *arguments: object, python: object = sys.executable) -> str:
         """Run Python with this release as its `raftkv`, and return what it prints."""
-        words = [sys.executable, "-P", *map(str, arguments)]
+        words = [str(python), "-P", *map(str, arguments)]
         variables = environment(PYTHONPATH=str(self.directory))
         variables.pop("PYTHONDONTWRITEBYTECODE", None)  # or each later process would compile the release again
         done = subprocess.run(words, env=variables, capture_output=True, text=True, timeout=100, check=False)
@@ -50,11 +53,25 @@ class Release:
         return done.stdout
 
 
-def unpack(version: str, directory: Path) -> Release:
-    """Take a version's code out of the repository. The test fails where the clone does not have it."""
+TODAY = Release(ROOT)
+
+
+@functools.cache
+def surface_of(release: Release) -> dict[str, Any]:
+    """What tests/released/surface.py says about a version."""
+    return dict(json.loads(release.run(ROOT / "tests/released/surface.py")))
+
+
+def public_names(release: Release) -> list[str]:
+    """The dotted paths of all that a version exports."""
+    return [fact.split()[0] for fact in surface_of(release)["offers"] if fact.endswith(" can be imported")]
+
+
+def extract(version: str, directory: Path, *paths: str) -> None:
+    """Take a version's files out of the repository. The test fails where the clone does not have them."""
     commit = VERSIONS[version]["commit"]
     archive = subprocess.run(
-        ["git", "archive", "--format=tar", commit, "raftkv"], cwd=ROOT, capture_output=True, check=False
+        ["git", "archive", "--format=tar", commit, *paths], cwd=ROOT, capture_output=True, check=False
     )
     if archive.returncode:
         said = archive.stderr.decode(errors="replace").strip()
@@ -65,6 +82,11 @@ def unpack(version: str, directory: Path) -> Release:
         )
     directory.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
+
+
+def unpack(version: str, directory: Path) -> Release:
+    """Take a version's package out of the repository, and the file that names its entry points."""
+    extract(version, directory, "raftkv", "pyproject.toml")
     release = Release(directory)
     # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
     shown = release.run("-c", "import raftkv.server.node; print(raftkv.__file__)")
