@@ -1,0 +1,74 @@
+"""The rules that choose a release's tests, on a small suite."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.released.selection import PRIVATE, Suite
+
+KIT = """
+from raftkv.client.calls import context
+
+def write(client):
+    client.put("k", "v")
+
+def peek(client):
+    return context.of(client)
+"""
+CONFTEST = """
+import pytest
+from tests.kit import peek
+
+@pytest.fixture
+def inside(raftkv_client):
+    return peek(raftkv_client)
+"""
+HEAD = "import time\nimport raftkv\nfrom raftkv.client import Put\nfrom tests.kit import peek, write\n"
+TEST = "def test_it(raftkv_client):\n    write(raftkv_client)\n"
+
+
+def suite(folder, test, kit=KIT):
+    (folder / "tests").mkdir(parents=True)
+    for name, text in {"kit": kit, "conftest": CONFTEST, "test_a": HEAD + test}.items():
+        (folder / "tests" / f"{name}.py").write_text(text)
+    return Suite(folder, {"raftkv", "raftkv.Client", "raftkv.Put"})
+
+
+def verdict(*arguments):
+    return suite(*arguments).verdicts()["tests/test_a.py::test_it"]
+
+
+@pytest.mark.parametrize(
+    ("fixtures", "body", "reason"),
+    [
+        ("raftkv_client", "write(raftkv_client); Put('k'); raftkv.Client.put", ""),
+        ("raftkv_client", "peek(raftkv_client)", PRIVATE),
+        ("inside", "pass", PRIVATE),
+        ("raftkv_client", "raftkv_client._context", PRIVATE),
+        ("", "raftkv.server", PRIVATE),
+        ("", "exec('import raftkv.server.node')", PRIVATE),
+        ("", "raftkv.Client('127.0.0.1:1')", "names a fixed address"),
+        ("", 'run("-m", "raftkv", "get", "k")', "runs a command without a cluster"),
+        ("raftkv_cluster", "raftkv_cluster.kill('leader')", "kills or disturbs nodes"),
+        ("raftkv_fresh_cluster", "pass", "starts nodes of its own"),
+        ("raftkv_client", "assert time.monotonic() - began < 1", "measures time"),
+    ],
+)
+def test_a_test_is_judged_with_what_it_uses(tmp_path, fixtures, body, reason):
+    left_out = verdict(tmp_path, f"def test_it({fixtures}):\n    {body}\n").left_out
+    assert left_out.startswith(reason)
+    assert bool(left_out) == bool(reason)
+
+
+def test_only_what_a_test_does_makes_it_another_one(tmp_path):
+    reworded = '@pytest.mark.slow\ndef test_it(raftkv_client: object):\n    """Why."""\n    write(raftkv_client)\n'
+    original = verdict(tmp_path / "a", TEST).fingerprint
+    assert verdict(tmp_path / "b", reworded, KIT.replace("context.of", "context.at")).fingerprint == original
+    assert verdict(tmp_path / "c", TEST, KIT.replace('"v"', '"w"')).fingerprint != original
+
+
+def test_files_load_without_their_private_parts(tmp_path):
+    suite(tmp_path, TEST).remove_private_parts()
+    kit, test = ((tmp_path / "tests" / name).read_text() for name in ("kit.py", "test_a.py"))
+    assert kit.strip() == 'def write(client):\n    client.put("k", "v")'
+    assert test.splitlines()[2:] == ["from raftkv import Put; ", "from tests.kit import write; ", *TEST.splitlines()]
