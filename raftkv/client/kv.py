@@ -28,7 +28,7 @@ from raftkv.client.coordination.expiry import ExpiryLeases
 from raftkv.client.coordination.lease import TTL_MAX_S, check_ttl, grant
 from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.errors import ConditionFailed, ConfigError, FutureRevision, InvalidRequest, LockLost
+from raftkv.client.errors import ConditionFailed, ConfigError, FutureRevision, InvalidRequest
 from raftkv.client.keys import LeaseArg, Text, encoding_error, key_list, lease_id_of, to_bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
@@ -46,8 +46,6 @@ from raftkv.client.txn import (
     put_result,
     range_result,
     txn_result,
-    unwrap_guarded,
-    wrap_in_guards,
 )
 
 T = TypeVar("T")
@@ -372,13 +370,6 @@ class KV:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
         has_options = lease or prev or ignore_value or ignore_lease
-        # etcd would ignore the guards of a put. Options rule out the nodes' fast path, so a put would gain little.
-        if guards and (has_options or not context.pool.is_raftkv_cluster):
-            put = Put(key, value, lease, prev, ignore_value, ignore_lease)
-            result = await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)
-            op_result = result.results[0]
-            assert isinstance(op_result, PutResult), "a Put must return a PutResult"
-            return op_result
         request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
         try:
             request.key = context.namespace.prefixed_key(key)
@@ -489,13 +480,9 @@ class KV:
             if prefix or end is not None:
                 raise InvalidRequest("if_revision needs a single key", code="INVALID_RANGE")
             return await self._delete_if(Delete(key, prev=prev), if_revision, guards, timeout)
-        if guards:
-            result = await self.commit(Branches(then=(Delete(key, end, prefix, prev),)), guards=guards, timeout=timeout)
-            op_result = result.results[0]
-            assert isinstance(op_result, DeleteResult), "a Delete must return a DeleteResult"
-            return op_result
         start_key, range_end = context.namespace.key_range(key, end, prefix)
         request = kv_pb2.DeleteRangeRequest(key=start_key, range_end=range_end, prev_kv=prev)
+        request.guards.extend(guard.to_pb() for guard in guards or ())
         response = await context.call(DELETE_RANGE, request, RoutingPurpose.WRITE, timeout)
         return delete_result(response, context.namespace, response.header.revision)
 
@@ -534,22 +521,10 @@ class KV:
         except ValueError as error:
             raise encoding_error(error) from None
         purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
-        if guards and not context.pool.is_raftkv_cluster:  # the cluster is etcd, or its kind is not known yet
-            return await self._commit_with_guards_as_comparisons(request, guards, timeout)
         for guard in guards:
             request.guards.append(guard.to_pb())
         response = await context.call(TXN, request, purpose, timeout)
         return txn_result(response, context.namespace, response.header.revision)
-
-    async def _commit_with_guards_as_comparisons(
-        self, request: kv_pb2.TxnRequest, guards: Sequence[Guard], timeout: TimeoutArg
-    ) -> TxnResult:
-        """Commit a guarded transaction on a cluster that may be etcd, which does not support guards."""
-        context = self._context
-        response = await context.call(TXN, wrap_in_guards(request, guards), RoutingPurpose.WRITE, timeout)
-        if not response.succeeded:
-            raise LockLost("the lock is no longer held, so nothing was written", code="LOCK_LOST")
-        return txn_result(unwrap_guarded(request, response), context.namespace, response.header.revision)
 
     @cancel_on_caller_deadline
     async def update(

@@ -13,7 +13,7 @@ values. Passing messages to constructors would copy them once for each level, wh
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final, Generic, NoReturn, Self, TypeAlias, TypeVar
 
@@ -169,7 +169,7 @@ class Guard:
     """The lock's fencing token, which is the create revision of its key."""
 
     def to_pb(self) -> kv_pb2.Guard:
-        """Convert to an entry for the `guards` field of a request. Only raftkv supports that field."""
+        """Convert to an entry for the `guards` field of a request."""
         return kv_pb2.Guard(key=self.key, token=self.token)
 
     def compare(self) -> kv_pb2.Compare:
@@ -372,36 +372,6 @@ def _to_ops(method_name: str, ops: tuple[object, ...]) -> tuple[Op, ...]:
 
 Txn: TypeAlias = TxnBuilder[Awaitable[TxnResult]]
 """What `AsyncClient.txn()` returns."""
-
-
-def wrap_in_guards(request: kv_pb2.TxnRequest, guards: Sequence[Guard]) -> kv_pb2.TxnRequest:
-    """Return a transaction that executes `request` only if all guards hold.
-
-    The guards are expressed as conditions, because etcd would silently ignore raftkv's `guards` field.
-    """
-    guarded = kv_pb2.TxnRequest(compare=[guard.compare() for guard in guards])
-    if _needs_nested_txn(request):
-        guarded.success.add(request_txn=request)
-    else:
-        guarded.success.extend(request.success)
-    return guarded
-
-
-def unwrap_guarded(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> kv_pb2.TxnResponse:
-    """Undo `wrap_in_guards`: return the part of `response` that answers the original `request`.
-
-    Call this only if all guards held.
-    """
-    if not _needs_nested_txn(request):
-        return response
-    nested_response = response.responses[0].response_txn
-    nested_response.header.CopyFrom(response.header)
-    return nested_response
-
-
-def _needs_nested_txn(request: kv_pb2.TxnRequest) -> bool:
-    """Return whether `request` has its own conditions or a failure branch, so that it cannot be merged with guards."""
-    return bool(request.compare or request.failure)
 
 
 def range_result(response: kv_pb2.RangeResponse, namespace: Namespace, revision: int, age: float = 0.0) -> RangeResult:

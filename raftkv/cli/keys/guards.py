@@ -64,12 +64,12 @@ def commit_guarded(settings: Settings, request: kv_pb2.TxnRequest, guards: Seque
         click.ClickException: a lock is no longer held. Nothing was written.
     """
     from raftkv.cli.common.calls import call_cluster
+    from raftkv.client.calls.guards import unwrap_guarded, wrap_in_guards
     from raftkv.client.connections.routing import RoutingPurpose
     from raftkv.client.methods import TXN
-    from raftkv.client.txn import unwrap_guarded, wrap_in_guards
 
-    # Nest `request` in a transaction that checks the guards.
-    response = call_cluster(settings, TXN, wrap_in_guards(request, guards), RoutingPurpose.WRITE)
+    guarded = wrap_in_guards(request, [guard.to_pb() for guard in guards])
+    response = call_cluster(settings, TXN, guarded, RoutingPurpose.WRITE)
     if not response.succeeded:
         keys = ", ".join(guard.key.decode("utf-8", "backslashreplace") for guard in guards)
         raise click.ClickException(f"lock lost: {keys} is no longer held with this token; nothing was written")

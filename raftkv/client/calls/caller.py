@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass
 from functools import partial
-from typing import Final
+from typing import Final, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
+from raftkv.client.calls.guards import GUARDED_REQUESTS, call_with_comparisons
 from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
@@ -17,7 +18,7 @@ from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import current_scope, enforce_deadline
 from raftkv.client.errors import PermissionDenied
-from raftkv.client.methods import Method, RequestT, ResponseT
+from raftkv.client.methods import TXN, Method, RequestT, ResponseT
 from raftkv.client.options import DEFAULT, Timeout, TimeoutArg, timeout_from
 
 KEYS_IN_ERROR_MAX: Final = 3
@@ -94,6 +95,9 @@ class Caller:
                         if revision > pool.highest_revision:
                             pool.highest_revision = revision
                         return response
+            if isinstance(request, GUARDED_REQUESTS) and request.guards:
+                commit = partial(invoke, pool, TXN, purpose=RoutingPurpose.WRITE, timeout=timeouts, retry=self.retry)
+                return cast("ResponseT", await call_with_comparisons(request, commit))
             return await invoke(pool, method, request, purpose=purpose, timeout=timeouts, retry=self.retry)
         except PermissionDenied as error:
             error.keys = tuple(dict.fromkeys(_keys_of(request)))[:KEYS_IN_ERROR_MAX]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import pickle
+import re
 
 import pytest
 from hypothesis import given
@@ -26,8 +28,10 @@ from raftkv.client import (
     RaftkvError,
     Unavailable,
 )
+from raftkv.client.calls.guards import unwrap_guarded, wrap_in_guards
 from raftkv.client.keys import FROM_KEY, Namespace, prefix_end
-from raftkv.client.txn import Branches, TxnBuilder, txn_result, unwrap_guarded, wrap_in_guards
+from raftkv.client.txn import Branches, TxnBuilder, txn_result
+from tests.support import ROOT
 
 
 def in_range(key: bytes, start: bytes, end: bytes) -> bool:
@@ -155,7 +159,7 @@ def test_errors_survive_a_process_boundary():
 @pytest.mark.parametrize("conditions", [(), (Key("k").version == 0,)])
 def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
     request = Branches(conditions, (Put("k", "v"),)).to_pb(Namespace(b""))
-    guarded = wrap_in_guards(request, [Guard(b"lock", 7)])
+    guarded = wrap_in_guards(request, [Guard(b"lock", 7).to_pb()])
     assert [(compare.key, compare.create_revision) for compare in guarded.compare] == [(b"lock", 7)]
     response = kv_pb2.TxnResponse(succeeded=True)
     response.header.revision = 9
@@ -168,3 +172,16 @@ def test_a_guarded_transaction_is_answered_as_the_one_inside(conditions):
     answer = unwrap_guarded(request, response)
     assert answer.header.revision == 9
     assert answer.responses[0].HasField("response_put")
+
+
+def test_the_manual_says_what_happens_if_an_extension_of_a_request_is_dropped():
+    modules = [importlib.import_module(f"raftkv._pb.{path.stem}") for path in (ROOT / "raftkv/_pb").glob("*_pb2.py")]
+    extensions = {
+        f"{name}.{field.name}"
+        for module in modules
+        for name, message in module.DESCRIPTOR.message_types_by_name.items()
+        for field in message.fields
+        if name.endswith("Request") and field.number >= 100
+    }
+    section = (ROOT / "docs/internals/architecture.md").read_text().partition("### Extension fields")[2]
+    assert set(re.findall(r"`(\w+Request\.\w+)`", section)) == extensions

@@ -1,0 +1,61 @@
+"""Turns the guards of a request into comparisons, which no server can ignore.
+
+etcd and its proxy drop the `guards` field and apply the write. So that field travels only on a session stream, which
+nothing but raftkv serves, and whose requests a proxy cannot take apart.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, Guard, PutRequest, TxnRequest, TxnResponse
+from raftkv.client.errors import InvalidRequest, LockLost
+
+GUARDED_REQUESTS: Final = (PutRequest, DeleteRangeRequest, TxnRequest)
+
+
+async def call_with_comparisons(
+    request: PutRequest | DeleteRangeRequest | TxnRequest, commit: Callable[[TxnRequest], Awaitable[TxnResponse]]
+) -> Any:
+    """Send `request` as a transaction that compares its guards. Return the response to `request`, or raise LockLost."""
+    inner = TxnRequest()
+    if isinstance(request, TxnRequest):
+        inner.CopyFrom(request)
+        inner.ClearField("guards")
+    elif isinstance(request, PutRequest):
+        inner.success.add(request_put=request).request_put.ClearField("guards")
+    else:
+        inner.success.add(request_delete_range=request).request_delete_range.ClearField("guards")
+    response = await commit(wrap_in_guards(inner, request.guards))
+    if not response.succeeded:
+        raise LockLost("the lock is no longer held, so nothing was written", code="LOCK_LOST")
+    if isinstance(request, TxnRequest):
+        return unwrap_guarded(inner, response)
+    op = response.responses[0]
+    result = op.response_put if isinstance(request, PutRequest) else op.response_delete_range
+    result.header.CopyFrom(response.header)
+    return result
+
+
+def wrap_in_guards(request: TxnRequest, guards: Iterable[Guard]) -> TxnRequest:
+    """Return a transaction that executes `request` only if all guards hold."""
+    guarded = TxnRequest()
+    for guard in guards:
+        if guard.token <= 0:  # the comparison with 0 would hold once the lock is gone
+            raise InvalidRequest(f"guards.token: {guard.token} must be at least 1", code="GUARD_TOKEN")
+        guarded.compare.add(key=guard.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=guard.token)
+    if request.compare or request.failure:
+        guarded.success.add(request_txn=request)
+    else:
+        guarded.success.extend(request.success)
+    return guarded
+
+
+def unwrap_guarded(request: TxnRequest, response: TxnResponse) -> TxnResponse:
+    """Return the part of a successful `response` to `wrap_in_guards` that answers `request`."""
+    if not (request.compare or request.failure):
+        return response
+    nested_response = response.responses[0].response_txn
+    nested_response.header.CopyFrom(response.header)
+    return nested_response

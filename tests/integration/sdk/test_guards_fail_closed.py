@@ -1,0 +1,137 @@
+"""A former holder changes nothing where `guards` would be dropped: behind etcd's proxy, and after a move to etcd."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client, Delete, Guard, InvalidRequest, Key, LockLost, Put, RaftkvError, Retry
+from raftkv.local import LocalCluster
+from raftkv.recipes.blocking import Counter, EventLog, Queue, Semaphore, once
+from tests.support.clusters import etcd_program
+from tests.support.commands import ask_raftkv, call_raftkv
+from tests.support.ports import own_port
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.system, pytest.mark.integration]
+RETRIES = pytest.mark.parametrize("retry", [Retry(), None], ids=["retries", "no retries"])
+WRITES = {
+    "put": lambda client, guards: client.put("balance", "changed", guards=guards),
+    "put with prev": lambda client, guards: client.put("balance", "changed", prev=True, guards=guards).previous.text,
+    "put with ttl": lambda client, guards: client.put("balance", "changed", ttl=60, guards=guards),
+    "delete": lambda client, guards: client.delete("balance", guards=guards),
+    "delete a prefix": lambda client, guards: client.delete("bal", prefix=True, guards=guards),
+    "transaction": lambda client, guards: client.txn(guards=guards).then(Put("balance", "changed")).commit(),
+    "otherwise": lambda client, guards: (
+        client.txn(guards=guards).when(Key("balance").value == "").otherwise(Delete("balance")).commit()
+    ),
+}
+
+
+@contextlib.contextmanager
+def serving(address: str, *command: object) -> Iterator[None]:
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", int(address.rpartition(":")[2]))) == 0
+
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            until(is_listening)
+            yield
+        finally:
+            process.kill()
+
+
+@pytest.fixture(scope="module")
+def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    address = f"127.0.0.1:{own_port()}"
+    with LocalCluster(1) as cluster:
+        flags = [f"--endpoints={cluster.endpoints[0]}", f"--listen-addr={address}", f"--advertise-client-url={address}"]
+        flags.append(f"--data-dir={tmp_path_factory.mktemp('proxy')}")
+        with serving(address, etcd_program("etcd-3.5", "etcd"), "grpc-proxy", "start", *flags):
+            yield address
+
+
+def stale_guard(client: Client) -> Guard:
+    with client.lock("account") as lock:
+        return lock.guard()
+
+
+@pytest.mark.full
+@RETRIES
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+def test_behind_the_proxy_only_the_holder_writes(proxy: str, write, retry) -> None:
+    with Client(proxy, retry=retry, timeout=30) as client:
+        stale = stale_guard(client)
+        with client.lock("account") as lock:
+            revision = client.put("balance", "right").revision
+            with pytest.raises(LockLost):
+                write(client, [stale])
+            assert client.get("balance").mod_revision == revision
+            result = write(client, [lock.guard()])
+            assert result == "right" or result.revision > revision
+            assert getattr(client.get("balance"), "text", None) != "right"
+        with pytest.raises(InvalidRequest, match="token"):
+            write(client, [Guard(stale.key, 0)])
+
+
+@pytest.mark.full
+def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
+    with Client(proxy, timeout=30) as client:
+        stale, counter, log = [stale_guard(client)], Counter(client, "counter"), EventLog(client, "log")
+        with pytest.raises(LockLost):
+            counter.add(5, guards=stale)
+        with pytest.raises(LockLost):
+            log.append([b"stale"], guards=stale)
+        with Semaphore(client, "semaphore", 1).permit() as permit:
+            assert counter.add(2, guards=[permit.guard()]) == 2
+            assert log.append([b"held"], guards=[permit.guard()]) == 1
+        queue = Queue(client, "queue")
+        queue.put(b"item")
+        assert queue.get(timeout=30) == b"item"
+
+        @once(client, key="request", name="once")
+        def answer(request: str, text: str) -> str:
+            return text
+
+        assert [answer("id", text) for text in "ab"] == ["a", "a"]
+
+
+@pytest.mark.full
+def test_behind_the_proxy_commands_refuse_a_former_holder(proxy: str) -> None:
+    with Client(proxy, timeout=30) as client:
+        stale = stale_guard(client)
+        revision, flag = client.put("balance", "right").revision, f"--guard={stale.key.decode()}:{stale.token}"
+        for words in (("put", "balance", "stale"), ("del", "balance")):
+            code, _, error = ask_raftkv(proxy, *words, flag)
+            assert (code, "lock lost" in error) == (1, True), error
+        code, _, error = call_raftkv("txn", flag, stdin=b"\nput balance stale\n\n\n", RAFTKV_ENDPOINTS=proxy)
+        assert (code, b"lock lost" in error) == (1, True), error
+        assert client.get("balance").mod_revision == revision
+
+
+@RETRIES
+def test_a_former_holder_writes_nothing_after_its_address_has_gone_to_etcd(tmp_path: Path, retry) -> None:
+    with contextlib.ExitStack() as stack:
+        with LocalCluster(1) as cluster:
+            (address,) = cluster.endpoints
+            client = stack.enter_context(Client(address, retry=retry, timeout=30))
+            stale = [stale_guard(client)]
+            assert client.is_raftkv
+        peer = f"http://127.0.0.1:{own_port()}"
+        flags = [f"--listen-client-urls=http://{address}", f"--advertise-client-urls=http://{address}"]
+        flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        flags += [f"--initial-cluster=default={peer}", f"--data-dir={tmp_path / 'etcd'}"]
+        # The first write waits for the new server, so it is sent before the client can have learned anything of it.
+        process = stack.enter_context(subprocess.Popen(["etcd", *flags], stderr=subprocess.DEVNULL))
+        stack.callback(process.kill)
+        for write in WRITES.values():
+            with pytest.raises(RaftkvError):
+                write(client, stale)
+        with Client(address, timeout=30) as direct:
+            assert direct.put("first", "").revision == 2
