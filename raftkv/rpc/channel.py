@@ -38,7 +38,7 @@ from raftkv.shield import shield
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
 
-CONNECT_TIMEOUT_S: Final = 5.0  # for one attempt to connect
+CONNECT_TIMEOUT_S: Final = 5.0  # for each step of an attempt to connect
 RECONNECT_BACKOFF: Final = Backoff(0.12, 0.96, jitter=1 / 3, factor=1.6)  # gRPC's factor and spread
 REFUSALS_MAX: Final = 5
 """How many times to retry a call that the server refused without processing it."""

@@ -52,6 +52,7 @@ async def connect(
 
     Args:
         address: `host:port`.
+        timeout_s: for each step, so that a slow link is not taken for a dead one: name lookup, TCP, TLS and HTTP/2.
         limits: what this client accepts from the server, such as the largest message size.
         tls: the TLS settings, or None for a connection without TLS.
     Raises:
@@ -62,13 +63,21 @@ async def connect(
     timeout_reason = "the host name was not resolved"  # what to report if the current step times out
     connection: Connection | None = None
     try:
-        async with asyncio.timeout(timeout_s):
+        async with asyncio.timeout(timeout_s) as timeout:
+
+            def next_step() -> None:
+                if not timeout.expired():
+                    timeout.reschedule(asyncio.get_running_loop().time() + timeout_s)
+
             ips = await resolve_host(first_host)
             timeout_reason = "no answer"
+            next_step()
             sock = await _connect_first(ips, int(port))
             try:
+                next_step()
                 if proxy is not None:
                     await _open_tunnel(sock, address, proxy)
+                    next_step()
                 connection = await _create_connection(sock, host, limits, tls)
             except BaseException:
                 sock.close()
@@ -76,6 +85,7 @@ async def connect(
             connection.authority = address if tls is None or tls.server_name is None else tls.server_name
             if tls is not None:
                 connection.scheme = "https"
+            next_step()
             await connection.wait_for_settings()
             return connection
     except TimeoutError as error:

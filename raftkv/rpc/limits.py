@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 
@@ -35,3 +35,8 @@ class Limits:
 
 NODE_TO_NODE_LIMITS: Final = Limits()
 """The limits for connections between the nodes of a cluster."""
+
+
+def peer_limits(election_ms: int) -> Limits:
+    """Return the limits between nodes with this election timeout. A link must not time out before a leader does."""
+    return replace(NODE_TO_NODE_LIMITS, ping_timeout_s=max(NODE_TO_NODE_LIMITS.ping_timeout_s, election_ms / 1000))

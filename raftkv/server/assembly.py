@@ -21,6 +21,7 @@ from raftkv.raft.types import Index, NodeId, Role
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.replica import Replica
+from raftkv.rpc.limits import peer_limits
 from raftkv.rpc.server import Server
 from raftkv.server.consensus import Consensus
 from raftkv.server.disk.file_pins import FilePins
@@ -240,7 +241,8 @@ class Node:
                 MEMBERS_PATH: member_list.members,
                 ADD_PATH: member_list.add,
                 CHANGE_PATH: MemberChangeService(self.api, streams).change,
-            }
+            },
+            peer_limits(config.election_ms),
         )
         self.peer_server.tls = tls.peer_port
         self.peer_server.unknown_path_hint = f": this port is for other nodes, clients use {config.advertise_client}"

@@ -108,4 +108,4 @@ class Members:
 
     async def cluster_id_at(self, address: str) -> int:
         """Return the cluster id of the node at this peer address, or 0 if it is unreachable or has no cluster."""
-        return await relay.cluster_id_at(self._peers.dial, address)
+        return await relay.cluster_id_at(self._peers.dial, address, self._config.election_ms)

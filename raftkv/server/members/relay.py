@@ -17,6 +17,7 @@ from raftkv._pb.cluster_pb2 import MemberListResponse
 from raftkv.raft.types import NodeId
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.rpc.connection import Dial
+from raftkv.rpc.limits import peer_limits
 from raftkv.server.grpc_errors import ErrorStatus, RelayedError, status_for_error
 from raftkv.server.members.changes import MemberChanges
 from raftkv.server.members.join import MEMBERS_PATH, call_node
@@ -71,13 +72,13 @@ def _timeout_error() -> RelayedError:
     return RelayedError(ErrorStatus.relayed(grpc.StatusCode.UNAVAILABLE, "etcdserver: request timed out", trailers=()))
 
 
-async def cluster_id_at(dial: Dial, address: str) -> int:
+async def cluster_id_at(dial: Dial, address: str, election_ms: int) -> int:
     """Return the cluster id of the node at a peer address, or 0 if it is unreachable or has no cluster.
 
     `dial` opens a connection to an address.
     """
     try:
-        async with asyncio.timeout(DIAL_TIMEOUT_S):
+        async with asyncio.timeout(2 * peer_limits(election_ms).ping_timeout_s):
             response = await call_node(dial, address, MEMBERS_PATH, request=b"")
             return MemberListResponse.FromString(response).header.cluster_id
     except (CallStatus, OSError, DecodeError):

@@ -42,7 +42,7 @@ BATCH_BYTES_MAX = 4 << 20
 OUTBOX_BYTES_MAX = 64 << 20
 """The stream is reset if the outbox exceeds this size while the socket's send buffer is full."""
 DIAL_TIMEOUT_S = 1.0
-"""The timeout for one connection attempt."""
+"""The timeout for one connection attempt. TLS and a longer election timeout extend it."""
 RECONNECT_BACKOFF = Backoff(0.05, 0.3)
 """The bounds of the reconnect backoff, which doubles after each failed or rejected attempt."""
 CLOSE_AFTER_REMOVAL_S = 1.0

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 import structlog
 
 from raftkv.rpc.connection import Connection, dial
+from raftkv.rpc.limits import peer_limits
 from raftkv.rpc.opening import ServerTls
 from raftkv.rpc.tls import CERTIFICATE, NOT_TLS, PRIVATE_KEY, load_certificate, read_pem
 from raftkv.server.errors import ConfigError
@@ -259,9 +260,11 @@ class NodeTls:
         return await self._dial(self._client_certificates, address, timeout_s)
 
     async def _dial(self, port: PortCertificates | None, address: str, timeout_s: float) -> Connection:
+        limits = peer_limits(self._config.election_ms)
+        timeout_s = max(timeout_s, limits.ping_timeout_s)
         if port is not None:
             try:
-                connection = await dial(address, timeout_s * TLS_TIMEOUT_FACTOR, tls=port.client_context)
+                connection = await dial(address, timeout_s * TLS_TIMEOUT_FACTOR, limits, port.client_context)
             except OSError as error:
                 # Fall back to plaintext only if the remote node has no TLS at all. Falling back after every TLS error
                 # would hide a bad certificate until `allow_plaintext` is turned off.
@@ -274,7 +277,7 @@ class NodeTls:
                     connection.abort(revocation)
                     raise ConnectionError(f"its certificate was rejected: {revocation}")
                 return connection
-        return await dial(address, timeout_s)
+        return await dial(address, timeout_s, limits)
 
 
 def _remote_lacks_tls(error: OSError) -> bool:
