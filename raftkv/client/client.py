@@ -319,12 +319,12 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
         Another client can pass it as the `min_revision` of a read, to get data that is at least as recent.
         """
-        return self._context.pool.highest_revision
+        return self._context.pool.view.highest_revision
 
     @property
     def is_raftkv(self) -> bool:
         """Whether the cluster is known to be raftkv. False for etcd, and until a node has responded."""
-        return self._context.pool.is_raftkv_cluster
+        return self._context.pool.view.is_raftkv
 
     @property
     def default_timeout(self) -> Timeout:

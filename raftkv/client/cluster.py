@@ -180,7 +180,7 @@ class Cluster:
         except ValueError as error:
             raise InvalidRequest(f"target: {error}", code="INVALID_ARGUMENT") from None
         await self._context.call(MOVE_LEADER, request, RoutingPurpose.LEADER, timeout)
-        self._context.pool.find_leader()  # refreshes the client's cached leader in the background
+        self._context.pool.monitor.find_leader()  # refreshes the client's cached leader in the background
 
     async def _id_of(self, member: int | str, timeout: TimeoutArg) -> int:
         if isinstance(member, str):

@@ -390,7 +390,7 @@ class KV:
         context = self._context
         context.pool.ensure_open()
         budget = TimeoutBudget(timeout_from(timeout, context.timeout))
-        leases: dict[float, ExpiryLeases] = context.pool.shared_objects.setdefault("expiry", {})
+        leases = context.pool.shared(_expiry_leases)
         if ttl_s not in leases:
             if len(leases) >= TTLS_MAX:
                 leases.clear()
@@ -630,6 +630,10 @@ class KV:
             raise encoding_error(error) from None
         response = await self._context.call(COMPACT, request, RoutingPurpose.WRITE, timeout)
         return CompactResult(response.header.revision)
+
+
+def _expiry_leases(_: object) -> dict[float, ExpiryLeases]:
+    return {}
 
 
 def _parse_sort(sort: str | None) -> tuple[RangeRequest.SortOrder.ValueType, RangeRequest.SortTarget.ValueType]:

@@ -1,34 +1,83 @@
-"""Updates the client's knowledge of a node after a request to that node has failed."""
+"""`Attempt`: the bookkeeping of one request or stream to one node. Whether to retry is up to the caller."""
 
 from __future__ import annotations
 
+from typing import Final, Self
+
+from raftkv._pb.common_pb2 import ResponseHeader
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.connections.endpoint import Endpoint
+from raftkv.client.connections.events import AttemptFailed
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
+from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
+
+# With this header, an etcd node that has no leader refuses a write or a stream. Without it, a write hangs for 7 s.
+REQUIRE_LEADER: Final = (("hasleader", "true"),)
 
 
-def update_routing_after_fault(pool: Pool, endpoint: Endpoint, connection_epoch: int, fault: Fault) -> None:
-    """Record why a request to `endpoint` failed (`fault`), so that later calls and streams can avoid a bad node.
+class Attempt:
+    """Tells the view, the breaker, the login, the hooks and the counters how it went. Use it in a `with` block."""
 
-    Args:
-        pool: the client's endpoints and routing state.
-        connection_epoch: the value of `endpoint.breaker.connection_epoch` when the request was sent. This counter
-            increases when the endpoint reconnects or recovers. If the counter has increased since the request was
-            sent, the fault is not counted against the endpoint.
-    """
-    kind = fault.kind
-    if kind.blames_endpoint:  # the attempt timed out, or the connection failed
-        pool.record_no_response(endpoint, connection_epoch, timed_out=kind is FaultKind.NO_RESPONSE)
-        return
-    endpoint.record_response(connection_epoch)  # even an error response shows that the node is alive
-    if kind is FaultKind.LEARNER:  # the node refused the request because it is a Raft learner
-        endpoint.is_learner = True
-        pool.router.clear_route_cache()
-        endpoint.cancel_streams()  # the streams' owners reopen them on another node
-    # A node that is out of service says so through its health, which may have reported its return already.
-    elif kind is FaultKind.STOPPING and fault.code != "OUT_OF_SERVICE":
-        pool.on_shutting_down(endpoint)
-    elif kind is FaultKind.NO_LEADER:
-        pool.record_no_leader(endpoint)
-    elif kind is FaultKind.LEADER_CHANGED:
-        pool.find_leader()  # starts a search in the background
+    __slots__ = ("_epoch", "_holds_trial", "_pool", "endpoint", "metadata")
+
+    def __init__(self, pool: Pool, endpoint: Endpoint, metadata: TokenMetadata | None = None) -> None:
+        """
+        Args:
+            metadata: the auth token to send, if it is not the client's current one.
+        """
+        self.endpoint: Final = endpoint
+        self.metadata: Final = pool.login.metadata if metadata is None else metadata
+        self._pool: Final = pool
+        self._epoch: Final = endpoint.breaker.connection_epoch
+        self._holds_trial = endpoint.breaker.admit()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._holds_trial:  # there was no result, so a half-open breaker may admit another trial
+            self.endpoint.breaker.release_trial(self._epoch)
+
+    def answered(self, header: ResponseHeader | None = None) -> None:
+        """Record a response, which may be an error. A stream may have many."""
+        self._holds_trial = False
+        view = self._pool.view
+        view.on_response(self.endpoint, self._epoch)
+        if header is not None:
+            view.on_header(self.endpoint, header)
+
+    def failed(self, fault: Fault) -> bool:
+        """Record a fault. Return whether the node has rejected the token, and the client will log in again."""
+        view, endpoint, kind = self._pool.view, self.endpoint, fault.kind
+        if kind.blames_endpoint:
+            self._holds_trial = False
+            view.on_no_response(endpoint, self._epoch, timed_out=kind is FaultKind.NO_RESPONSE)
+            return False
+        self.answered()
+        if kind is FaultKind.LEARNER:
+            view.on_learner(endpoint)
+        # A node that is out of service says so through its health, which may have reported its return already.
+        elif kind is FaultKind.STOPPING and fault.code != "OUT_OF_SERVICE":
+            view.on_draining(endpoint)
+        elif kind is FaultKind.NO_LEADER:
+            view.on_no_leader(endpoint)
+        elif kind is FaultKind.LEADER_CHANGED:
+            self._pool.monitor.find_leader()
+        return kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self.metadata)
+
+    def report(self, method: str, fault: Fault, number: int, delay_s: float | None) -> None:
+        """Announce the failed attempt `number` of a call, which is retried after `delay_s` unless that is None."""
+        if delay_s is not None:
+            self._pool.counters.retries += 1
+        if delay_s is None or fault.kind is not FaultKind.TOKEN_REJECTED:  # renewing a token is routine
+            event = AttemptFailed(method, self.endpoint.address, fault.code, fault.text, number, delay_s)
+            self._pool.hooks.fire("attempt_failed", event)
+
+
+def count_failure(pool: Pool, error: RaftkvError, limit_s: float | None) -> None:
+    """Count a call that raises `error`. If it has timed out, make the error show the call's timeout `limit_s`."""
+    pool.counters.failures += 1
+    pool.counters.outcomes_unknown += isinstance(error, OutcomeUnknown)
+    if isinstance(error, DeadlineExceeded) or error.code == "DEADLINE_EXCEEDED":
+        error.limit_s = limit_s

@@ -54,7 +54,7 @@ async def read_with_bounded_staleness(
     request.min_revision = min_revision
     if context.consistency == "read-your-writes":
         # The data must be at least as new as every response that this client has received.
-        request.min_revision = max(min_revision, context.pool.highest_revision)
+        request.min_revision = max(min_revision, context.pool.view.highest_revision)
     response = await context.call(RANGE, request, RoutingPurpose.STALE_READ, timeout)
     # A node that is behind `min_revision` reads linearizably, and so returns the cluster's latest revision. If that
     # revision is still too low, the cluster itself has not reached `min_revision`.

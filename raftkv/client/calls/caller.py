@@ -9,7 +9,7 @@ from typing import Final, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
 from raftkv.client.calls.guards import GUARDED_REQUESTS, call_with_comparisons
-from raftkv.client.calls.pipeline import SessionsUnsupported, get_or_create_pipeline
+from raftkv.client.calls.pipeline import Pipeline, SessionsUnsupported, stale_read_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
 from raftkv.client.calls.tracing import CallTracer
@@ -78,23 +78,27 @@ class Caller:
         timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
         pool = self.pool
         try:
-            if self.retry is not None and (
-                (purpose is _WRITE and method in STREAM_METHODS)
-                or (isinstance(request, RangeRequest) and not request.range_end and len(request.key) <= KEY_BYTES_MAX)
+            if (
+                self.retry is not None
+                and not pool.view.is_etcd
+                and (
+                    (purpose is _WRITE and method in STREAM_METHODS)
+                    or (
+                        isinstance(request, RangeRequest)
+                        and not request.range_end
+                        and len(request.key) <= KEY_BYTES_MAX
+                    )
+                )
             ):
                 pool.ensure_open()
-                pipeline = get_or_create_pipeline(pool, for_stale_reads=purpose is _STALE_READ)
-                if not pipeline.unsupported:
-                    try:
-                        response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
-                    except SessionsUnsupported:
-                        pool.call_count -= 1  # the pipeline has counted this call, and `invoke` will count it again
-                    else:
-                        # For read-your-writes consistency. The pipeline reports only some headers to the pool.
-                        revision = response.header.revision
-                        if revision > pool.highest_revision:
-                            pool.highest_revision = revision
-                        return response
+                pipeline = pool.shared(stale_read_pipeline if purpose is _STALE_READ else Pipeline)
+                try:
+                    response = await pipeline.call(method, method.serialize(request), timeouts, self.retry)
+                except SessionsUnsupported:
+                    pool.counters.calls -= 1  # `invoke` will count it again
+                else:
+                    pool.view.on_revision(response.header.revision)  # the pipeline reports only some headers
+                    return response
             if isinstance(request, GUARDED_REQUESTS) and request.guards:
                 commit = partial(invoke, pool, TXN, purpose=RoutingPurpose.WRITE, timeout=timeouts, retry=self.retry)
                 return cast("ResponseT", await call_with_comparisons(request, commit))

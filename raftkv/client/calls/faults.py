@@ -81,6 +81,14 @@ class FaultKind(enum.Enum):
         return self in _NON_RETRYABLE_KINDS
 
     @property
+    def is_session_result(self) -> bool:
+        """Whether a session stores this refusal as the request's one result, so that it speaks for all attempts.
+
+        Any other refusal may come from one node's own checks, although another node has accepted an earlier attempt.
+        """
+        return self.name in ("CONDITION", "COMPACTED", "FUTURE_REVISION", "NO_SPACE", "QUOTA_EXCEEDED")
+
+    @property
     def blames_endpoint(self) -> bool:
         """Whether the endpoint gave no response, which suggests that it is down or cut off."""
         return self in (FaultKind.NO_RESPONSE, FaultKind.UNREACHABLE)
@@ -129,6 +137,12 @@ class Fault:
     field: str = ""
     """The name of the invalid request field, or of the limit that was reached."""
 
+
+NO_ANSWER: Final = Fault(FaultKind.NO_RESPONSE, "DEADLINE_EXCEEDED", "no response arrived in time", False)
+STREAM_ENDED: Final = Fault(FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", False)
+NO_QUORUM: Final = Fault(
+    FaultKind.NO_LEADER, "NO_LEADER", "no node can serve requests: the cluster has no leader or no quorum", True
+)
 
 # Maps the code in the `raftkv-error` trailer to a kind. Unknown codes fall back to the gRPC code, so that an older
 # client still works with a newer node.
@@ -396,9 +410,3 @@ def closed_in_flight_error(*, perhaps_done: bool, endpoint: str | None = None, a
     error = Closed(f"the client was closed during the call; {outcome}", endpoint=endpoint, attempts=attempts)
     error.perhaps_done = perhaps_done
     return error
-
-
-def add_timeout_to_error(error: RaftkvError, limit_s: float | None) -> None:
-    """Store the call's timeout `limit_s` in a timeout error, so that `str(error)` shows it. Ignore other errors."""
-    if isinstance(error, DeadlineExceeded) or error.code == "DEADLINE_EXCEEDED":
-        error.limit_s = limit_s

@@ -14,19 +14,17 @@ need no sequence number.
 
 A mutation's `perhaps_done` flag means that one of its earlier attempts may have been executed.
 
-A `Fault` says why one attempt failed. When a call gives up, its fault becomes an exception.
-
 A stream's auth token is fixed when the stream is opened. If the node rejects the token, the pipeline waits for the
 outstanding responses and then retries the rejected calls on a new stream.
 
-A server without sessions, such as etcd, rejects the first stream with UNIMPLEMENTED. The client then falls back to
-unary calls.
+A server without sessions, such as etcd, rejects the stream with UNIMPLEMENTED. The calls then become unary calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -34,29 +32,28 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import DecodeError
 
 from raftkv._pb import session_pb2
+from raftkv.client.calls.attempt import Attempt, count_failure
 from raftkv.client.calls.faults import (
+    NO_ANSWER,
+    NO_QUORUM,
+    STREAM_ENDED,
     Fault,
     FaultKind,
-    add_timeout_to_error,
     closed_in_flight_error,
     error_from_fault,
     fault_from_session_error,
     outcome_unknown_error,
 )
-from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.limiter import CallLimiter, PendingCall
 from raftkv.client.calls.retry import Retry, backoff_s, is_permanent
 from raftkv.client.calls.session import STREAM_METHODS, ClientSessions
 from raftkv.client.calls.session_stream import SessionStream, StreamBroken, open_session_stream
 from raftkv.client.cancelling import being_cancelled
-from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.events import AttemptFailed
-from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.routing import RoutingPurpose  # the kind of request; it determines routing and retries
-from raftkv.client.errors import Closed, DeadlineExceeded, OutcomeUnknown, RaftkvError
+from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import Method, RequestT, ResponseT, ResponseWithHeader
 from raftkv.client.options import Timeout
-from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
     from raftkv.client.connections.pool import Pool
@@ -81,9 +78,6 @@ The multiplier grows when a call gets no response on several consecutive streams
 need more time. For example, on a slow network a probe has to wait behind a large write.
 """
 _AUTH_FAULTS: Final = (FaultKind.TOKEN_REJECTED, FaultKind.PERMISSION_DENIED)
-_STREAM_ENDED: Final = Fault(
-    FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", not_executed=False
-)
 
 
 class SessionsUnsupported(Exception):
@@ -94,12 +88,6 @@ class Pipeline:
     """Batches, sends and retries calls. A client shares its pipelines with the clones made by `with_options`."""
 
     def __init__(self, pool: Pool, purpose: RoutingPurpose = RoutingPurpose.SESSION) -> None:
-        """
-        Args:
-            pool: the client's endpoints, routing state and background tasks.
-            purpose: determines which node the stream connects to. Use STALE_READ for a pipeline that carries
-                only serializable reads, which any node can serve. Use SESSION for mutations and linearizable reads.
-        """
         assert pool.loop is not None
         self._pool = pool
         self._purpose = purpose
@@ -109,25 +97,21 @@ class Pipeline:
         self._reads: deque[PendingCall] = deque()  # reads to be sent; they do not wait for a session
         self._in_flight: dict[int, PendingCall] = {}  # sent on the current stream, by request id
         self._backing_off: dict[PendingCall, None] = {}  # rejected calls that will be queued again after a delay
-        self._token_metadata: TokenMetadata = ()  # the auth token that the current stream was opened with
-        self._is_token_rejected = False  # whether the node has rejected that token
+        self._is_token_rejected = False  # whether the node has rejected the token of the current stream
         self._awaiting_new_token: list[PendingCall] = []  # calls rejected because of that token, oldest first
         self._stream_had_success = False  # whether any call has succeeded on the current stream
         self._reconnect_delay_s = 0.0  # the node asked us to wait this long before the next stream
         self._shutdown_error: Exception | None = None  # raised by all calls once the pipeline has stopped
         # `_sessions.pending_open_ids` holds the ids of the unanswered requests to open a session.
         self._sessions = ClientSessions()
-        self._largest_call: PendingCall | None = None  # the largest call in flight, if it exceeds BATCH_BYTES_MAX
         self._cancelled_ids: list[int] = []  # request ids to cancel in the next message
         self._ids = itertools.count(1)  # request ids
         self._wake_sender = asyncio.Event()  # set when there may be something to send
         self._message_sent = asyncio.Event()  # wakes `_watch_for_silence`
-        self._started = False
-        self._has_ever_responded = False  # whether any node has answered on a session stream
         self._stream: SessionStream | None = None
-        self._endpoint: Endpoint | None = None
-        self._connection_epoch = 0  # identifies the connection that `_endpoint` had when the stream was opened
-        self.unsupported = False  # whether the servers have no session stream
+        self._attempt: Attempt | None = None  # of the latest stream, for all its calls
+        pool.disconnect_callbacks.append(self.close)
+        pool.spawn(self._run(), "pipeline")
 
     async def call(
         self, method: Method[RequestT, ResponseT], payload: bytes, timeout: Timeout, retry: Retry
@@ -141,7 +125,7 @@ class Pipeline:
             RaftkvError: any other failure of the call.
         """
         pool = self._pool
-        pool.call_count += 1
+        pool.counters.calls += 1
         deadline = None if timeout.total is None else self._loop.time() + timeout.total
         future: asyncio.Future[ResponseT] = self._loop.create_future()
         call = PendingCall(method, payload, deadline, retry, future)
@@ -152,18 +136,13 @@ class Pipeline:
             try:
                 if self._shutdown_error is not None:  # the pipeline stopped while this call waited in the limiter
                     raise self._shutdown_error
-                if not self._started:
-                    self._start()
                 (self._reads if call.is_read else self._queue).append(call)
                 self._wake_sender.set()
                 return await future
             finally:
                 limiter.leave(call)
         except RaftkvError as error:
-            pool.failure_count += 1
-            add_timeout_to_error(error, timeout.total)
-            if isinstance(error, OutcomeUnknown):
-                pool.unknown_outcome_count += 1
+            count_failure(pool, error, timeout.total)
             raise
         except asyncio.CancelledError:
             self._abandon(call)
@@ -172,34 +151,24 @@ class Pipeline:
     def _queue_of(self, call: PendingCall) -> deque[PendingCall]:
         return self._reads if call.is_read else self._queue
 
-    def _start(self) -> None:
-        self._started = True
-        self._pool.spawn(self._run(), "pipeline")
-
     # Timeouts, cancellation and failure of calls.
 
     def _on_deadline(self, call: PendingCall) -> None:
         if call.future.done():
             return
-        address = self._endpoint.address if self._endpoint is not None and call.attempts else None
-        fault = call.fault
-        if fault is None:
-            fault = Fault(
-                FaultKind.NO_RESPONSE,
-                "DEADLINE_EXCEEDED",
-                "no response arrived in time",
-                not_executed=not call.is_in_flight,
-            )
+        attempt, fault = self._attempt, call.fault or NO_ANSWER
+        address = attempt.endpoint.address if attempt is not None and call.attempts else None
+        if attempt is not None and call.is_in_flight:
+            attempt.report(call.method.name, NO_ANSWER, call.attempts, delay_s=None)
         if (call.is_in_flight and not call.is_read) or call.perhaps_done:
             error: RaftkvError = outcome_unknown_error(fault, endpoint=address, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
-        elif not self._pool.router.any_ready() or (not call.attempts and self._endpoint is None and not call.fault):
+        elif not self._pool.view.any_ready() or (attempt is None and not call.fault):
             error = DeadlineExceeded(self._pool.unreachable_message(), code="UNREACHABLE")
         else:
-            if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.all_nodes_not_serving():
-                text = "no node can serve requests: the cluster has no quorum"
-                fault = Fault(FaultKind.NO_LEADER, "NO_LEADER", text, not_executed=True)
+            if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.view.none_serves():
+                fault = NO_QUORUM
             error = error_from_fault(fault, endpoint=address, attempts=call.attempts, time_is_up=True)
         call.future.set_exception(error)
         self._abandon(call)
@@ -250,17 +219,20 @@ class Pipeline:
         """Open a stream whenever calls are queued and no stream is open. This is the pipeline's main loop."""
         unanswered_streams = 0  # consecutive streams that delivered no response
         try:
-            while not self.unsupported:
+            while True:
                 while not (self._queue or self._reads):
                     self._wake_sender.clear()
                     await self._wake_sender.wait()
                 try:
-                    self._token_metadata = await self._pool.login.ensure_logged_in()
-                    endpoint = await self._pick_endpoint()
-                except RaftkvError as error:
+                    await self._pool.login.ensure_logged_in()
+                    endpoint = await self._pool.pick(self._purpose)
+                    if self._pool.view.is_etcd or endpoint.kind is ServerKind.ETCD:
+                        raise SessionsUnsupported("the server has no sessions any more")
+                except (RaftkvError, SessionsUnsupported) as error:
                     self._fail_all(error)
                     continue
-                answered = await self._run_stream(endpoint)
+                with Attempt(self._pool, endpoint) as attempt:
+                    answered = await self._run_stream(attempt)
                 unanswered_streams = 0 if answered else unanswered_streams + 1
                 pause_s, self._reconnect_delay_s = self._reconnect_delay_s, 0.0
                 if unanswered_streams > 1:
@@ -268,57 +240,42 @@ class Pipeline:
                 if pause_s:
                     await asyncio.sleep(pause_s)
         finally:
-            self._shutdown_error = (
-                SessionsUnsupported() if self.unsupported else closed_in_flight_error(perhaps_done=False)
-            )
+            self._shutdown_error = closed_in_flight_error(perhaps_done=False)
             self._fail_all(self._shutdown_error)
 
-    async def _pick_endpoint(self) -> Endpoint:
-        while True:
-            endpoint = self._pool.router.pick(self._purpose)
-            if endpoint is not None:
-                return endpoint
-            await self._pool.wait_ready(timeout_s=None)
-
-    async def _run_stream(self, endpoint: Endpoint) -> bool:
-        """Send and receive on a stream to `endpoint` until the stream closes. Return whether the node responded.
+    async def _run_stream(self, attempt: Attempt) -> bool:
+        """Send and receive on a new stream until it closes. Return whether the node responded.
 
         The stream's tasks raise EOFError to end the stream on purpose.
         """
-        pool = self._pool
-        # The epoch increases on each reconnect. The endpoint's circuit breaker ignores results from earlier epochs.
-        connection_epoch = endpoint.breaker.connection_epoch
+        endpoint = attempt.endpoint
         responses_before = endpoint.response_count
         broken: StreamBroken | None = None
         try:
-            stream = await open_session_stream(endpoint, self._token_metadata)
+            stream = await open_session_stream(endpoint, attempt.metadata)
         except StreamBroken as error:
-            # A half-open circuit breaker admits a limited number of trial calls. If this stream was one of
-            # those trials, let another call take its place.
-            endpoint.breaker.release_trial(connection_epoch)
-            self._on_stream_broken(endpoint, connection_epoch, error)
+            self._on_stream_broken(attempt, error)
             return False
-        self._stream, self._endpoint, self._connection_epoch = stream, endpoint, connection_epoch
+        self._stream, self._attempt = stream, attempt
         self._is_token_rejected = self._stream_had_success = False
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self._send(stream))
-                group.create_task(self._watch_for_silence(endpoint, stream, connection_epoch))
-                await stream.receive(partial(self._on_message, endpoint, connection_epoch))
+                group.create_task(self._send(attempt, stream))
+                group.create_task(self._watch_for_silence(attempt, stream))
+                await stream.receive(partial(self._on_message, attempt))
                 raise EOFError  # cancels the other tasks of the group
         except* StreamBroken as errors:
             broken = next(error for error in errors.exceptions if isinstance(error, StreamBroken))
-            self._reject_largest_call_if_too_large(endpoint, broken.fault)
-            self._reject_all_if_unauthorized(endpoint, broken.fault)
+            self._reject_oversized_calls(attempt, broken.fault)
+            self._reject_all_if_unauthorized(attempt, broken.fault)
         except* EOFError:
             pass
         finally:
-            self._stream = self._largest_call = None
+            self._stream = None
             stream.close()
-            endpoint.breaker.release_trial(connection_epoch)
             self._sessions.pending_open_ids.clear()
             self._cancelled_ids.clear()
-            self._requeue_unanswered(endpoint, broken.fault if broken is not None else _STREAM_ENDED)
+            self._requeue_unanswered(attempt, broken.fault if broken is not None else STREAM_ENDED)
         if being_cancelled():
             raise asyncio.CancelledError  # the task group may have swallowed our cancellation
         # If the node rejected the token and no call succeeded, report the stream as unanswered. `_run` then backs off.
@@ -326,30 +283,31 @@ class Pipeline:
             self._stream_had_success or not self._is_token_rejected
         )
         if broken is not None:
-            self._on_stream_broken(endpoint, connection_epoch, broken)
-        return has_answered and not pool.closed
+            self._on_stream_broken(attempt, broken)
+        return has_answered and not self._pool.closed
 
-    def _on_stream_broken(self, endpoint: Endpoint, connection_epoch: int, broken: StreamBroken) -> None:
-        if broken.code is grpc.StatusCode.UNIMPLEMENTED and not self._has_ever_responded:
-            self.unsupported = True
-            self._pool.is_etcd = not self._pool.is_raftkv_cluster
+    def _on_stream_broken(self, attempt: Attempt, broken: StreamBroken) -> None:
+        if broken.fault.code == "UNIMPLEMENTED":
+            self._pool.view.on_no_sessions(attempt.endpoint)
             return
-        update_routing_after_fault(self._pool, endpoint, connection_epoch, broken.fault)
+        attempt.failed(broken.fault)
         for call in (*self._queue, *self._reads):
             call.fault = broken.fault
         self._reconnect_delay_s = broken.fault.retry_after_s
 
-    def _reject_largest_call_if_too_large(self, endpoint: Endpoint, fault: Fault) -> None:
-        """If the stream failed because a message was too large, blame the largest call in flight and reject it."""
-        call = self._largest_call
-        if call is None or self._in_flight.get(call.id) is not call:
+    def _reject_oversized_calls(self, attempt: Attempt, fault: Fault) -> None:
+        """If a message was too large, reject the calls above the node's limit, or else the largest call."""
+        if fault.kind is not FaultKind.TOO_LARGE or not fault.not_executed:
             return
-        if fault.kind is FaultKind.TOO_LARGE and fault.not_executed:
+        named = re.search(r"vs\. (\d+)", fault.text)
+        limit = int(named[1]) if named else max((len(call.payload) for call in self._in_flight.values()), default=0)
+        limit = max(limit - 1024, BATCH_BYTES_MAX)  # a message is a little larger than its request
+        for call in [each for each in self._in_flight.values() if len(each.payload) > limit]:
             del self._in_flight[call.id]
             call.is_in_flight = False
-            self._on_call_rejected(endpoint, call, fault)
+            self._on_call_rejected(attempt, call, fault)
 
-    def _reject_all_if_unauthorized(self, endpoint: Endpoint, fault: Fault) -> None:
+    def _reject_all_if_unauthorized(self, attempt: Attempt, fault: Fault) -> None:
         """Reject all calls if the node rejected the whole stream with an auth error.
 
         The node checks authorization before it reads any request, so it has executed none of the calls.
@@ -360,27 +318,26 @@ class Pipeline:
         self._in_flight.clear()
         for call in calls:
             call.is_in_flight = False
-            self._on_call_rejected(endpoint, call, fault)
-        if not self._needs_new_token(fault):
-            self._fail_queued(endpoint, self._queue, fault)
-            self._fail_queued(endpoint, self._reads, fault)
+            self._on_call_rejected(attempt, call, fault)
+        if not self._needs_new_token(attempt, fault):
+            self._fail_queued(attempt, self._queue, fault)
+            self._fail_queued(attempt, self._reads, fault)
 
-    def _fail_queued(self, endpoint: Endpoint, queue: deque[PendingCall], fault: Fault) -> None:
+    def _fail_queued(self, attempt: Attempt, queue: deque[PendingCall], fault: Fault) -> None:
         while queue:
             call = queue.popleft()
             call.attempts = max(1, call.attempts)  # even if the call was never sent, its error reports one attempt
-            self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
+            self._give_up(attempt, call, fault, outcome_known=not call.perhaps_done)
 
-    def _needs_new_token(self, fault: Fault) -> bool:
-        """Return whether the stream's token was rejected and can be renewed. If so, arrange to close the stream."""
-        # `request_relogin` returns False if the client has no credentials.
-        if fault.kind is not FaultKind.TOKEN_REJECTED or not self._pool.login.request_relogin(self._token_metadata):
+    def _needs_new_token(self, attempt: Attempt, fault: Fault) -> bool:
+        """Record a refusal. Return whether the stream's token has to be renewed; if so, arrange to close the stream."""
+        if not attempt.failed(fault):
             return False
         self._is_token_rejected = True
         self._wake_sender.set()
         return True
 
-    def _requeue_unanswered(self, endpoint: Endpoint, fault: Fault) -> None:
+    def _requeue_unanswered(self, attempt: Attempt, fault: Fault) -> None:
         """Move the unanswered calls of a closed stream back to the front of their queues, keeping their order.
 
         A call that has no attempts left fails instead. During shutdown, even those calls are requeued, because
@@ -389,18 +346,22 @@ class Pipeline:
         is_closing = self._pool.closed or being_cancelled()
         for call in reversed(self._in_flight.values()):
             call.is_in_flight = False
-            call.unanswered_attempts += 1
-            call.perhaps_done = not call.is_read
-            if call.is_last_attempt and not is_closing:
-                self._give_up(endpoint, call, fault, outcome_known=call.is_read)
-                continue
-            self._pool.retry_count += 1
+            if fault.code == "UNIMPLEMENTED":  # the server has read nothing
+                call.attempts -= 1
+            else:
+                call.unanswered_attempts += 1
+                call.perhaps_done = not call.is_read
+                if call.is_last_attempt and not is_closing:
+                    self._give_up(attempt, call, fault, outcome_known=call.is_read)
+                    continue
+                if not is_closing:
+                    attempt.report(call.method.name, fault, call.attempts, fault.retry_after_s)
             self._queue_of(call).appendleft(call)
         self._in_flight.clear()
         while self._awaiting_new_token:
             self._requeue(self._awaiting_new_token.pop())
 
-    async def _watch_for_silence(self, endpoint: Endpoint, stream: SessionStream, connection_epoch: int) -> None:
+    async def _watch_for_silence(self, attempt: Attempt, stream: SessionStream) -> None:
         """Raise EOFError to close the stream if a silent node turns out to be dead or no longer the leader.
 
         A node that is merely busy still responds to a health probe. A frozen or partitioned node does not.
@@ -408,6 +369,7 @@ class Pipeline:
         The cluster replaces a frozen leader after about 200 ms. The timeouts are short so that the calls have moved to
         another node by then. Closing a healthy stream by mistake is harmless, because the calls are safe to retry.
         """
+        endpoint = attempt.endpoint
         silent_s = 0.0  # the time since the last response
         silent_s_at_probe = 0.0  # the value of `silent_s` at the latest probe
         while True:
@@ -422,10 +384,10 @@ class Pipeline:
             silent_s += CHECK_EVERY_S
             timeout_factor, round_trip_s = self._timeout_factor(), stream.round_trip_s
             if silent_s >= SILENCE_S:
-                if self._should_switch_node():
+                if self._pool.view.should_move(self._purpose, attempt.endpoint):
                     raise EOFError
                 if silent_s < LEADER_SEARCH_S:
-                    self._pool.find_leader()
+                    self._pool.monitor.find_leader()
             if silent_s - silent_s_at_probe >= (SILENCE_S + round_trip_s) * timeout_factor:
                 probe_started_at = self._loop.time()
                 timeout_s = (PROBE_TIMEOUT_S + round_trip_s) * timeout_factor
@@ -433,7 +395,7 @@ class Pipeline:
                 # If the client's own event loop was blocked, the missing response proves nothing.
                 was_loop_blocked = self._loop.time() - probe_started_at > 1.5 * timeout_s
                 if not is_alive and not was_loop_blocked and endpoint.response_count == responses_before:
-                    self._pool.record_no_response(endpoint, connection_epoch, timed_out=True)
+                    attempt.failed(NO_ANSWER)
                     raise EOFError
                 silent_s_at_probe = silent_s
 
@@ -445,10 +407,12 @@ class Pipeline:
     def _is_awaiting_response(self) -> bool:
         return bool(self._in_flight or self._sessions.pending_open_ids)
 
-    async def _send(self, stream: SessionStream) -> None:
+    async def _send(self, attempt: Attempt, stream: SessionStream) -> None:
         while True:
             is_switching_streams = self._is_token_rejected or (
-                (self._queue or self._reads) and not self._sessions.pending_open_ids and self._should_switch_node()
+                (self._queue or self._reads)
+                and not self._sessions.pending_open_ids
+                and self._pool.view.should_move(self._purpose, attempt.endpoint)
             )
             if is_switching_streams and not self._in_flight:
                 await stream.half_close()  # the node then closes the stream, and queued calls use the next stream
@@ -460,12 +424,10 @@ class Pipeline:
                 await self._wake_sender.wait()
                 continue
             self._message_sent.set()
-            await stream.send(message)
-
-    def _should_switch_node(self) -> bool:
-        """Return whether to switch to another node because the leader has changed."""
-        assert self._endpoint is not None
-        return self._pool.router.should_move(self._purpose, self._endpoint)
+            try:
+                await stream.send(message)
+            except EOFError:
+                return  # the receiver learns why the stream has ended
 
     def _next_message(self) -> session_pb2.SessionRequests | None:
         """Build a message from the calls and cancellations that can be sent now. Return None if there are none."""
@@ -510,10 +472,6 @@ class Pipeline:
                     break
                 call.session, call.seq = session, session.assign_seq()
             queue.popleft()
-            if payload_bytes > BATCH_BYTES_MAX and (
-                self._largest_call is None or payload_bytes > len(self._largest_call.payload)
-            ):
-                self._largest_call = call
             request = self._add_request(message, call, now)
             request.session = session.id
             request.seq = call.seq
@@ -546,32 +504,27 @@ class Pipeline:
 
     # Handling responses.
 
-    def _on_message(self, endpoint: Endpoint, connection_epoch: int, message: session_pb2.SessionResponses) -> None:
-        self._has_ever_responded = True
-        endpoint.record_response(connection_epoch)
-        self._pool.router.mark_alive(endpoint)
+    def _on_message(self, attempt: Attempt, message: session_pb2.SessionResponses) -> None:
+        self._pool.view.on_session_message(attempt.endpoint)
         sample = None
         for response in message.responses:
-            if (result := self._on_response(endpoint, response)) is not None:
+            if (result := self._on_response(attempt, response)) is not None:
                 sample = result
-        if sample is not None:  # one response header is enough to learn which node is the leader
-            self._pool.record_response_header(endpoint, sample.header)
+        attempt.answered(None if sample is None else sample.header)  # one header is enough to learn who leads
         if self._queue or self._reads or self._cancelled_ids or self._is_token_rejected:
             self._wake_sender.set()  # the responses may have freed sequence numbers for queued calls
 
-    def _on_response(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> ResponseWithHeader | None:
+    def _on_response(self, attempt: Attempt, response: session_pb2.SessionResponse) -> ResponseWithHeader | None:
         """Handle one response. Return the result of its call, if the call has succeeded."""
         call = self._in_flight.pop(response.id, None)
         if call is None:
             if response.id in self._sessions.pending_open_ids:
-                self._on_session_opened(endpoint, response)
+                self._on_session_opened(attempt, response)
             return None  # otherwise, its caller has cancelled the call
         call.is_in_flight = False
-        if call is self._largest_call:
-            self._largest_call = None
         payload = response.payload
         if not payload and response.HasField("error"):  # test the payload first, because HasField is slow
-            self._on_call_rejected(endpoint, call, fault_from_session_error(response.error))
+            self._on_call_rejected(attempt, call, fault_from_session_error(response.error))
             return None
         self._stream_had_success = True
         try:
@@ -585,19 +538,19 @@ class Pipeline:
             call.future.set_result(result)
         return result
 
-    def _on_session_opened(self, endpoint: Endpoint, response: session_pb2.SessionResponse) -> None:
+    def _on_session_opened(self, attempt: Attempt, response: session_pb2.SessionResponse) -> None:
         if not response.HasField("error"):
             self._sessions.on_opened(response.id, response.payload)
             return
         fault = fault_from_session_error(response.error)
+        needs_new_token = self._needs_new_token(attempt, fault)
         if fault.kind in _AUTH_FAULTS:
             self._sessions.pending_open_ids.discard(response.id)
-            if not self._needs_new_token(fault):
-                self._fail_queued(endpoint, self._queue, fault)
+            if not needs_new_token:
+                self._fail_queued(attempt, self._queue, fault)
             return
         for call in self._queue:
             call.fault = fault
-        update_routing_after_fault(self._pool, endpoint, self._connection_epoch, fault)
         # The request stays in `pending_open_ids` during the pause, so that no other session is opened meanwhile.
         pause_s = max(backoff_s(Retry(), 1, self._pool.random.random()), fault.retry_after_s)
         self._loop.call_later(pause_s, self._allow_next_open_request, response.id)
@@ -606,25 +559,22 @@ class Pipeline:
         self._sessions.pending_open_ids.discard(request_id)
         self._wake_sender.set()
 
-    def _on_call_rejected(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
+    def _on_call_rejected(self, attempt: Attempt, call: PendingCall, fault: Fault) -> None:
         """Handle an error response by either retrying or failing the call."""
         call.fault = fault
         if fault.code == "SESSION_EXPIRED":
-            self._on_session_expired(endpoint, call, fault)
+            self._on_session_expired(attempt, call, fault)
             return
-        if self._needs_new_token(fault):
+        if self._needs_new_token(attempt, fault):
+            attempt.report(call.method.name, fault, call.attempts, delay_s=0.0)
             call.attempts -= 1  # a rejected token does not count against `Retry.attempts_max`
-            self._pool.retry_count += 1
             self._awaiting_new_token.append(call)
             return
-        if fault.kind in _AUTH_FAULTS and call.perhaps_done:  # this rejection says nothing about earlier attempts
-            self._give_up(endpoint, call, fault, outcome_known=False)
-            return
         if is_permanent(fault, call.retry, call.attempts):
-            # STALE_SEQUENCE means that the cluster has discarded its record of this sequence number, so the outcome of
-            # an earlier attempt is unknown.
-            outcome_known = call.is_read or (fault.not_executed and fault.code != "STALE_SEQUENCE")
-            self._give_up(endpoint, call, fault, outcome_known=outcome_known)
+            # STALE_SEQUENCE means that the cluster has discarded its record of this sequence number.
+            is_refused = fault.not_executed and fault.code != "STALE_SEQUENCE"
+            is_known = call.is_read or (is_refused and (fault.kind.is_session_result or not call.perhaps_done))
+            self._give_up(attempt, call, fault, outcome_known=is_known)
             return
         call.perhaps_done = call.perhaps_done or not (call.is_read or fault.not_executed)
         pause_s = max(backoff_s(call.retry, call.backoff_count, self._pool.random.random()), fault.retry_after_s)
@@ -637,21 +587,17 @@ class Pipeline:
             # A retry just before the deadline could time out, which would turn a rejection into an unknown outcome.
             is_out_of_time = call.deadline is not None and self._loop.time() + 1.5 * pause_s >= call.deadline
         if call.is_last_attempt or is_out_of_time:
-            self._give_up(endpoint, call, fault, outcome_known=not call.perhaps_done)
+            self._give_up(attempt, call, fault, outcome_known=not call.perhaps_done)
             return
-        update_routing_after_fault(self._pool, endpoint, self._connection_epoch, fault)
         call.backoff_count += 1
-        self._pool.retry_count += 1
-        self._pool.hooks.fire(
-            "attempt_failed",
-            AttemptFailed(call.method.name, endpoint.address, fault.code, fault.text, call.attempts, pause_s),
-        )
+        attempt.report(call.method.name, fault, call.attempts, pause_s)
         self._backing_off[call] = None
         self._loop.call_later(pause_s, self._requeue, call)
 
-    def _give_up(self, endpoint: Endpoint, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
+    def _give_up(self, attempt: Attempt, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
         make_error = error_from_fault if outcome_known else outcome_unknown_error
-        self._fail(call, make_error(fault, endpoint=endpoint.address, attempts=call.attempts))
+        attempt.report(call.method.name, fault, call.attempts, delay_s=None)
+        self._fail(call, make_error(fault, endpoint=attempt.endpoint.address, attempts=call.attempts))
 
     def _requeue(self, call: PendingCall) -> None:
         self._backing_off.pop(call, None)
@@ -664,13 +610,14 @@ class Pipeline:
             self._queue.append(call)
         self._wake_sender.set()
 
-    def _on_session_expired(self, endpoint: Endpoint, call: PendingCall, fault: Fault) -> None:
+    def _on_session_expired(self, attempt: Attempt, call: PendingCall, fault: Fault) -> None:
         """Retry the call in a new session, unless an earlier attempt may have been executed in the expired session."""
         assert call.session is not None
         self._sessions.on_expired(call.session)
         if call.perhaps_done:
-            self._give_up(endpoint, call, fault, outcome_known=False)
+            self._give_up(attempt, call, fault, outcome_known=False)
             return
+        attempt.report(call.method.name, fault, call.attempts, delay_s=0.0)
         call.session = None  # no attempt was executed, so a new sequence number is safe
         self._queue.append(call)
 
@@ -688,12 +635,6 @@ class Pipeline:
             return
 
 
-def get_or_create_pipeline(pool: Pool, *, for_stale_reads: bool = False) -> Pipeline:
-    """Return one of the pool's two pipelines, creating it on first use."""
-    name = "pipeline of stale reads" if for_stale_reads else "pipeline"
-    pipeline: Pipeline | None = pool.shared_objects.get(name)
-    if pipeline is None:
-        purpose = RoutingPurpose.STALE_READ if for_stale_reads else RoutingPurpose.SESSION
-        pipeline = pool.shared_objects[name] = Pipeline(pool, purpose)
-        pool.disconnect_callbacks.append(pipeline.close)
-    return pipeline
+def stale_read_pipeline(pool: Pool) -> Pipeline:
+    """Return a pipeline for serializable reads, which any node can serve."""
+    return Pipeline(pool, RoutingPurpose.STALE_READ)

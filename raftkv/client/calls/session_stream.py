@@ -30,7 +30,7 @@ from raftkv.rpc.dialing import connect, connect_error_text
 from raftkv.rpc.grpc_library import grpc
 from raftkv.rpc.limits import Limits
 
-DIAL_TIMEOUT_S: Final = 1.0  # short, because the endpoint's main channel has already connected to this node
+DIAL_TIMEOUT_S: Final = 1.0  # for each step; short, because the endpoint's main channel has already connected
 # The round trips that connecting takes: the TCP handshake and HTTP/2's settings exchange. TLS is not counted.
 CONNECT_ROUND_TRIPS: Final = 2
 # The settings for the connection of a `DirectStream`. `batches_writes` is left off, so each message is
@@ -62,7 +62,7 @@ class SessionStream(Protocol):
     """An open session stream. Its owner must call `close`.
 
     Attributes:
-        round_trip_s: the estimated network round-trip time, or 0.0 if it is unknown.
+        round_trip_s: the estimated network round-trip time.
     """
 
     round_trip_s: float
@@ -114,7 +114,7 @@ async def open_session_stream(endpoint: Endpoint, metadata: TokenMetadata = ()) 
     loop = asyncio.get_running_loop()
     started_at = loop.time()
     try:
-        timeout_s = DIAL_TIMEOUT_S if endpoint.proxy is None else CONNECT_TIMEOUT_S
+        timeout_s = (DIAL_TIMEOUT_S if endpoint.proxy is None else CONNECT_TIMEOUT_S) + 2 * endpoint.round_trip_s
         connection = await connect(endpoint.address, timeout_s, LIMITS, endpoint.tls_settings, endpoint.proxy)
     except OSError as error:
         reason = connect_error_text(error, uses_tls=endpoint.tls_settings is not None)
@@ -196,7 +196,7 @@ class ChannelStream:
     def __init__(self, endpoint: Endpoint, metadata: TokenMetadata) -> None:
         self._endpoint = endpoint
         self._call = endpoint.open_stream(SESSION_STREAM, metadata)
-        self.round_trip_s = 0.0
+        self.round_trip_s = endpoint.round_trip_s
 
     async def receive(self, on_responses: ResponseHandler) -> None:
         while True:

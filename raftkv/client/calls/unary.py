@@ -2,56 +2,44 @@
 
 The loop needs no task or timer per call, because gRPC enforces the deadline. A retry library would not simplify the
 code, because most of the work is switching endpoints and waiting for connections under one deadline.
-
-The `Pool` holds a client's endpoints, routing state and call counters. A `Fault` says why one attempt failed.
-
-Each endpoint has a circuit breaker. A half-open breaker admits only a few *trial calls*, and picking the endpoint may
-reserve one of them.
 """
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import replace
-from typing import Any, Final, NoReturn
+from dataclasses import dataclass, field
+from typing import Any
 
+from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt, count_failure
 from raftkv.client.calls.faults import (
-    Fault,
+    NO_QUORUM,
     FaultKind,
-    add_timeout_to_error,
     closed_in_flight_error,
     error_from_fault,
     fault_from_rpc_error,
     outcome_unknown_error,
 )
-from raftkv.client.calls.learning import update_routing_after_fault
-from raftkv.client.calls.retry import Action, Decision, Retry, attempt_timeout_s, decide_login_retry, decide_retry
-from raftkv.client.calls.tracing import traceparent  # the W3C trace header of the current context
+from raftkv.client.calls.retry import Action, Retry, attempt_timeout_s, decide_login_retry, decide_retry
+from raftkv.client.calls.tracing import traceparent
+from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.events import AttemptFailed
-from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import DeadlineExceeded, RaftkvError, Unavailable
+from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
 from raftkv.rpc.channel import CONNECTING
 from raftkv.rpc.grpc_library import grpc, rpc_errors
 
-# With this header, an etcd node that has no leader refuses a write. Without it, the write hangs for 7 s there.
-REQUIRE_LEADER: Final = (("hasleader", "true"),)
 
+@dataclass(slots=True)
+class _Failures:
+    """The failed attempts of one call."""
 
-class _RetryState:
-    """The retry state of one call, created on the first failure."""
-
-    __slots__ = ("backoff_count", "failure_count", "token_rejections", "tried_endpoints")
-
-    def __init__(self) -> None:
-        self.failure_count = 0
-        self.token_rejections = 0  # attempts whose auth token was rejected; not included in `failure_count`
-        self.backoff_count = 0
-        self.tried_endpoints: set[Endpoint] = set()  # endpoints that failed this request since its last backoff
+    count: int = 0
+    token_rejections: int = 0  # not included in `count`
+    backoff_count: int = 0
+    endpoints: set[Endpoint] = field(default_factory=set)  # those that have failed since the last backoff
 
 
 async def invoke(
@@ -63,11 +51,10 @@ async def invoke(
     timeout: Timeout,
     retry: Retry | None,
 ) -> ResponseT:
-    """Make one call, with as many attempts as the retry policy (`decide_retry`) allows.
+    """Make one call, with as many attempts as `decide_retry` allows.
 
     Args:
         purpose: the kind of request, which determines its routing and whether it is a mutation.
-        timeout: the limits for the whole call (`total`), for one attempt of a read (`attempt`), and for connecting.
         retry: the backoff settings, or None for a single attempt.
     Raises:
         OutcomeUnknown: a write was sent and its response did not arrive.
@@ -75,260 +62,118 @@ async def invoke(
         InvalidRequest, ConditionFailed: the server refused the request.
         Closed: the client is closed.
     """
-    loop = pool.ensure_open()
-    pool.call_count += 1
-    router = pool.router
+    loop, view = pool.ensure_open(), pool.view
+    pool.counters.calls += 1
     deadline = None if timeout.total is None else loop.time() + timeout.total
-    # LEADER is the purpose of a request that transfers leadership.
     is_mutation = purpose is RoutingPurpose.WRITE or purpose is RoutingPurpose.LEADER
-    retry_state: _RetryState | None = None
+    failures = _Failures()
     trace_metadata = (("traceparent", header),) if (header := traceparent.get()) else ()
     needs_token = method.path != AUTHENTICATE.path  # etcd refuses a login that comes with an expired token
     try:
         while True:
             if pool.login.is_required and needs_token:
-                await _log_in(pool, purpose, timeout, deadline)
-            if is_mutation and router.must_hold_writes():  # only with etcd, while it has no reachable leader
-                await _wait_for_leader(pool, deadline)
-            avoid = retry_state.tried_endpoints if retry_state is not None else ()
-            endpoint = router.pick(purpose, avoid)
-            if endpoint is None:
-                endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-            if retry_state is None and (is_mutation or timeout.attempt is None):
-                # The common case of `_next_timeout_s`, inlined for speed.
-                timeout_s = timeout.total if deadline is None else deadline - loop.time()
-            else:
-                timeout_s = _next_timeout_s(pool, endpoint, is_mutation, timeout, deadline, retry_state)
-            more_metadata: tuple[tuple[str, str], ...] = trace_metadata
-            if pool.is_etcd and purpose is RoutingPurpose.WRITE:
-                more_metadata += REQUIRE_LEADER
-                if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
-                    timeout_s = timeout.attempt if timeout_s is None else min(timeout_s, timeout.attempt)
-            # The epoch increases on each reconnect, so that the breaker can ignore results from earlier connections.
-            connection_epoch = endpoint.breaker.connection_epoch
-            if pool.monitor.is_idle:
-                pool.monitor.wake()  # resumes the background check for stalled calls
-            metadata = pool.login.metadata if needs_token else ()
-            endpoint.unary_calls_in_flight += 1
-            try:
-                response = await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata + more_metadata)
-            except rpc_errors() as error:
-                failure = error
-            except asyncio.CancelledError:
-                endpoint.breaker.release_trial(connection_epoch)  # lets a half-open breaker admit another trial call
-                _raise_if_closed(pool, endpoint, is_mutation, retry_state)
-                raise
-            else:
-                endpoint.record_response(connection_epoch)  # counts as a success for the breaker
-                pool.record_response_header(endpoint, response.header)
-                return response
-            finally:
-                endpoint.unary_calls_in_flight -= 1
-            if retry_state is None:
-                retry_state = _RetryState()
-            if needs_token and await _handle_rejected_token(
-                pool, endpoint, connection_epoch, failure, metadata, deadline, retry_state
-            ):
-                continue
-            await _back_off_or_raise(
-                pool, endpoint, connection_epoch, method, failure, is_mutation, deadline, retry, retry_state
+                await pool.pick(purpose, deadline=deadline, connect_s=timeout.connect)  # a login would wait longer
+                await pool.login.ensure_logged_in(deadline)
+            while is_mutation and view.must_hold_writes():
+                if not await pool.wait_for_change(deadline):
+                    raise DeadlineExceeded("the leader was lost, and no new leader was found in time", code="NO_LEADER")
+            endpoint = view.pick(purpose, failures.endpoints) or await pool.pick(
+                purpose, deadline=deadline, connect_s=timeout.connect
             )
+            timeout_s = None if deadline is None else max(0.001, deadline - loop.time())
+            metadata: tuple[tuple[str, str], ...] = trace_metadata
+            if not is_mutation:  # ending the attempt of a write early would leave its outcome unknown
+                timeout_s = _read_timeout_s(pool, endpoint, timeout, timeout_s, failures)
+            elif view.is_etcd and purpose is RoutingPurpose.WRITE:
+                metadata += REQUIRE_LEADER
+                if isinstance(timeout, RepeatableTimeout) and timeout.attempt is not None:
+                    timeout_s = min(timeout.attempt + 2 * endpoint.round_trip_s, timeout_s or float("inf"))
+            with Attempt(pool, endpoint, None if needs_token else ()) as attempt:
+                pool.monitor.has_calls.set()
+                endpoint.unary_calls_in_flight += 1
+                try:
+                    call = endpoint.unary(method)(request, timeout=timeout_s, metadata=attempt.metadata + metadata)
+                    response = await call
+                except rpc_errors() as error:
+                    if pool.closed:
+                        raise _closed_error(endpoint, is_mutation, failures) from None
+                    delay_s = _retry_delay_s(pool, attempt, method, error, is_mutation, deadline, retry, failures)
+                except asyncio.CancelledError:
+                    if pool.closed and not being_cancelled():
+                        raise _closed_error(endpoint, is_mutation, failures) from None
+                    raise
+                else:
+                    attempt.answered(response.header)
+                    return response
+                finally:
+                    endpoint.unary_calls_in_flight -= 1
+            if delay_s:
+                await asyncio.sleep(delay_s)
+                pool.ensure_open()
     except RaftkvError as error:
-        pool.failure_count += 1
-        add_timeout_to_error(error, timeout.total)
-        if retry_state is not None and not error.attempts:
-            error.attempts = retry_state.failure_count  # an error from a wait between attempts has no count yet
+        count_failure(pool, error, timeout.total)
+        error.attempts = error.attempts or failures.count  # an error from a wait between attempts has no count yet
         raise
 
 
-def _next_timeout_s(
-    pool: Pool,
-    endpoint: Endpoint,
-    is_mutation: bool,
-    timeout: Timeout,
-    deadline: float | None,
-    retry_state: _RetryState | None,
+def _read_timeout_s(
+    pool: Pool, endpoint: Endpoint, timeout: Timeout, remaining_s: float | None, failures: _Failures
 ) -> float | None:
-    """Return how long the next attempt may take."""
-    assert pool.loop is not None
-    remaining_s = None if deadline is None else max(0.001, deadline - pool.loop.time())
-    if is_mutation:
-        return remaining_s  # ending the attempt early would leave its outcome unknown
-    avoid = {endpoint} if retry_state is None else retry_state.tried_endpoints | {endpoint}
+    if timeout.attempt is None:
+        return remaining_s
     # A client's first read starts as soon as one node has connected, when the others are about to.
-    can_fail_over = pool.router.any_ready_except(avoid) or (
-        retry_state is None and any(other.connectivity() is CONNECTING for other in pool.endpoints)
+    can_fail_over = pool.view.any_ready(failures.endpoints | {endpoint}) or (
+        not failures.count and any(other.connectivity() is CONNECTING for other in pool.endpoints)
     )
-    return attempt_timeout_s(
-        0 if retry_state is None else retry_state.failure_count,
-        attempt_s=timeout.attempt,
-        remaining_s=remaining_s,
-        can_fail_over=can_fail_over,
-    )
+    attempt_s = timeout.attempt + endpoint.round_trip_s
+    return attempt_timeout_s(failures.count, attempt_s=attempt_s, remaining_s=remaining_s, can_fail_over=can_fail_over)
 
 
-async def wait_for_endpoint(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadline: float | None) -> Endpoint:
-    """Wait for a connected endpoint and return it.
-
-    Raise DeadlineExceeded if `deadline` passes, or Unavailable if `timeout.connect` runs out first.
-    """
-    assert pool.loop is not None
-    timeouts_s = [limit for limit in (timeout.connect,) if limit is not None]
-    if deadline is not None:
-        timeouts_s.append(max(0.0, deadline - pool.loop.time()))
-    timeout_s = min(timeouts_s, default=None)
-    wait_deadline = None if timeout_s is None else pool.loop.time() + timeout_s
-    while True:
-        endpoint = pool.router.pick(purpose)
-        if endpoint is not None:
-            return endpoint
-        remaining_s = None if wait_deadline is None else wait_deadline - pool.loop.time()
-        if (remaining_s is not None and remaining_s <= 0) or not await pool.wait_ready(remaining_s):
-            time_is_up = deadline is not None and pool.loop.time() >= deadline - 0.001
-            error_class = DeadlineExceeded if time_is_up else Unavailable
-            raise error_class(pool.unreachable_message(), code="UNREACHABLE")
-
-
-async def _log_in(pool: Pool, purpose: RoutingPurpose, timeout: Timeout, deadline: float | None) -> None:
-    # If no endpoint is connected, wait for a connection before the login, so that `Timeout.connect` applies.
-    if not pool.router.any_ready():
-        endpoint = await wait_for_endpoint(pool, purpose, timeout, deadline)
-        # Picking the endpoint may have reserved a trial call. No call is sent here, so release that reservation.
-        endpoint.breaker.release_trial(endpoint.breaker.connection_epoch)
-    await pool.login.ensure_logged_in(deadline)
-
-
-async def _handle_rejected_token(
+def _retry_delay_s(
     pool: Pool,
-    endpoint: Endpoint,
-    connection_epoch: int,
-    error: grpc.aio.AioRpcError,
-    sent_metadata: TokenMetadata,
-    deadline: float | None,
-    retry_state: _RetryState,
-) -> bool:
-    """If the node rejected the auth token, wait until the retry is due and return True.
-
-    Return False if the attempt failed for another reason, or if the client has no credentials to log in with.
-    """
-    assert pool.loop is not None
-    fault = fault_from_rpc_error(error)
-    if (
-        fault.kind is not FaultKind.TOKEN_REJECTED
-        or not fault.not_executed
-        or not pool.login.request_relogin(sent_metadata)
-    ):
-        return False
-    endpoint.record_response(connection_epoch)
-    decision = decide_login_retry(
-        retry_state.token_rejections, None if deadline is None else deadline - pool.loop.time(), pool.random.random
-    )
-    if decision.action is not Action.RETRY:
-        _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
-    retry_state.token_rejections += 1
-    pool.retry_count += 1
-    await asyncio.sleep(decision.delay_s)
-    pool.ensure_open()
-    return True
-
-
-async def _wait_for_leader(pool: Pool, deadline: float | None) -> None:
-    """Wait until the next leader is known. This is only needed for etcd, where writes hang while there is no leader."""
-    assert pool.loop is not None
-    if not await pool.wait_leader(None if deadline is None else deadline - pool.loop.time()):
-        raise DeadlineExceeded("the leader was lost, and no new leader was found in time", code="NO_LEADER")
-
-
-async def _back_off_or_raise(
-    pool: Pool,
-    endpoint: Endpoint,
-    connection_epoch: int,
+    attempt: Attempt,
     method: Method[Any, Any],
     error: grpc.aio.AioRpcError,
     is_mutation: bool,
     deadline: float | None,
     retry: Retry | None,
-    retry_state: _RetryState,
-) -> None:
-    """Handle a failed attempt. Either back off and return so that the caller retries, or raise the final error.
-
-    Args:
-        connection_epoch: `endpoint.breaker.connection_epoch` when the attempt was sent.
-        is_mutation: whether the request changes anything.
-        deadline: the end of the whole call in `loop.time()`, or None for no deadline.
-        retry_state: the earlier failures. This function adds the current failure.
-    """
-    assert pool.loop is not None
-    if pool.closed:
-        _raise_if_closed(pool, endpoint, is_mutation, retry_state)
-    fault = fault_from_rpc_error(error)
-    # If a login was rate-limited, save the delay that the node requested. Other calls wait for this login, and if they
-    # time out, their error reports that delay.
-    if method.path == AUTHENTICATE.path:
+    failures: _Failures,
+) -> float:
+    """Record a failed attempt. Return the delay before the next one, or raise the call's error."""
+    fault, address = fault_from_rpc_error(error), attempt.endpoint.address
+    remaining_s = None if deadline is None else deadline - asyncio.get_running_loop().time()
+    will_log_in = attempt.failed(fault)
+    if method.path == AUTHENTICATE.path:  # the calls that wait for this login report the delay if they time out
         pool.login.retry_after_s = fault.retry_after_s if fault.kind is FaultKind.OVERLOADED else 0.0
-    retry_state.failure_count += 1
-    retry_state.tried_endpoints.add(endpoint)
-    update_routing_after_fault(pool, endpoint, connection_epoch, fault)
-    decision = decide_retry(
-        fault,
-        is_mutation=is_mutation,
-        attempts=retry_state.failure_count,
-        backoff_count=retry_state.backoff_count,
-        can_fail_over=pool.router.any_ready_except(retry_state.tried_endpoints),
-        remaining_s=None if deadline is None else deadline - pool.loop.time(),
-        policy=retry,
-        random_fraction=pool.random.random,
-    )
-    will_retry = decision.action is Action.RETRY
-    pool.hooks.fire(
-        "attempt_failed",
-        AttemptFailed(
-            method.name,
-            endpoint.address,
-            fault.code,
-            fault.text,
-            retry_state.failure_count,
-            decision.delay_s if will_retry else None,
-        ),
-    )
-    if not will_retry:
-        _raise_final_error(pool, endpoint, fault, decision, retry_state, error)
-    pool.retry_count += 1
-    if decision.delay_s > 0:
-        retry_state.backoff_count += 1
-        retry_state.tried_endpoints.clear()  # after a backoff, every endpoint may be retried
-        await asyncio.sleep(decision.delay_s)
-        pool.ensure_open()
-
-
-def _raise_final_error(
-    pool: Pool,
-    endpoint: Endpoint,
-    fault: Fault,
-    decision: Decision,
-    retry_state: _RetryState,
-    error: grpc.aio.AioRpcError,
-) -> NoReturn:
-    if decision.action is Action.OUTCOME_UNKNOWN:  # the write may or may not have been executed
-        pool.unknown_outcome_count += 1
-        raise outcome_unknown_error(fault, endpoint=endpoint.address, attempts=retry_state.failure_count) from error
+    if will_log_in and fault.not_executed and method.path != AUTHENTICATE.path:
+        decision = decide_login_retry(failures.token_rejections, remaining_s, pool.random.random)
+        failures.token_rejections += 1
+    else:
+        failures.count += 1
+        failures.endpoints.add(attempt.endpoint)
+        decision = decide_retry(
+            fault,
+            is_mutation=is_mutation,
+            attempts=failures.count,
+            backoff_count=failures.backoff_count,
+            can_fail_over=pool.view.any_ready(failures.endpoints),
+            remaining_s=remaining_s,
+            policy=retry,
+            random_fraction=pool.random.random,
+        )
+        if decision.delay_s:
+            failures.backoff_count += 1
+            failures.endpoints.clear()
+    attempt.report(method.name, fault, failures.count, decision.delay_s if decision.action is Action.RETRY else None)
+    if decision.action is Action.RETRY:
+        return decision.delay_s
+    if decision.action is Action.OUTCOME_UNKNOWN:
+        raise outcome_unknown_error(fault, endpoint=address, attempts=failures.count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    if time_is_up and fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and pool.all_nodes_not_serving():
-        text = "no node can serve requests: the cluster has no leader or no quorum"
-        fault = replace(fault, kind=FaultKind.NO_LEADER, code="NO_LEADER", text=text)
-    raise error_from_fault(
-        fault, endpoint=endpoint.address, attempts=retry_state.failure_count, time_is_up=time_is_up
-    ) from error
+    if time_is_up and fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and pool.view.none_serves():
+        fault = NO_QUORUM
+    raise error_from_fault(fault, endpoint=address, attempts=failures.count, time_is_up=time_is_up) from error
 
 
-def _raise_if_closed(pool: Pool, endpoint: Endpoint, is_mutation: bool, retry_state: _RetryState | None) -> None:
-    """Raise Closed if closing the client cancelled the call. Do nothing if the caller's own task is being cancelled.
-
-    Args:
-        retry_state: the attempts before the one that was cancelled.
-    """
-    task = asyncio.current_task()
-    if pool.closed and (task is None or not task.cancelling()):
-        attempts = 1 if retry_state is None else retry_state.failure_count + 1
-        # A mutation that was in flight may have been executed (`perhaps_done`).
-        raise closed_in_flight_error(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=attempts) from None
+def _closed_error(endpoint: Endpoint, is_mutation: bool, failures: _Failures) -> Closed:
+    return closed_in_flight_error(perhaps_done=is_mutation, endpoint=endpoint.address, attempts=failures.count + 1)

@@ -1,14 +1,4 @@
-"""One endpoint: its channel, and what is known about the node behind it.
-
-An endpoint becomes *suspect* when a request gets no response. It stays suspect until the channel reconnects or the node
-answers a call or a *probe* (the health check in `is_alive`).
-
-The endpoint's circuit breaker has a counter, the *connection epoch*, which increases when the endpoint reconnects or
-becomes responsive again. A call's failure is ignored if the epoch has increased since the call was sent.
-
-An `Endpoint` only tracks state. The module `routing` chooses the endpoint for a call, and the module `calls.retry`
-handles failed calls.
-"""
+"""One endpoint: the channel to a node, and the streams that are open on it."""
 
 from __future__ import annotations
 
@@ -19,7 +9,7 @@ from typing import Any, Final, Protocol, cast
 from raftkv.client.connections import health
 from raftkv.client.connections.addresses import is_loopback, proxy_for
 from raftkv.client.connections.breaker import Breaker, BreakerConfig, BreakerState
-from raftkv.client.connections.health import Health
+from raftkv.client.connections.node import Node
 from raftkv.client.connections.tls import TLS
 from raftkv.client.methods import Method, RequestT, ResponseT, StreamedT, StreamMethod
 from raftkv.rpc.channel import READY, Channel, ChannelState
@@ -51,7 +41,7 @@ CHANNEL_OPTIONS: Final[Mapping[str, int]] = {
     "grpc.http2.max_pings_without_data": 0,  # no limit
     # After an outage, reconnect within about a second; by default, gRPC may wait two minutes before it tries again.
     "grpc.initial_reconnect_backoff_ms": 100,
-    "grpc.min_reconnect_backoff_ms": 1_000,  # despite its name, this is the minimum timeout of a connection attempt
+    "grpc.min_reconnect_backoff_ms": 5_000,  # despite its name, this is the timeout of a connection attempt
     "grpc.max_reconnect_backoff_ms": 800,
     # Disable gRPC's own retries, which could execute a write twice.
     "grpc.enable_retries": 0,
@@ -72,7 +62,7 @@ class Cancellable(Protocol):
 MultiCallable = Callable[..., Any]  # a gRPC stub for one method; `Endpoint.unary` adds precise types
 
 
-class Endpoint:
+class Endpoint(Node):
     """One endpoint of a client, and the node behind it.
 
     Args:
@@ -88,34 +78,6 @@ class Endpoint:
     The channel uses `raftkv.rpc`, unless the user passes options or interceptors, which only grpc.aio understands.
     """
 
-    __slots__ = (
-        "_bidi_streams",
-        "_get_state",
-        "_server_streams",
-        "_unary",
-        "address",
-        "alive_generation",
-        "breaker",
-        "channel",
-        "cluster_id",
-        "connect_error",
-        "health",
-        "health_check",
-        "health_watch",
-        "is_in_other_cluster",
-        "is_leaderless",
-        "is_learner",
-        "member_id",
-        "open_streams",
-        "proxy",
-        "reports_progress",
-        "response_count",
-        "suspect",
-        "tls_settings",
-        "unary_calls_in_flight",
-        "uses_builtin_rpc",
-    )
-
     def __init__(
         self,
         address: str,
@@ -128,7 +90,7 @@ class Endpoint:
         tls: TLS | None = None,
         rpc_tls: ClientTls | None = None,
     ) -> None:
-        self.address: Final = address
+        super().__init__(address, Breaker(breaker, clock, lambda state: on_breaker(self, state)))
         self.tls_settings: Final = rpc_tls  # for further `raftkv.rpc` connections to this node
         self.proxy: Final = proxy_for(address)
         self.uses_builtin_rpc: Final = not (options or interceptors)
@@ -145,21 +107,8 @@ class Endpoint:
         self._unary: dict[Method[Any, Any], MultiCallable] = {}
         self._bidi_streams: dict[StreamMethod[Any, Any], MultiCallable] = {}
         self._server_streams: dict[Method[Any, Any], MultiCallable] = {}
-        self.breaker: Final = Breaker(breaker, clock, lambda state: on_breaker(self, state))
-        self.health = Health.UNKNOWN  # the status that the node reports through gRPC's health service
-        self.suspect = False  # the last request got no response, and the node has not responded since
-        self.cluster_id = 0  # 0 if not known yet
-        self.is_in_other_cluster = False  # the node belongs to another cluster and is never used
-        # `EndpointRouter` has a counter, its *generation*, which increases on cluster events such as a leader change.
-        # This is the generation in which this node last responded, or -1 if it never has.
-        self.alive_generation = -1
         self.unary_calls_in_flight = 0
-        self.response_count = 0  # the total number of responses and stream messages received
-        self.is_learner = False  # a non-voting member, which refuses most requests
-        self.is_leaderless = False  # an etcd node has refused a request for lack of a leader, and has named none since
-        self.reports_progress = False  # an etcd node that can be asked how far a watch has got
         self.open_streams: dict[Cancellable, None] = {}  # including the long calls of `open_call`
-        self.member_id = 0  # 0 if not known yet
         self.connect_error = ""  # why the channel could not connect; set by `fetch_connect_error`
         # The methods Watch and Check of gRPC's health service. Their request is the name of the service to check.
         self.health_watch: Final[MultiCallable] = self.channel.unary_stream(
@@ -234,19 +183,9 @@ class Endpoint:
         call.cancel()
 
     def cancel_streams(self) -> None:
-        """Cancel all streams, so that their owners reopen them on another node if possible.
-
-        This is used when the node is unresponsive, partitioned, stopping, a learner, or in a different cluster.
-        """
+        """Cancel all streams, so that their owners reopen them on another node if possible."""
         for call in tuple(self.open_streams):
             call.cancel()
-
-    def became_ready(self) -> None:
-        """Reset the failure state after the channel has connected."""
-        self.breaker.connection_ready()
-        self.suspect = False
-        self.connect_error = ""
-        self.health = Health.UNKNOWN
 
     async def fetch_connect_error(self) -> None:
         """Store in `connect_error` why the channel cannot connect.
@@ -278,30 +217,6 @@ class Endpoint:
                 return connection is not None and connection.socket_read_count > read_count_before
             return error.code() is not grpc.StatusCode.UNAVAILABLE
         return True
-
-    def record_response(self, connection_epoch: int) -> None:
-        """Record that a request sent in `connection_epoch` got a response, which may be an error."""
-        self.response_count += 1
-        self.breaker.succeeded(connection_epoch)
-        self.suspect = False
-
-    def connection_failed(self, connection_epoch: int) -> None:
-        """Record that a request sent in `connection_epoch` lost its connection, or that a probe got no response."""
-        if connection_epoch == self.breaker.connection_epoch:
-            self.suspect = True
-        self.breaker.failed(connection_epoch)
-
-    def record_timeout(self, connection_epoch: int) -> None:
-        """Record that a request sent in `connection_epoch` timed out.
-
-        A timeout does not prove that the node is faulty: the whole cluster may be slow, or the timeout may have been
-        short. The node therefore only becomes suspect. A closed circuit breaker ignores the timeout, but a half-open
-        breaker counts it as a failure.
-        """
-        if connection_epoch == self.breaker.connection_epoch:
-            self.suspect = True
-        if self.breaker.state is not BreakerState.CLOSED:
-            self.breaker.failed(connection_epoch)
 
     def __repr__(self) -> str:
         return f"<Endpoint {self.address} {self._get_state().name} member={self.member_id:x}>"

@@ -130,7 +130,7 @@ class Login:
         else:
             self.metadata = ((TOKEN_HEADER, token),) if token else ()
             self.is_required, self._last_login_error = False, None
-            self._pool.find_leader()  # the nodes may have refused to name the leader while we had no token
+            self._pool.monitor.find_leader()  # the nodes may have refused to name the leader while we had no token
         finally:
             self._done_event, self.retry_after_s = None, 0.0
             done_event.set()
@@ -138,9 +138,9 @@ class Login:
     def timeout_error(self) -> DeadlineExceeded:
         """Return the error for a call that timed out while waiting for the login."""
         pool = self._pool
-        if not pool.router.any_ready():  # no endpoint is connected
+        if not pool.view.any_ready():  # no endpoint is connected
             return DeadlineExceeded(pool.unreachable_message(), code="UNREACHABLE")
-        if pool.all_nodes_not_serving():
+        if pool.view.none_serves():
             return NoLeaderInTime(
                 "no node can serve requests: the cluster has no leader or no quorum", code="NO_LEADER"
             )

@@ -3,6 +3,10 @@
 The addresses that members advertise may be unreachable from the client, and a program may have chosen its endpoints on
 purpose. So by default the client only remembers those addresses. It uses them once the member behind one of its own
 endpoints has been removed, and only after the node at an address has proved to be the member that advertises it.
+
+Ids are no such proof, because clusters with the same configuration share them. raftkv names its history, which is
+random. With etcd, the node must know a lease that was just granted through one of our endpoints, unless the cluster
+advertises the very addresses that the client was given.
 """
 
 from __future__ import annotations
@@ -10,17 +14,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest
 from raftkv.backoff import Backoff
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
+from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.monitor import BAD_TOKEN_CODES
 from raftkv.client.errors import ConfigError
-from raftkv.client.methods import MEMBER_LIST
+from raftkv.client.methods import (
+    LEASE_GRANT,
+    LEASE_REVOKE,
+    LEASE_TIME_TO_LIVE,
+    MEMBER_LIST,
+    Method,
+    RequestT,
+    ResponseT,
+)
 from raftkv.client.options import Discovery
 from raftkv.rpc.grpc_library import rpc_errors
 
@@ -30,7 +45,8 @@ if TYPE_CHECKING:
 LOG: Final = logging.getLogger("raftkv")
 BACKOFF: Final = Backoff(1.0, 30.0)  # between two checks, while nothing happens
 SETTLE_S: Final = 0.25  # a check must not compete with the failover that has caused it
-TIMEOUT_S: Final = 2.0
+TIMEOUT_S: Final = 2.0  # for one call, without the round trips of connecting
+PROOF_TTL_S: Final = 10
 
 
 class MemberTracker:
@@ -58,13 +74,13 @@ class MemberTracker:
                 await asyncio.sleep(SETTLE_S)
             quiet_checks = 0 if self._requested.is_set() else quiet_checks + 1
             self._requested.clear()
-            if self._pool.cluster_id and not await self._check():
+            if self._pool.view.cluster_id and not await self._check():
                 quiet_checks = min(quiet_checks, 1)
 
     async def _check(self) -> bool:
         """Return whether one of the client's endpoints has answered, and serves."""
         pool = self._pool
-        usable = [endpoint for endpoint in pool.endpoints if endpoint.is_ready() and not endpoint.is_in_other_cluster]
+        usable = [endpoint for endpoint in pool.endpoints if endpoint.is_usable()]
         for endpoint in sorted(usable, key=lambda each: (each.health is Health.NOT_SERVING, each.suspect)):
             if await self._learn_from(endpoint):
                 if endpoint.health is not Health.NOT_SERVING:
@@ -135,19 +151,46 @@ class MemberTracker:
         token = pool.login.metadata
         for metadata in (token,) if is_ours else dict.fromkeys(((), token if pool.tls else ())):
             try:
-                response = await endpoint.unary(MEMBER_LIST)(request, timeout=TIMEOUT_S, metadata=metadata)
+                response = await self._call(endpoint, MEMBER_LIST, request, metadata)
             except rpc_errors() as error:
                 if error.code().name not in BAD_TOKEN_CODES:
                     break
                 if is_ours and pool.login.request_relogin(token):
                     pool.login.start_if_required()
             else:
-                if response.header.cluster_id != pool.cluster_id or not response.members:
+                if response.header.cluster_id != pool.view.cluster_id or not response.members:
                     return None
                 if is_ours:
                     self._history = response.history or self._history
-                return response if is_ours or response.history == self._history else None
+                elif response.history != self._history or not (
+                    self._history or await self._is_ours(endpoint, metadata)
+                ):
+                    return None
+                return response
         return None
+
+    async def _is_ours(self, stranger: Endpoint, metadata: TokenMetadata) -> bool:
+        """Return whether an etcd with our cluster's id belongs to our cluster."""
+        pool = self._pool
+        given = [each for each in pool.endpoints if each.address in self._given and each.member_id]
+        if given and all(self._advertised.get(each.address) == each.member_id for each in given):
+            return True
+        ours, lease_id = next(filter(Endpoint.is_healthy, pool.endpoints), None), secrets.randbits(62) + 1
+        if ours is None:
+            return False
+        try:
+            await self._call(ours, LEASE_GRANT, LeaseGrantRequest(ID=lease_id, TTL=PROOF_TTL_S), pool.login.metadata)
+            seen = await self._call(stranger, LEASE_TIME_TO_LIVE, LeaseTimeToLiveRequest(ID=lease_id), metadata)
+            await self._call(ours, LEASE_REVOKE, LeaseRevokeRequest(ID=lease_id), pool.login.metadata)
+        except rpc_errors():
+            return False
+        return seen.grantedTTL > 0
+
+    async def _call(
+        self, endpoint: Endpoint, method: Method[RequestT, ResponseT], request: RequestT, metadata: TokenMetadata
+    ) -> ResponseT:
+        timeout_s = TIMEOUT_S + 5 * max(each.round_trip_s for each in self._pool.endpoints)
+        return await endpoint.unary(method)(request, timeout=timeout_s, metadata=metadata)
 
     def _addresses_in(self, response: MemberListResponse) -> dict[str, int]:
         is_local = any(map(is_loopback, self._given))  # otherwise, a loopback address means another machine

@@ -26,13 +26,11 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftkv._pb import common_pb2, kv_pb2, lock_pb2, watch_pb2
-from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error
-from raftkv.client.calls.learning import update_routing_after_fault
+from raftkv.client.calls.attempt import Attempt
+from raftkv.client.calls.faults import STREAM_ENDED, FaultKind, fault_from_rpc_error
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.calls.turns import Turns
 from raftkv.client.cancelling import being_cancelled
-from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
 from raftkv.client.coordination.lease import Lease
@@ -103,14 +101,6 @@ async def read_holder(context: ClientContext, name: Text, timeout: TimeoutArg) -
     if kvs and not is_contender(prefix, kvs[0].key, kvs[0].lease):
         kvs, revision = await read_contenders(context, prefix, timeout)
     return (context.namespace.unprefixed_item(kvs[0]) if kvs else None), revision
-
-
-class _LockRpcFailed(Exception):
-    """The `Lock` RPC, which waits on the server, was rejected or interrupted."""
-
-    def __init__(self, fault: Fault) -> None:
-        super().__init__(fault.text)
-        self.fault = fault
 
 
 class Contender(Acquisition):
@@ -267,7 +257,7 @@ class Contender(Acquisition):
                 raise failure from None
             text = f"{name} was not acquired within {timeout_s:g} s, and the cluster is not responding"
             pool = self._context.pool
-            detail = ", ".join(pool.addresses) if pool.router.any_ready() else pool.unreachable_message()
+            detail = ", ".join(pool.addresses) if pool.view.any_ready() else pool.unreachable_message()
             raise DeadlineExceeded(f"{text}: {detail}", code="NO_ANSWER") from failure
         finally:
             confirm_task.cancel()
@@ -316,7 +306,7 @@ class Contender(Acquisition):
             budget: the timeout shared by all requests.
             if_free: put the key only if the queue is empty.
         """
-        if not self._context.pool.is_raftkv_cluster:
+        if not self._context.pool.view.is_raftkv:
             # Otherwise, late copies of both requests could put us into the queue again after the release.
             await self.lease._grant(budget)
             self.key = self.prefix + b"%x" % self.lease.id
@@ -401,59 +391,37 @@ class Contender(Acquisition):
         pool = self._context.pool
         request = lock_pb2.LockRequest(name=self.prefix[:-1], lease=self.lease.id, fence=self.fence)
         failure_count = 0
-        while pool.is_raftkv_cluster:
+        while pool.view.is_raftkv:
             pool.ensure_open()
-            metadata = await pool.login.ensure_logged_in()  # the auth token
-            # `pick` returns None if no node is connected. `pick_for_stream` waits for a connection.
-            endpoint = pool.router.pick(RoutingPurpose.READ) or await pool.pick_for_stream()
-            try:
-                if await self._call_lock_rpc(endpoint, request, metadata):
+            await pool.login.ensure_logged_in()
+            with Attempt(pool, await pool.pick(RoutingPurpose.READ)) as attempt:
+                call = attempt.endpoint.open_call(LOCK, request, attempt.metadata)
+                try:
+                    attempt.answered((await call).header)
                     return True
-            except _LockRpcFailed as failure:
-                fault = failure.fault
-                if fault.code == "LEASE_EXPIRED":
-                    self._lost_reason = KEY_GONE_REASON
-                    raise self.not_held_error() from None
-                # If the auth token was rejected and the client has credentials, it logs in again before the retry.
-                will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and pool.login.request_relogin(metadata)
-                # Give up on the RPC after a permanent or unclassified error.
-                if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
-                    return False
-                # Back off, unless this is the first failure and another node may succeed right away.
-                if not fault.kind.needs_other_endpoint or failure_count:
-                    await asyncio.sleep(
-                        max(backoff_s(BACKOFF, failure_count, pool.random.random()), fault.retry_after_s)
-                    )
-                failure_count += 1
+                except grpc.aio.AioRpcError as error:
+                    fault = fault_from_rpc_error(error)
+                except asyncio.CancelledError:
+                    # `call.cancelled()` is unreliable: it can stay False if the connection broke meanwhile.
+                    if being_cancelled():
+                        raise
+                    fault = STREAM_ENDED  # the client has abandoned the node
+                finally:
+                    attempt.endpoint.close_stream(call)
+                will_log_in = fault is not STREAM_ENDED and attempt.failed(fault)
+            if fault.code == "LEASE_EXPIRED":
+                self._lost_reason = KEY_GONE_REASON
+                raise self.not_held_error()
+            if (fault.kind.is_final and not will_log_in) or fault.kind is FaultKind.OTHER:
+                attempt.report(LOCK.name, fault, failure_count + 1, delay_s=0.0)  # a watch takes over
+                return False
+            delay_s = max(backoff_s(BACKOFF, failure_count, pool.random.random()), fault.retry_after_s)
+            if fault is STREAM_ENDED or (fault.kind.needs_other_endpoint and not failure_count):
+                delay_s = 0.0
+            failure_count += 1
+            attempt.report(LOCK.name, fault, failure_count, delay_s)
+            await asyncio.sleep(delay_s)
         return False
-
-    async def _call_lock_rpc(self, endpoint: Endpoint, request: lock_pb2.LockRequest, metadata: TokenMetadata) -> bool:
-        """Make the `Lock` RPC on one node.
-
-        Return False if the call was abandoned because the node stopped responding.
-        """
-        pool = self._context.pool
-        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
-        epoch = endpoint.breaker.connection_epoch
-        call = endpoint.open_call(LOCK, request, metadata)
-        try:
-            response = await call
-        except grpc.aio.AioRpcError as error:
-            fault = fault_from_rpc_error(error)
-            update_routing_after_fault(pool, endpoint, epoch, fault)
-            raise _LockRpcFailed(fault) from None
-        except asyncio.CancelledError:
-            # Either this task was cancelled, or the pool cancelled only the RPC. Check the task's state to find out.
-            # `call.cancelled()` is unreliable: it can stay False if the connection broke during the cancellation.
-            if being_cancelled():
-                raise
-            return False
-        finally:
-            endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)  # a half-open breaker may now admit another trial call
-        endpoint.record_response(epoch)
-        pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
-        return True
 
     async def _wait_by_watch(self) -> bool:
         """Wait until the key before ours is deleted. Returns whether our key is the oldest after that."""

@@ -145,8 +145,8 @@ class Leadership(Lock):
                 success=[kv_pb2.RequestOp(request_put=put)],
                 failure=[kv_pb2.RequestOp(request_range=kv_pb2.RangeRequest(key=contender.key, keys_only=True))],
             )
-            if not context.pool.is_raftkv_cluster:  # a late copy must not replace a later value
-                unchanged = Key(contender.key).mod_revision <= context.pool.highest_revision
+            if not context.pool.view.is_raftkv:  # a late copy must not replace a later value
+                unchanged = Key(contender.key).mod_revision <= context.pool.view.highest_revision
                 request.compare.append(unchanged.to_pb(Namespace(b"")))
             response = await call_repeatable(context, TXN, request, RoutingPurpose.WRITE, budget)
             if response.succeeded:

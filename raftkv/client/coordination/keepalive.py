@@ -22,15 +22,15 @@ import contextlib
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
-from raftkv.client.calls.faults import Fault, FaultKind, fault_from_rpc_error  # a fault is a classified gRPC error
-from raftkv.client.calls.learning import update_routing_after_fault
+from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt
+from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.cancelling import being_cancelled  # whether the current task has a pending cancellation
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import TokenMetadata
+from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
 from raftkv.rpc.grpc_library import grpc
@@ -94,8 +94,7 @@ class LeaseKeepAlive:
         self._changed = asyncio.Event()  # wakes `_send_renewals`
         self._next_wake_at = math.inf  # when `_send_renewals` wakes next if nothing changes
         self._running = False  # whether the background tasks have been started
-        self._reopen_delay_s = REOPEN_DELAY_S
-        self._has_timed_out = False  # whether the latest stream was replaced because a renewal timed out
+        self._failed_streams = 0  # since the last confirmation
         self._renew_one_at_a_time = False  # whether to send one renewal at a time, because a lease is suspect
         self.failure = ""  # why renewals are currently failing; empty if there is no known problem
         self._granting: dict[Lease, None] = {}  # leases that were requested and not granted yet
@@ -168,15 +167,16 @@ class LeaseKeepAlive:
 
     async def _keep_alive(self) -> None:
         """Open one renewal stream after another, whenever there are leases to keep alive."""
-        failed_endpoints: tuple[Endpoint, ...] = ()
+        pool, purpose = self._pool, RoutingPurpose.STALE_READ
+        avoid: tuple[Endpoint, ...] = ()
         while True:
             while not self._kept_alive:
                 self._next_wake_at = math.inf
                 self._changed.clear()
                 await self._changed.wait()
             try:
-                metadata = await self._pool.login.ensure_logged_in()  # the gRPC metadata with the auth token, if any
-                endpoint = await self._pool.pick_for_stream(failed_endpoints, prefer_leader=self._has_timed_out)
+                await pool.login.ensure_logged_in()
+                attempt = Attempt(pool, await pool.pick(purpose, avoid))
             except AuthError as error:
                 self.failure = error.message
                 await asyncio.sleep(LOGIN_RETRY_DELAY_S)
@@ -184,75 +184,69 @@ class LeaseKeepAlive:
             except RaftkvError:
                 await asyncio.sleep(REOPEN_DELAY_S)
                 continue
-            self._reopen_delay_s, self._has_timed_out = REOPEN_DELAY_S, False
-            may_reuse_node: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-            self._pool.spawn(self._renew_via(endpoint, metadata, may_reuse_node), name="lease stream")
-            failed_endpoints = () if await shield(may_reuse_node) else (endpoint,)
-            await asyncio.sleep(self._reopen_delay_s)
+            ended: asyncio.Future[Fault | None] = asyncio.get_running_loop().create_future()
+            pool.spawn(self._renew_via(attempt, ended), name="lease stream")
+            fault, delay_s = await shield(ended), REOPEN_DELAY_S
+            purpose = RoutingPurpose.WRITE if fault is NO_ANSWER else RoutingPurpose.STALE_READ
+            # After a timeout, the node is suspect, so the view prefers the others anyway.
+            avoid = () if fault in (None, NO_ANSWER, STREAM_ENDED) else (attempt.endpoint,)
+            if fault is not None:
+                delay_s = self._on_fault(attempt, fault)
+                self._failed_streams += 1
+                attempt.report("LeaseKeepAlive", fault, self._failed_streams, delay_s)
+            await asyncio.sleep(delay_s)
 
-    async def _renew_via(
-        self, endpoint: Endpoint, metadata: TokenMetadata, may_reuse_node: asyncio.Future[bool]
-    ) -> None:
-        """Renew leases over a stream to `endpoint` until the stream ends or no lease is left.
+    async def _renew_via(self, attempt: Attempt, ended: asyncio.Future[Fault | None]) -> None:
+        """Renew leases over a new stream until it ends or no lease is left.
 
         Args:
-            may_reuse_node: this method resolves the future when it is time to open the next stream. The result says
-                whether the next stream may use the same node. This method may go on reading late responses afterwards.
+            ended: gets the fault, if any, when it is time for the next stream. Late responses are read after that.
         """
         overdue_renewals: _OverdueRenewals = {}
-        error: BaseException | None = None
-        # The epoch identifies the current connection. The node's circuit breaker ignores results from earlier epochs.
-        epoch = endpoint.breaker.connection_epoch
-        # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
-        call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, (("hasleader", "true"), *metadata))
+        fault, endpoint = None, attempt.endpoint
+        call: _Stream = endpoint.open_stream(LEASE_KEEP_ALIVE, REQUIRE_LEADER + attempt.metadata)
         for tracked in self._kept_alive.values():
             tracked.sent_at = 0.0
-        try:
-            async with asyncio.TaskGroup() as group:
-                reader = group.create_task(self._read_confirmations(endpoint, call, epoch, overdue_renewals))
-                try:
-                    await self._send_renewals(call)
-                except _RenewalTimeout:
-                    self.failure = f"{endpoint.address} did not answer"
-                    self._pool.record_no_response(endpoint, epoch, timed_out=True)
-                    self._reopen_delay_s, self._has_timed_out = 0.0, True
-                    # The node need not be excluded: after `record_no_response`, the pool prefers other nodes anyway.
-                    may_reuse_node.set_result(True)
-                    for lease_id, tracked in self._kept_alive.items():
-                        if tracked.sent_at:
-                            overdue_renewals[lease_id] = (tracked, tracked.sent_at)
-                    if overdue_renewals:
-                        shortest_ttl_s = min(tracked.lease.ttl_s for tracked, _ in overdue_renewals.values())
-                        await asyncio.wait([reader], timeout=shortest_ttl_s * LATE_RESPONSE_FRACTION)
-                reader.cancel()
-        except* grpc.aio.AioRpcError as errors:
-            error = errors.exceptions[0]
-        except* (EOFError, asyncio.InvalidStateError):
-            # The node ended the stream, or the pool abandoned it. Reading then raises EOFError, and writing raises
-            # EOFError or InvalidStateError.
-            if not may_reuse_node.done():
-                self.failure = f"the connection to {endpoint.address} was closed"
-        finally:
-            endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
-        if being_cancelled():
-            raise asyncio.CancelledError  # the task group may have swallowed the cancellation
-        if may_reuse_node.done():
-            return  # a newer stream has taken over, and an error of this stream must not affect its renewals
-        if isinstance(error, grpc.aio.AioRpcError):
-            fault = fault_from_rpc_error(error)
-            self.failure = f"{endpoint.address}: {fault.text or fault.code}"
-            update_routing_after_fault(self._pool, endpoint, epoch, fault)
-            self._on_fault(fault, metadata)
-        may_reuse_node.set_result(error is None)
+        with attempt:
+            try:
+                async with asyncio.TaskGroup() as group:
+                    reader = group.create_task(self._read_confirmations(attempt, call, overdue_renewals))
+                    try:
+                        await self._send_renewals(call)
+                    except _RenewalTimeout:
+                        attempt.failed(NO_ANSWER)
+                        ended.set_result(NO_ANSWER)
+                        for lease_id, tracked in self._kept_alive.items():
+                            if tracked.sent_at:
+                                overdue_renewals[lease_id] = (tracked, tracked.sent_at)
+                        if overdue_renewals:
+                            shortest_ttl_s = min(tracked.lease.ttl_s for tracked, _ in overdue_renewals.values())
+                            await asyncio.wait([reader], timeout=shortest_ttl_s * LATE_RESPONSE_FRACTION)
+                    reader.cancel()
+            except* grpc.aio.AioRpcError as errors:
+                fault = fault_from_rpc_error(cast("grpc.aio.AioRpcError", errors.exceptions[0]))
+            except* (EOFError, asyncio.InvalidStateError):  # the node ended the stream, or the client abandoned it
+                fault = fault or STREAM_ENDED
+            finally:
+                endpoint.close_stream(call)
+            if being_cancelled():
+                raise asyncio.CancelledError  # the task group may have swallowed the cancellation
+            if not ended.done():  # otherwise a newer stream has taken over, and this one must not affect it
+                if fault is not None and fault is not STREAM_ENDED and attempt.failed(fault):
+                    self._pool.login.start_if_required()
+                ended.set_result(fault)
 
-    def _on_fault(self, fault: Fault, metadata: TokenMetadata) -> None:
-        """Handle the failure of a stream that was opened with the auth `metadata`."""
-        self._reopen_delay_s = max(REOPEN_DELAY_S, fault.retry_after_s)
-        if fault.kind is FaultKind.TOKEN_REJECTED:  # the auth token was rejected, so log in again
-            self._pool.login.request_relogin(metadata)
-            self._pool.login.start_if_required()
-        elif fault.kind is FaultKind.PERMISSION_DENIED:  # a permission is missing
+    def _on_fault(self, attempt: Attempt, fault: Fault) -> float:
+        """Handle the failure of a stream, and return the delay before the next one."""
+        address = attempt.endpoint.address
+        if fault is NO_ANSWER:
+            self.failure = f"{address} did not answer"
+            return 0.0
+        is_closed = fault is STREAM_ENDED
+        self.failure = (
+            f"the connection to {address} was closed" if is_closed else f"{address}: {fault.text or fault.code}"
+        )
+        if fault.kind is FaultKind.PERMISSION_DENIED:
             unconfirmed = [tracked for tracked in self._kept_alive.values() if tracked.sent_at]
             for tracked in unconfirmed:
                 tracked.is_suspect = True
@@ -262,7 +256,8 @@ class LeaseKeepAlive:
                 (denied,) = unconfirmed
                 denied.renew_at = clock.now() + denied.lease.ttl_s * RENEW_TIMEOUT_FRACTION
                 self._kept_alive[denied.lease.id] = self._kept_alive.pop(denied.lease.id)
-                self._reopen_delay_s = 0.0
+                return 0.0
+        return max(REOPEN_DELAY_S, fault.retry_after_s)
 
     async def _send_renewals(self, call: _Stream) -> None:
         while self._kept_alive:
@@ -295,9 +290,7 @@ class LeaseKeepAlive:
             except TimeoutError:
                 pass
 
-    async def _read_confirmations(
-        self, endpoint: Endpoint, call: _Stream, epoch: int, overdue_renewals: _OverdueRenewals
-    ) -> None:
+    async def _read_confirmations(self, attempt: Attempt, call: _Stream, overdue_renewals: _OverdueRenewals) -> None:
         """Handle the stream's responses.
 
         After a timeout, the caller fills `overdue_renewals`. From then on, handle only the responses to those renewals,
@@ -312,8 +305,8 @@ class LeaseKeepAlive:
                 raise EOFError from None  # the pool cancelled the stream because the node is unhealthy
             if not isinstance(response, lease_pb2.LeaseKeepAliveResponse):
                 raise EOFError
-            endpoint.record_response(epoch)
-            self._pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
+            attempt.answered(response.header)
+            self._failed_streams = 0
             # `ttl_ms` is raftkv's more precise form of `TTL`. etcd does not set it.
             ttl_s = response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
             if overdue_renewals:

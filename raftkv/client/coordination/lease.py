@@ -502,15 +502,8 @@ class Lease:
 
 
 def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
-    """Return the object that renews the client's leases, created on first use.
-
-    The object is stored in the connection `pool`. A client therefore shares it with the clones made by `with_options`.
-    """
-    renewer = context.pool.shared_objects.get("keepalive")
-    if renewer is None:
-        renewer = context.pool.shared_objects["keepalive"] = LeaseKeepAlive(context.pool)
-    assert isinstance(renewer, LeaseKeepAlive)
-    return renewer
+    """Return the object that renews the leases of the client and its clones."""
+    return context.pool.shared(LeaseKeepAlive)
 
 
 def check_ttl(ttl: Duration, field: str = "ttl") -> float:
@@ -550,7 +543,7 @@ async def grant(
                 unknown_outcomes.append(error)
                 if not budget.allows_retry(context):
                     break
-                if context.pool.is_etcd and not is_id_fixed:
+                if context.pool.view.is_etcd and not is_id_fixed:
                     request.ID = lease_id = _random_id()
             except ConditionFailed as error:
                 if error.code != "LEASE_EXISTS" or not unknown_outcomes:

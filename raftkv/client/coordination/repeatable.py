@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftkv.client.calls.faults import closed_in_flight_error
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import Closed, OutcomeUnknown, Unavailable
+from raftkv.client.errors import Closed, InvalidRequest, OutcomeUnknown, Unavailable
 from raftkv.client.methods import Method, RequestT, ResponseT
 from raftkv.client.options import Timeout, repeatable_timeout
 
@@ -59,14 +59,14 @@ class TimeoutBudget:
 
     def for_write(self, context: ClientContext, unknown_count: int) -> Timeout:
         """Return the timeout for a repeatable write that starts now. See `repeatable_timeout`."""
-        if context.pool.is_raftkv_cluster:  # the session repeats it
+        if context.pool.view.is_raftkv:  # the session repeats it
             return self.remaining()
         return repeatable_timeout(self.remaining(), unknown_count)
 
     def allows_retry(self, context: ClientContext) -> bool:
         """Return whether there is time to repeat a write whose outcome is unknown."""
         total_s, patience_s = self._timeout.total, self._patience_s
-        if context.pool.is_etcd and self._deadline and total_s and patience_s and patience_s > total_s:
+        if context.pool.view.is_etcd and self._deadline and total_s and patience_s and patience_s > total_s:
             self._deadline += patience_s - total_s
             self._timeout = replace(self._timeout, total=patience_s)
         return not self.is_expired
@@ -79,13 +79,14 @@ def track_unknown_outcomes() -> Iterator[list[OutcomeUnknown]]:
     OutcomeUnknown means that an attempt may have been executed. If the list is not empty and the loop raises one of the
     following errors, this context manager replaces that error:
 
-    - `Unavailable` would wrongly promise that the call was not executed. The last OutcomeUnknown is raised instead.
+    - `Unavailable` and `InvalidRequest` would wrongly promise that the call was not executed. The last OutcomeUnknown
+      is raised instead.
     - `Closed` (the client was closed) is raised again with `perhaps_done=True`: the call may have been executed.
     """
     unknown_outcomes: list[OutcomeUnknown] = []
     try:
         yield unknown_outcomes
-    except Unavailable as error:
+    except (Unavailable, InvalidRequest) as error:
         if unknown_outcomes:
             raise unknown_outcomes[-1] from error
         raise
@@ -104,8 +105,7 @@ async def call_repeatable(
 ) -> ResponseT:
     """Make an idempotent call, and retry it after OutcomeUnknown. Other errors are not retried.
 
-    Raise the last OutcomeUnknown when the time or the attempts run out. Also raise it in place of an Unavailable from a
-    retry.
+    Raise the last OutcomeUnknown when the time or the attempts run out. Also raise it if a retry is refused.
 
     Args:
         context: the client's connections and settings.

@@ -159,7 +159,7 @@ class Watch:
         except TimeoutError:
             await self.aclose()
             text = f"no node created the watch in time: {', '.join(self._pool.addresses)}"
-            text = text if self._pool.router.any_ready() else self._pool.unreachable_message()
+            text = text if self._pool.view.any_ready() else self._pool.unreachable_message()
             raise DeadlineExceeded(text, code="UNREACHABLE") from None
         except BaseException:
             await self.aclose()

@@ -32,19 +32,19 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, Literal
 
 from raftkv._pb import common_pb2, kv_pb2, watch_pb2
+from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt
 from raftkv.client.calls.faults import (
+    STREAM_ENDED,
     Fault,
     FaultKind,
     error_from_fault,
     fault_from_cancel_reason,
     fault_from_rpc_error,
 )
-from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.calls.retry import Retry, backoff_s
 from raftkv.client.calls.unary import invoke
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import Closed, Compacted, InvalidRequest, PermissionDenied, RaftkvError, Unavailable
 from raftkv.client.keys import Namespace
@@ -75,15 +75,13 @@ class WatchGroup:
         self.shared_stream: WatchStream | None = None  # for the watches that have caught up
 
 
-def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest) -> WatchGroup:
-    """Return the group of the client's watches that request the same events as `request`, creating it if necessary.
+def _watch_groups(_: Pool) -> weakref.WeakValueDictionary[object, WatchGroup]:
+    return weakref.WeakValueDictionary()
 
-    `pool` holds the client's endpoints and background tasks. `namespace` holds the prefix that the client adds to all
-    its keys.
-    """
-    groups: weakref.WeakValueDictionary[object, WatchGroup]
-    # `shared_objects` holds the objects that a client shares with its clones (see `AsyncClient.with_options`).
-    groups = pool.shared_objects.setdefault("watches", weakref.WeakValueDictionary())
+
+def find_watch_group(pool: Pool, namespace: Namespace, request: watch_pb2.WatchCreateRequest) -> WatchGroup:
+    """Return the group of the client's watches that request the same events, creating it if necessary."""
+    groups = pool.shared(_watch_groups)
     group_key = (namespace.prefix, request.key, request.range_end, request.prev_kv, frozenset(request.filters))
     group = groups.get(group_key)
     if group is None:
@@ -261,8 +259,6 @@ class WatchStream:
         self._progress_write: asyncio.Task[None] | None = None  # gRPC allows one write at a time
         self._fragments: list[common_pb2.Event] = []  # the events received so far from a fragmented response
         self._ended_stream_count = 0  # the gRPC streams that have ended since a node last created the watch
-        self._metadata: TokenMetadata = ()  # the auth metadata of the current gRPC stream
-        self._retry_after_s = 0.0  # the retry delay that the node requested, if any
         # The cluster's revision when the watch was created. The stream has caught up once it passes this revision.
         # If the stream blocks on a full queue, this value becomes None and the stream no longer counts as caught up,
         # because the cluster may move further ahead meanwhile.
@@ -350,20 +346,27 @@ class WatchStream:
     # --- receiving --------------------------------------------------------------------------------------------------
 
     async def _run(self) -> None:
-        failed_endpoints: tuple[Endpoint, ...] = ()
+        pool = self._pool
+        avoid: tuple[Endpoint, ...] = ()
         try:
             while self.failure is None:
-                try:
-                    self._metadata = await self._pool.login.ensure_logged_in()  # logs in if necessary
-                    endpoint = await self._pool.pick_for_stream(failed_endpoints)
-                    failed_endpoints = () if await self._watch_at(endpoint) else (endpoint,)
-                except RaftkvError as error:
-                    self.failure = error
-                if self.failure is None:
-                    pause_s = backoff_s(BACKOFF, self._ended_stream_count, self._pool.random.random())
-                    self._ended_stream_count += 1
-                    await asyncio.sleep(max(pause_s if self._ended_stream_count > 1 else 0, self._retry_after_s))
-                    self._retry_after_s = 0.0
+                await pool.login.ensure_logged_in()
+                with Attempt(pool, await pool.pick(RoutingPurpose.STALE_READ, avoid)) as attempt:
+                    fault = await self._watch_at(attempt)
+                    will_log_in = fault is not STREAM_ENDED and attempt.failed(fault)
+                count = self._ended_stream_count = self._ended_stream_count + 1
+                if fault.kind.is_final and not will_log_in:
+                    attempt.report("Watch", fault, count, delay_s=None)
+                    self.failure = error_from_fault(fault, endpoint=attempt.endpoint.address, attempts=1)
+                    if isinstance(self.failure, PermissionDenied):
+                        self.failure.keys = (self._request.key,)
+                elif self.failure is None:
+                    avoid = () if fault is STREAM_ENDED else (attempt.endpoint,)
+                    pause_s = backoff_s(BACKOFF, count - 1, pool.random.random()) if count > 1 else 0.0
+                    attempt.report("Watch", fault, count, pause_s := max(pause_s, fault.retry_after_s))
+                    await asyncio.sleep(pause_s)
+        except RaftkvError as error:
+            self.failure = error
         except asyncio.CancelledError:
             if self.failure is None:
                 self.failure = Closed(WATCH_CLOSED_MESSAGE)
@@ -373,33 +376,32 @@ class WatchStream:
             for queue in tuple(self._queues):
                 queue.on_stream_ended(Closed(WATCH_CLOSED_MESSAGE) if self.failure is None else self.failure)
 
-    async def _watch_at(self, endpoint: Endpoint) -> bool:
-        """Open a gRPC stream to `endpoint`, and read it until it ends. Return False if it ended with an error."""
-        # The epoch identifies the current connection. The endpoint's circuit breaker ignores results of earlier epochs.
-        epoch = endpoint.breaker.connection_epoch
-        # `hasleader` is etcd's require-leader header. A node without a leader fails the stream.
-        call: _Stream = endpoint.open_stream(WATCH, (("hasleader", "true"), *self._metadata))
+    async def _watch_at(self, attempt: Attempt) -> Fault:
+        """Open a gRPC stream, read it until it ends, and return why it has ended."""
+        endpoint = attempt.endpoint
+        call: _Stream = endpoint.open_stream(WATCH, REQUIRE_LEADER + attempt.metadata)
         self._connection = (call, endpoint)
         self._fragments.clear()
         self._request.start_revision = self.next_revision
         progress_task: asyncio.Task[None] | None = None
         try:
             await self._send_request(call)
-            if not self._pool.is_raftkv_cluster:
+            if not self._pool.view.is_raftkv:
                 progress_task = asyncio.create_task(self._poll_progress(endpoint), name="raftkv watch progress")
             while self.failure is None:
                 response = await call.read()
                 if not isinstance(response, watch_pb2.WatchResponse):
                     break
-                endpoint.record_response(epoch)
-                self._pool.record_response_header(endpoint, response.header)  # records the revision, term and leader
+                attempt.answered(response.header)
+                if (
+                    response.canceled
+                    and (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS
+                ):
+                    return fault
                 if not await self._handle(response, endpoint.address):
                     break
         except grpc.aio.AioRpcError as error:
-            fault = fault_from_rpc_error(error)
-            update_routing_after_fault(self._pool, endpoint, epoch, fault)
-            self._on_fault(fault, endpoint.address)
-            return False
+            return fault_from_rpc_error(error)
         except asyncio.InvalidStateError:
             pass  # the call ended before the first write
         except asyncio.CancelledError:
@@ -413,15 +415,14 @@ class WatchStream:
                     task.cancel()
             self._connection = self._progress_write = None
             endpoint.close_stream(call)
-            endpoint.breaker.release_trial(epoch)  # lets a half-open breaker admit another trial call
-        return True
+        return STREAM_ENDED
 
     async def _poll_progress(self, endpoint: Endpoint) -> None:
         """Keep `next_revision` recent, so that a watch on quiet keys does not resume from a compacted revision.
 
         By itself, etcd reports progress every ten minutes.
         """
-        while not self._pool.is_raftkv_cluster:
+        while not self._pool.view.is_raftkv:
             await asyncio.sleep(max(PROGRESS_INTERVAL_S, len(endpoint.open_streams) / PROGRESS_REQUESTS_PER_S_MAX))
             if endpoint.reports_progress and not all(queue.full for queue in self._queues):
                 self.request_progress()
@@ -432,7 +433,7 @@ class WatchStream:
         if self._connection is None or not self.address:
             return True
         call, endpoint = self._connection
-        if not (self._pool.is_raftkv_cluster or endpoint.reports_progress):
+        if not (self._pool.view.is_raftkv or endpoint.reports_progress):
             return False
 
         async def write() -> None:
@@ -442,16 +443,6 @@ class WatchStream:
         if self._progress_write is None or self._progress_write.done():
             self._progress_write = asyncio.create_task(write(), name="raftkv watch progress")
         return True
-
-    def _on_fault(self, fault: Fault, address: str) -> None:
-        """Fail the watch if the fault is permanent. Otherwise, `_run` retries with a new gRPC stream."""
-        self._retry_after_s = fault.retry_after_s
-        # If the auth token was rejected and the client has credentials, it logs in again before the retry.
-        will_log_in = fault.kind is FaultKind.TOKEN_REJECTED and self._pool.login.request_relogin(self._metadata)
-        if fault.kind.is_final and not will_log_in:  # final: a retry would fail in the same way
-            self.failure = error_from_fault(fault, endpoint=address, attempts=1)
-            if isinstance(self.failure, PermissionDenied):
-                self.failure.keys = (self._request.key,)
 
     async def _send_request(self, call: _Stream) -> None:
         """Send the request that creates the watch. This must happen before anything reads from `call`."""
@@ -478,8 +469,6 @@ class WatchStream:
                 error = Compacted(text, code="COMPACTED")
                 error.compact_revision = response.compact_revision
                 self.failure = error
-            elif (fault := fault_from_cancel_reason(response.cancel_reason)).kind in AUTH_FAULT_KINDS:
-                self._on_fault(fault, address)
             elif response.created:
                 error_class = Compacted if "compacted" in response.cancel_reason else InvalidRequest
                 self.failure = error_class(
@@ -530,7 +519,7 @@ class WatchStream:
             revision = read.header.revision
             is_replaced = revision < self.known_revision
         if is_replaced:
-            self._pool.on_history_replaced(revision)
+            self._pool.view.on_history_replaced(revision)
             error = Compacted("the cluster has lost its history; it was wiped or restored", code="HISTORY_REPLACED")
             error.compact_revision = revision
             self.failure = error

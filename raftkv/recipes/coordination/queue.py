@@ -52,6 +52,7 @@ from raftkv.client import (
     Duration,
     Event,
     Get,
+    InvalidRequest,
     Key,
     KeyValue,
     Lock,
@@ -588,7 +589,7 @@ class Claim(RecipeLock):
             except OutcomeUnknown as error:
                 unknown_outcome = error
                 continue
-            except Unavailable as error:
+            except (Unavailable, InvalidRequest) as error:
                 if unknown_outcome is None:
                     raise
                 raise unknown_outcome from error  # the earlier attempt may still be executed

@@ -21,6 +21,7 @@ from raftkv.client import (
     Branches,
     Get,
     Guard,
+    InvalidRequest,
     Key,
     KeyValue,
     Op,
@@ -118,7 +119,7 @@ async def commit_with_retries(
 
     Raises:
         Unavailable: the cluster could not serve the first attempt, so the transaction has not taken effect.
-        OutcomeUnknown: an attempt may have committed, and the retries ran out or found the cluster unavailable.
+        OutcomeUnknown: an attempt may have committed, and the retries ran out, failed or were refused.
     """
     unknown_outcome: OutcomeUnknown | None = None
     for attempt in range(WRITE_ATTEMPTS_MAX):
@@ -128,7 +129,7 @@ async def commit_with_retries(
             return await client.commit(branches, guards=guards, timeout=write_timeout(client, attempt))
         except OutcomeUnknown as error:
             unknown_outcome = error
-        except Unavailable:
+        except (Unavailable, InvalidRequest):
             if unknown_outcome is None:
                 raise
             break

@@ -80,7 +80,7 @@ async def test_a_quiet_client_leaves_a_partitioned_leader(network: Network, user
         old = await cluster.wait_leader(timeout_s=60)
         async with AsyncClient(url(cluster, user, via=cluster.endpoint(old)), namespace=PREFIX, retry=None) as stranded:
             await stranded.put("k", "", timeout=30)
-            await eventually(lambda: stranded._context.pool.is_etcd)  # without retries, only discovery tells
+            await eventually(lambda: stranded._context.pool.view.is_etcd)  # without retries, only discovery tells
             proxies.cut(old)
             await cluster.wait_leader(timeout_s=60, other_than=old)
 

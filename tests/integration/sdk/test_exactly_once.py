@@ -14,6 +14,7 @@ import pytest
 
 from raftkv._pb import kv_pb2, session_pb2, state_pb2
 from raftkv.client import AsyncClient, OutcomeUnknown, RaftkvError, RequestTooLarge, Unavailable
+from raftkv.client.calls.pipeline import Pipeline
 from raftkv.local import AsyncLocalCluster
 from tests.support.clusters import installed_a_snapshot
 from tests.support.load import Pace, Writers, history
@@ -264,7 +265,7 @@ async def test_a_session_that_is_not_used_runs_out_whoever_leads() -> None:
 async def test_the_sdk_goes_on_under_a_new_session_where_nothing_was_sent() -> None:
     async with AsyncLocalCluster(1) as cluster, AsyncClient(cluster.endpoints, timeout=20) as client:
         await client.put("a", "1")
-        sessions = client._context.pool.shared_objects["pipeline"]._sessions
+        sessions = client._context.pool.shared(Pipeline)._sessions
         talk = Talk(cluster.endpoints[0])
         for number in range(3):
             payload = state_pb2.SessionExpire(sessions=[each.id for each in sessions]).SerializeToString()
@@ -283,7 +284,7 @@ async def test_a_client_that_was_closed_says_that_it_does_not_know() -> None:
         await client.put("a", "1")
         await cluster.pause("all")
         writing = asyncio.create_task(client.put("a", "2"))
-        pipeline = client._context.pool.shared_objects["pipeline"]
+        pipeline = client._context.pool.shared(Pipeline)
         await eventually(lambda: pipeline._in_flight)
         await client.close()
         with pytest.raises(RaftkvError, match="outcome of the write is unknown"):

@@ -84,16 +84,17 @@ def test_behind_the_proxy_only_the_holder_writes(proxy: str, write, retry) -> No
 def test_behind_the_proxy_recipes_work_as_on_etcd(proxy: str) -> None:
     with Client(proxy, timeout=30) as client:
         stale, counter, log = [stale_guard(client)], Counter(client, "counter"), EventLog(client, "log")
+        assert not client.is_raftkv, "there are no sessions, so the recipes must guard against late copies"
         with pytest.raises(LockLost):
             counter.add(5, guards=stale)
         with pytest.raises(LockLost):
-            log.append([b"stale"], guards=stale)
+            log.append(["stale"], guards=stale)
         with Semaphore(client, "semaphore", 1).permit() as permit:
             assert counter.add(2, guards=[permit.guard()]) == 2
-            assert log.append([b"held"], guards=[permit.guard()]) == 1
+            assert log.append(["held"], guards=[permit.guard()]) == 1
         queue = Queue(client, "queue")
         queue.put(b"item")
-        assert queue.get(timeout=30) == b"item"
+        assert queue.get(timeout=30).value == b"item"
 
         @once(client, key="request", name="once")
         def answer(request: str, text: str) -> str:

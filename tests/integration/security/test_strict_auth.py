@@ -127,7 +127,7 @@ def test_an_ordinary_user_fails_over_and_root_sees_a_node_without_a_quorum(kind)
         with connect(cluster, "web") as web, connect(cluster, "root") as root:
             pool = web._wrapped._context.pool
             web.put("web/a", "1")
-            until(lambda: pool.cluster_id and all(endpoint.member_id for endpoint in pool.endpoints))
+            until(lambda: pool.view.cluster_id and all(endpoint.member_id for endpoint in pool.endpoints))
             first = leader_index(cluster)
             cluster.kill(cluster.names[first])
             until(lambda: not pool.endpoints[first].is_ready())

@@ -16,10 +16,11 @@ from typing import Any
 import pytest
 
 from raftkv.client import AsyncClient, Timeout
+from raftkv.client.calls.pipeline import Pipeline, SessionsUnsupported
 from tests.support.patience import make_sdk_patient
 from tests.unit.client.fake_cluster import FakeCluster, FakeNode, Proxy, Tools
 from tests.unit.client.leasing import Clock, LeasingNode, started
-from tests.unit.client.session_nodes import Table, with_sessions
+from tests.unit.client.session_nodes import SessionNode, Table, with_sessions
 
 Run = Callable[[Coroutine[Any, Any, Any]], Any]
 
@@ -34,6 +35,23 @@ def run(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iter
     make_sdk_patient(monkeypatch)
     with contextlib.closing(asyncio.Runner(loop_factory=asyncio.new_event_loop)) as runner:
         yield runner.run if is_async else None
+
+
+@pytest.fixture(autouse=True)
+def _unary_calls_to_plain_fakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fake node that names its leader stands for raftkv. If it lacks sessions, the client must not find that out."""
+    call = Pipeline.call
+
+    async def call_if_served(pipeline: Pipeline, *arguments: Any) -> Any:
+        if FakeNode.running and all(
+            node.shows_leader and not isinstance(node, SessionNode) for node in FakeNode.running
+        ):
+            pipeline._pool.counters.calls += 1
+            raise SessionsUnsupported
+        return await call(pipeline, *arguments)
+
+    monkeypatch.setattr(FakeNode, "running", set())
+    monkeypatch.setattr(Pipeline, "call", call_if_served)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, ClassVar
 
 import grpc
 import grpc.aio
@@ -40,6 +40,8 @@ class Refused(Exception):
 class FakeNode:
     """One server. `calls` lists the RPCs it got, by name; `executed` the writes it carried out."""
 
+    running: ClassVar[set[FakeNode]] = set()
+
     def __init__(self, cluster: FakeCluster, member_id: int) -> None:
         self.cluster = cluster
         self.member_id = member_id
@@ -61,6 +63,7 @@ class FakeNode:
 
     async def start(self) -> None:
         self.port = self.port or own_port()
+        self.running.add(self)
         if isinstance(loop := asyncio.get_running_loop(), Loop):
             self._server = MethodServer({}, Limits(message_bytes_max=self.message_bytes_max, calls_max=1000))
             for service, methods in self._services().items():
@@ -75,6 +78,8 @@ class FakeNode:
 
     async def stop(self) -> None:
         """Abruptly: calls in flight break."""
+        if len(self.running) > 1:
+            self.running.discard(self)
         if self._server is not None:
             await self._server.stop(0)
             self._server = None

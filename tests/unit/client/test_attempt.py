@@ -10,8 +10,8 @@ import grpc
 import pytest
 
 from raftkv.client import AsyncClient, BreakerState
+from raftkv.client.calls.attempt import Attempt
 from raftkv.client.calls.faults import Fault, FaultKind, fault_from_status
-from raftkv.client.calls.learning import update_routing_after_fault
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
 from raftkv.client.connections.pool import Pool
@@ -38,19 +38,18 @@ class Learnt:
         self.endpoint = endpoint
         self.stream = Stream()
         endpoint.open_streams[self.stream] = None
-        pool.router._cached_choices[RoutingPurpose.READ] = endpoint
+        pool.view._choices[RoutingPurpose.READ] = endpoint
 
     def learn(self, kind: FaultKind, times: int = 1) -> set[str]:
         for _ in range(times):
-            epoch = self.endpoint.breaker.connection_epoch
-            update_routing_after_fault(self.pool, self.endpoint, epoch, Fault(kind, kind.name, "", not_executed=True))
+            Attempt(self.pool, self.endpoint).failed(Fault(kind, kind.name, "", not_executed=True))
         changes = {
             "suspect": self.endpoint.suspect,
             "breaker open": self.endpoint.breaker.state is BreakerState.OPEN,
             "learner": self.endpoint.is_learner,
             "not serving": self.endpoint.health is Health.NOT_SERVING,
             "streams ended": not self.stream.is_open,
-            "choices forgotten": not self.pool.router._cached_choices,
+            "choices forgotten": not self.pool.view._choices,
             "looks for the leader": self.pool.monitor._discovery_requested.is_set(),
         }
         return {name for name, is_so in changes.items() if is_so}
@@ -102,11 +101,9 @@ async def test_a_refusal_proves_that_the_node_answers(opened: Callable[[], Learn
 
 async def test_what_broke_an_earlier_connection_says_nothing_about_this_one(opened: Callable[[], Learnt]) -> None:
     learnt = opened()
-    epoch = learnt.endpoint.breaker.connection_epoch
-    learnt.endpoint.became_ready()
-    update_routing_after_fault(
-        learnt.pool, learnt.endpoint, epoch, Fault(FaultKind.UNREACHABLE, "", "", not_executed=True)
-    )
+    attempt = Attempt(learnt.pool, learnt.endpoint)
+    learnt.pool.view.on_connected(learnt.endpoint, 0.0)
+    attempt.failed(Fault(FaultKind.UNREACHABLE, "", "", not_executed=True))
     assert not learnt.endpoint.suspect
 
 
@@ -140,5 +137,5 @@ async def test_a_late_refusal_does_not_hide_that_a_node_is_in_service_again(open
     learnt = opened()
     fault = fault_from_status(grpc.StatusCode.UNAVAILABLE, "", [("raftkv-error", "OUT_OF_SERVICE")])
     learnt.endpoint.health = Health.SERVING
-    update_routing_after_fault(learnt.pool, learnt.endpoint, learnt.endpoint.breaker.connection_epoch, fault)
+    Attempt(learnt.pool, learnt.endpoint).failed(fault)
     assert (fault.kind.needs_other_endpoint, learnt.endpoint.health) == (True, Health.SERVING)

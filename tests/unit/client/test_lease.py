@@ -8,6 +8,7 @@ import contextlib
 import pytest
 
 from raftkv.client import AsyncClient, LeaseLost, LeaseNotFound, LeaseState, OutcomeUnknown
+from raftkv.client.coordination.keepalive import LeaseKeepAlive
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import Tools, quiet
 from tests.unit.client.leasing import Clock, LeasingNode
@@ -85,7 +86,7 @@ async def test_a_short_lease_is_checked_as_soon_as_its_renewal_should_be_confirm
     """A sixth of this ttl is less than the longest sleep between two checks."""
     node.renewing.clear()
     lease = await client.lease(1.2)
-    keepalive = client._context.pool.shared_objects["keepalive"]
+    keepalive = client._context.pool.shared(LeaseKeepAlive)
     await eventually(lambda: keepalive._next_wake_at == pytest.approx(clock.moment + 0.4))
     clock.advance(0.4)
     await eventually(lambda: keepalive._next_wake_at > clock.moment + 0.1)  # the renewal is sent

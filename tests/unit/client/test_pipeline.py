@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from raftkv.client import AsyncClient, DeadlineExceeded, RequestTooLarge
 from raftkv.client.calls import pipeline
 from raftkv.client.calls import session as sessions
-from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, PROBE_TIMEOUT_S, SILENCE_S
+from raftkv.client.calls.pipeline import BATCH_BYTES_MAX, PROBE_TIMEOUT_S, SILENCE_S, Pipeline
 from raftkv.client.calls.session import WINDOW, ServerSession
 from raftkv.client.calls.session_stream import ChannelStream
 from raftkv.client.connections.monitor import ABANDON_AFTER_S
@@ -120,9 +120,9 @@ async def test_a_cancelled_request_that_is_too_large_does_not_fail_another_one(
         await node.start()
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.shared_objects["pipeline"]  # nothing else shows that the request has begun to leave
+    at = client._context.pool.shared(Pipeline)  # nothing else shows that the request has begun to leave
     given_up = asyncio.create_task(client.put("too large", bytes(2_000_000)))
-    while at._largest_call is None:  # noqa: ASYNC110 - it is refused a moment later
+    while not at._in_flight:  # noqa: ASYNC110 - it is refused a moment later
         await asyncio.sleep(0)
     given_up.cancel()
     await asyncio.gather(client.put("large", bytes(900_000)), client.put("small", "1"))
@@ -249,7 +249,7 @@ async def test_another_stream_follows_one_that_had_ended_when_it_was_cancelled(
     """Then the read raises CancelledError, although `stream.cancelled()` is False."""
     client = make_client()
     await client.put("a", "1")
-    at = client._context.pool.shared_objects["pipeline"]
+    at = client._context.pool.shared(Pipeline)
     stream = at._stream
     if isinstance(stream, ChannelStream):
         monkeypatch.setattr(type(stream._call), "cancelled", lambda call: False)
@@ -355,4 +355,4 @@ async def test_calls_that_time_out_before_a_node_is_connected_are_forgotten(make
     for _ in range(10):
         with pytest.raises(DeadlineExceeded):
             await client.put("k", bytes(1000), timeout=0.02)
-    assert not pipeline.get_or_create_pipeline(client._context.pool)._queue
+    assert not client._context.pool.shared(Pipeline)._queue

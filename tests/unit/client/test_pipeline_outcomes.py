@@ -201,7 +201,7 @@ async def test_the_outcome_is_unknown_if_no_node_is_left_to_ask(
     def lose_everybody(request: session_pb2.SessionRequest) -> str:
         for endpoint in client._context.pool.endpoints:
             endpoint.is_in_other_cluster = True
-        client._context.pool.router.clear_route_cache()
+        client._context.pool.view.set_nodes(client._context.pool.endpoints)
         return "break"
 
     for node in nodes_of(cluster):

@@ -11,7 +11,7 @@ from raftkv.client.calls.session_stream import open_session_stream
 from raftkv.client.connections import health
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.endpoint import Endpoint
-from raftkv.client.connections.monitor import orders_progress
+from raftkv.client.connections.view import orders_progress
 from raftkv.client.methods import SESSION_STREAM
 from raftkv.rpc.limits import Limits
 from raftkv.rpc.server import Server

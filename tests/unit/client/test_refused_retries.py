@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -33,3 +34,28 @@ async def test_a_transaction_whose_ranges_have_grown_since_is_not_called_invalid
         with pytest.raises(InvalidRequest, match="split the transaction"):
             await other.txn().then(*ops).commit()
         assert (await other.get("done")).version == 1
+
+
+@pytest.mark.parametrize(
+    "limit", [{"max_txn_ops": 4}, {"max_key_bytes": 64}, {"max_request_bytes": 2000, "max_key_bytes": 200}], ids=str
+)
+async def test_a_stricter_node_does_not_call_an_applied_write_invalid(virtual: Cluster, limit: dict[str, int]) -> None:
+    members = await virtual.start(3)
+    [leader] = virtual.leaders()
+    for follower in (member for member in members if member is not leader):
+        await follower.stop()
+        follower.config = replace(follower.config, **limit)
+        follower.start()
+        await asyncio.sleep(1)
+    assert virtual.leaders() == [leader]
+    ops = [Put(f"{number:0100}", bytes(500)) for number in range(8)]
+    async with virtual.client() as client:
+        for _ in range(2):
+            await client.put("ready", "v")
+            await asyncio.sleep(1)
+        virtual.network.cut(leader.name, "clients", 60)
+        with pytest.raises(OutcomeUnknown):
+            await client.txn().then(*ops).commit()
+        assert len(await client.range("0", prefix=True)) == len(ops)
+        with pytest.raises(InvalidRequest):
+            await client.txn().then(*ops).commit()

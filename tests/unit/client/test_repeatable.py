@@ -19,7 +19,7 @@ from tests.unit.client.leasing import started
 
 def context_with(*outcomes):
     return SimpleNamespace(
-        call=AsyncMock(side_effect=outcomes), pool=SimpleNamespace(is_raftkv_cluster=False, is_etcd=True)
+        call=AsyncMock(side_effect=outcomes), pool=SimpleNamespace(view=SimpleNamespace(is_raftkv=False, is_etcd=True))
     )
 
 

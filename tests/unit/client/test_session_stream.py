@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.client import TLS, AsyncClient, Unavailable
 from raftkv.client.calls.faults import FaultKind
+from raftkv.client.calls.pipeline import Pipeline
 from raftkv.client.calls.session_stream import (
     ChannelStream,
     DirectStream,
@@ -27,7 +28,7 @@ MakeClient = Callable[..., AsyncClient]
 
 def stream_of(client: AsyncClient) -> SessionStream:
     """The stream that carries the client's writes now."""
-    found: SessionStream = client._context.pool.shared_objects["pipeline"]._stream
+    found: SessionStream = client._context.pool.shared(Pipeline)._stream
     return found
 
 
