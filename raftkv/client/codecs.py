@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from types import GenericAlias
 from typing import Any, Generic, Protocol, TypeVar, overload
 
-from raftkv.client.read_back import MASK, Loss, changes, losses
+from raftkv.client.read_back import Loss, changes, losses
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -45,11 +46,12 @@ class Json(Generic[T]):
             TypeError: JSON cannot hold a value of this type.
             ValueError: the value has a pydantic secret that would become asterisks, or infinity in a typed field.
         """
-        data = _encode(value)
+        models: list[object] = []  # only they can hold a secret
+        data = _encode(value, models.append)
         found: list[Loss] = []
         # Most values need no walk. Of several keys that are the same in JSON, a reader keeps one.
-        if b"null" in data or MASK in data or _shrinks_when_read(data):
-            found += losses(value, "value", self._type, _encode)
+        if models or b"null" in data or _shrinks_when_read(data):
+            found += losses(value, self._type, _encode)
         if refused := next((loss for loss in found if loss.is_refused), None):
             raise ValueError(f"{refused.path} {refused.problem}")
         if self._type is not Any and not found:
@@ -113,10 +115,14 @@ def check_decodable(kind: Any) -> list[Any]:
     return models
 
 
-def _encode(value: object) -> bytes:
+def _encode(value: object, on_model: Callable[[object], None] = lambda _: None) -> bytes:
     import msgspec  # imported on first use, to keep the start of commands fast
 
-    return msgspec.json.encode(value, enc_hook=_from_model)
+    def from_model(model: object) -> Any:
+        on_model(model)
+        return _from_model(model)
+
+    return msgspec.json.encode(value, enc_hook=from_model)
 
 
 def _shrinks_when_read(data: bytes) -> bool:

@@ -7,14 +7,17 @@ import math
 import re
 import typing
 import warnings
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime
 from decimal import Decimal
+from functools import partial
 from typing import Any, Final, NamedTuple
 
-MASK: Final = b"*" * 10  # how pydantic stores a secret
+_MASK: Final = b"*" * 10  # how pydantic stores a secret
 _SCALARS: Final = frozenset((str, int, float, bool, type(None)))
-_ARRAYS: Final = (list, tuple, set, frozenset)
+_EXACT: Final = _SCALARS - {float}
+_ARRAYS: Final = (list, tuple, set, frozenset, deque)
 
 
 class Loss(NamedTuple):
@@ -31,34 +34,66 @@ class Loss(NamedTuple):
         warnings.warn(f"raftkv: {path} {self.problem}", RuntimeWarning, stacklevel=4)
 
 
-def losses(value: Any, path: str, kind: Any, encode: Callable[[Any], bytes]) -> Iterator[Loss]:
-    """Yield what no reader of the JSON can get back. `kind` is the annotation that governs `value`."""
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            is_refused = math.isinf(value) and "float" in repr(kind)
+def losses(value: Any, kind: Any, encode: Callable[[Any], bytes]) -> list[Loss]:
+    """Return what no reader of the JSON can get back. `kind` is the annotation that governs `value`."""
+    return _Search(encode).find(value, "value", lambda: kind)
+
+
+class _Search:
+    def __init__(self, encode: Callable[[Any], bytes]) -> None:
+        self._encode = encode
+        self._skipped: set[int] = set()  # being searched, or without a loss; a serializer may hide a cycle
+
+    def find(self, value: Any, path: str, kind: Callable[[], Any]) -> list[Loss]:
+        """`kind` is a function, because looking up an annotation is slow."""
+        if isinstance(value, float) and not math.isfinite(value):
+            is_refused = math.isinf(value) and "float" in repr(kind())
             problem = "which JSON cannot hold" if is_refused else "and is stored as null"
-            yield Loss(path, f"is {value}, {problem}", b"null", is_refused)
-    elif type(value) in _SCALARS:
-        return
-    elif hasattr(value, "get_secret_value"):
-        problem = "is a secret, which would be stored as asterisks; give it a serializer, or use a str"
-        yield Loss(path, problem, MASK, is_refused=True)
-    elif isinstance(value, dict):
-        if len(set(map(type, value))) > 1 and len({encode({key: 0}) for key in value}) < len(value):
-            yield Loss(path, "has several keys that are the same in JSON; readers get only the last")
-        for key, item in value.items():
-            yield from losses(item, f"{path}[{key!r}]", kind, encode)
-    elif isinstance(value, _ARRAYS):
-        for index, item in enumerate(value):
-            yield from losses(item, f"{path}[{index}]", kind, encode)
-    else:
-        for name, field in (_fields(value) or {}).items():
-            if next(losses(field, path, Any, encode), None) is not None:  # looking up an annotation is slow
-                found = losses(field, f"{path}.{name}", _annotation(type(value), name), encode)
-                if hasattr(value, "model_dump"):  # a model may leave the field out, or have a serializer for it
-                    stored = encode(value.model_dump(mode="json", include={name}, round_trip=True))
-                    found = (loss for loss in found if loss.stored_as in stored and stored != b"{}")
-                yield from found
+            return [Loss(path, f"is {value}, {problem}", b"null", is_refused)]
+        if type(value) in _SCALARS or id(value) in self._skipped:
+            return []
+        if hasattr(type(value), "get_secret_value"):
+            problem = "is a secret, which would be stored as asterisks; give it a serializer, or use a str"
+            shown = self._encode(str(value))  # a subclass may have a mask of its own
+            is_masked = str(value) != value.get_secret_value()  # an empty one is not
+            return [Loss(path, problem, _MASK if _MASK in shown else shown, is_refused=True)] if is_masked else []
+        self._skipped.add(id(value))
+        found: list[Loss] = []
+        if isinstance(value, dict):
+            if self._has_equal_keys(value):
+                found.append(Loss(path, "has several keys that are the same in JSON; readers get only the last"))
+            for key, item in value.items():
+                found += self.find(key, path, kind) if hasattr(type(key), "get_secret_value") else ()
+                found += self.find(item, f"{path}[{key!r}]", kind)
+        elif isinstance(value, _ARRAYS):
+            for index, item in enumerate(value):
+                if type(item) not in _EXACT:
+                    found += self.find(item, f"{path}[{index}]", kind)
+        else:
+            for name, field in (_fields(value) or {}).items():
+                if type(field) not in _EXACT:
+                    in_field = self.find(field, f"{path}.{name}", partial(_annotation, type(value), name))
+                    found += self._stored_in(value, name, in_field) if in_field else ()
+        if found:
+            self._skipped.remove(id(value))
+        return found
+
+    def _has_equal_keys(self, value: dict[Any, Any]) -> bool:
+        try:
+            return len(set(map(type, value))) > 1 and len({self._encode({key: 0}) for key in value}) < len(value)
+        except TypeError:  # a key that only pydantic can encode
+            return False
+
+    def _stored_in(self, record: Any, name: str, found: list[Loss]) -> list[Loss]:
+        """Drop the losses that a model avoids with a serializer."""
+        if not hasattr(type(record), "model_dump"):
+            return found
+        include = None if getattr(record, "__pydantic_root_model__", False) else {name}  # there, it selects items
+        try:
+            stored = self._encode(record.model_dump(mode="json", include=include, round_trip=True))
+        except Exception:  # noqa: BLE001 - the model's serializer needs its other fields
+            stored = self._encode(record)
+        return [loss for loss in found if loss.stored_as in stored and stored != b"{}"]
 
 
 def _annotation(record_class: type, name: str) -> Any:
@@ -76,10 +111,8 @@ def changes(written: Any, read: Any, path: str, to_plain: Callable[[Any], Any]) 
         return
     fields, read_fields = _fields(written), _fields(read)
     if fields is not None and read_fields is not None and type(written) is type(read):
-        declared = getattr(type(written), "model_fields", {})
         for name, field in fields.items():
-            if not getattr(declared.get(name), "exclude", False):
-                yield from changes(field, read_fields.get(name), f"{path}.{name}", to_plain)
+            yield from changes(field, read_fields.get(name), f"{path}.{name}", to_plain)
     elif isinstance(written, dict) and read_fields is not None:  # a dict stands in for a dataclass or model
         for key in written.keys() - read_fields.keys() - set(to_plain(read)):
             yield Loss(path, f"has the key {key!r}, which is not a field of {type(read).__name__}")
@@ -107,14 +140,18 @@ def _is_equivalent(written: Any, read: Any) -> bool:
 
 
 def _fields(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a dataclass, a pydantic model, an attrs class or a msgspec struct; otherwise None."""
+    """Return the stored fields of a dataclass, a pydantic model, an attrs class or a msgspec struct; otherwise None."""
     kind = type(value)
     if hasattr(kind, "model_dump"):
-        return dict(value) if hasattr(kind, "__iter__") else vars(value)
+        extra = getattr(value, "__pydantic_extra__", None) or {}
+        declared = getattr(kind, "model_fields", None)
+        present = getattr(value, "__dict__", {})  # may also hold the results of cached properties
+        names = [name for name in declared or present if not (declared and getattr(declared[name], "exclude", False))]
+        return {name: present.get(name) for name in names} | extra
     if dataclasses.is_dataclass(kind):
         names = [field.name for field in dataclasses.fields(kind)]
     elif hasattr(kind, "__attrs_attrs__"):
-        names = [field.name for field in kind.__attrs_attrs__]
+        names = [field.name for field in kind.__attrs_attrs__ if not field.name.startswith("_")]
     elif hasattr(kind, "__struct_fields__"):
         names = kind.__struct_fields__
     else:

@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import functools
 import math
+from collections import deque
 from dataclasses import dataclass
 from datetime import date
 from typing import Any
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 
@@ -30,6 +32,21 @@ class Tree(pydantic.BaseModel):
     logins: list[Login] = []
 
 
+class Birthday(pydantic.Secret[date]):
+    def _display(self):
+        return "<hidden>"
+
+
+class Versioned(pydantic.BaseModel):
+    value: Any
+    version: int = 1
+
+    @pydantic.model_serializer(mode="wrap")
+    def bump(self, handler):
+        fields = handler(self)
+        return fields | {"version": fields["version"] + 1}
+
+
 @pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize(
     "value",
@@ -40,6 +57,13 @@ class Tree(pydantic.BaseModel):
         Login(password="sesame"),
         Tree(logins=[Login(password="sesame")]),
         Receipt(1, {"login": Login(password="sesame")}),
+        pydantic.RootModel[dict[str, pydantic.SecretStr]]({"db": "sesame"}),
+        pydantic.RootModel[list[pydantic.SecretBytes]]([b"sesame"]),
+        pydantic.RootModel[list[float]]([math.inf]),
+        pydantic.create_model("Recent", tokens=(deque[pydantic.SecretStr], ...))(tokens=["sesame"]),
+        pydantic.create_model("Owners", of=(dict[pydantic.SecretStr, int], ...))(of={"sesame": 1}),
+        pydantic.create_model("Person", born=(Birthday, ...))(born=date.min),
+        Versioned(value=pydantic.SecretStr("sesame")),
     ],
 )
 def test_a_masked_secret_and_infinity_in_a_typed_field_are_refused(value, typed):
@@ -91,6 +115,53 @@ def test_what_a_type_does_on_purpose_is_stored_in_silence():
         assert codec.dumps(User(password="x", token="t")) == b'{"stars":"**********","token":"t"}'
     envelope = Receipt(1, {"inner": Receipt(2), "id": UUID(int=0)})
     assert Json().loads(Json().dumps(envelope))["note"] == {"inner": {"cents": 2, "note": None}, "id": str(UUID(int=0))}
+
+
+class Folder(pydantic.BaseModel):
+    keys: list[str] = []
+    sizes: dict[int | None, int] = {}
+    children: list["Folder"] = []
+    parent: Any = pydantic.Field(None, exclude=True)
+    link: Any = None
+
+    @pydantic.field_serializer("link")
+    def as_flag(self, link):
+        return link and True
+
+
+class Readings(pydantic.RootModel[list[int | None]]):
+    def __iter__(self):
+        return iter(self.root)
+
+
+def folders_with_cycles():
+    root = Folder(children=[Folder(), Folder()])
+    root.children[0].parent = root.children[1].link = root
+    return root
+
+
+@pytest.mark.parametrize(
+    "create",
+    [
+        lambda: Folder(keys=["a"]),
+        lambda: Folder(sizes={1: 1, None: 2}),
+        folders_with_cycles,
+        lambda: Readings([1, None]),
+        lambda: type("Settings", (dict,), {"__getattr__": dict.get})(a=None),
+        lambda: type("Settings", (dict,), {"__getattr__": dict.__getitem__})(a=None),
+        lambda: Receipt(None, Login(password="")),
+    ],
+)
+def test_the_search_for_losses_refuses_nothing_by_accident(create):
+    value = create()
+    assert Json().dumps(value) == msgspec.json.encode(value, enc_hook=lambda model: model.model_dump(mode="json"))
+
+
+def test_a_loss_is_found_at_any_depth_and_under_any_serializer():
+    chain = functools.reduce(lambda rest, _: Receipt(1, rest), range(60), math.nan)
+    for value in chain, Versioned(value=math.nan):
+        with pytest.warns(RuntimeWarning, match="is nan"):
+            assert b"null" in Json().dumps(value)
 
 
 async def test_recipes_store_what_their_codec_can_read(make):
