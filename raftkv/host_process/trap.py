@@ -36,6 +36,7 @@ class Trap:
         self._sigaction = libc.sigaction
         self._mark = 1 << (signal.SIGALRM - 1)  # the mask outlives the reset, and so tells it from anybody else's
         self._fatal, self._harmless = (ctypes.cast(each, ctypes.c_void_p).value for each in (libc.alarm, libc.getpid))
+        self._armed_with = 0  # the handler, as of the last `update`
 
     @property
     def owns_alarm(self) -> bool:
@@ -45,27 +46,29 @@ class Trap:
     def update(self, *, armed: bool) -> bool:
         """Arm or disarm the trap. Return whether it has caught the signal since the last call; it is then disarmed."""
         found = self._swap(signal.SIGTERM, None)
-        if not self._is_free(found):
-            return False
+        has_sprung = self._has_sprung(found)
         wanted = _Action()
-        if armed and not self._has_sprung(found):
+        if armed and not has_sprung:
             wanted.handler = self._fatal if self.owns_alarm else self._harmless
             wanted.mask[0], wanted.flags = self._mark, _RESTART_AND_RESET
-        if wanted.handler == found.handler and not self._has_sprung(found):
-            return False
-        found = self._swap(signal.SIGTERM, wanted)  # a signal or the application may have come in between
-        if not self._is_free(found):
-            self._swap(signal.SIGTERM, found)
-        elif self._has_sprung(found):
-            self._swap(signal.SIGTERM, _Action())
-            return True
-        return False
+        if self._is_free(found) and (has_sprung or wanted.handler != found.handler):
+            found = self._swap(signal.SIGTERM, wanted)  # a signal or the application may have come in between
+            has_sprung = self._has_sprung(found)
+            if has_sprung or not self._is_free(found):
+                self._swap(signal.SIGTERM, _Action() if has_sprung else found)
+        self._armed_with = wanted.handler if self._is_free(found) and not has_sprung else 0
+        return has_sprung
 
     def _is_free(self, action: _Action) -> bool:
         return action.handler in (0, self._fatal, self._harmless)
 
     def _has_sprung(self, action: _Action) -> bool:
-        return not action.handler and action.mask[0] == self._mark
+        if action.handler:
+            return False
+        if action.flags or action.mask[0] or not self._armed_with:
+            return bool(action.mask[0] == self._mark)
+        # gVisor forgets the whole action. When Python restores the default, it sets a flag.
+        return self._armed_with == self._harmless or signal.getitimer(signal.ITIMER_REAL)[0] > 0
 
     def _swap(self, number: int, action: _Action | None) -> _Action:
         previous = _Action()

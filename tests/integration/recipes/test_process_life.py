@@ -409,6 +409,28 @@ def test_the_applications_handlers_and_timer_are_left_alone(start: Start) -> Non
     assert worker.returncode == -signal.SIGTERM
 
 
+@pytest.mark.parametrize("on_alarm", ["signal.SIG_DFL", "print"])
+def test_sigterm_is_noticed_on_a_kernel_that_forgets_the_whole_action(start: Start, on_alarm: str) -> None:
+    worker = start(f"""
+        from raftkv.host_process import sigterm, trap
+
+        def as_on_gvisor(self, number, action, swap=trap.Trap._swap):
+            found = swap(self, number, action)
+            return trap._Action() if not found.handler and found.mask[0] else found
+
+        def work(leadership):
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # is no signal
+            print(sigterm.received())
+            signal.raise_signal(signal.SIGTERM)
+            print(sigterm.received())
+
+        trap.Trap._swap = as_on_gvisor
+        signal.signal(signal.SIGALRM, {on_alarm})
+        LeaderTask(client, "t", work, ttl=600).run()
+        """)
+    assert (worker.communicate(timeout=100), worker.returncode) == (("False\nTrue\n", ""), -signal.SIGTERM)
+
+
 def test_sigterm_has_its_default_action_after_the_work(start: Start) -> None:
     worker = start("""
         once(client, key="id", name="pay")(lambda id: None)(1)
