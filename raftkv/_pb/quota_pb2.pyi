@@ -154,12 +154,17 @@ Global___QuotaDeleteResponse: _TypeAlias = QuotaDeleteResponse  # noqa: Y015
 class QuotaListRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Optional; see `limits_key`."""
     def __init__(
         self,
+        *,
+        key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -171,6 +176,9 @@ class QuotaListResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
+    LIMITS_KEY_FIELD_NUMBER: _builtins.int
+    limits_key: _builtins.bool
+    """Whether the caller may write the request's key, and a quota applies to it, even one that is not listed."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -182,10 +190,11 @@ class QuotaListResponse(_message.Message):
         *,
         header: _common_pb2.ResponseHeader | None = ...,
         quotas: _abc.Iterable[Global___PrefixQuota] | None = ...,
+        limits_key: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "limits_key", b"limits_key", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -78,6 +78,12 @@ class Quotas:
         namespace = self._context.namespace.prefix
         return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 
+    async def _limits(self, key: Text) -> bool:
+        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only those that the user can list."""
+        request = quota_pb2.QuotaListRequest(key=self._with_namespace(key))
+        response = await self._context.call(QUOTA_LIST, request, RoutingPurpose.READ, DEFAULT)
+        return response.limits_key or any(request.key.startswith(quota.prefix) for quota in response.quotas)
+
     def _with_namespace(self, prefix: Text) -> bytes:
         full_prefix = self._context.namespace.prefix + to_bytes(prefix, "prefix")
         if not full_prefix:

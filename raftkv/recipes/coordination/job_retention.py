@@ -81,12 +81,10 @@ class Retention:
     async def _is_under_quota(self) -> bool:
         if not self._client.is_raftkv:
             return False
-        prefix = self._client.namespace + self._keys.prefix
         try:
-            quotas = await self._client.with_options(namespace=b"").quotas.list()
+            return await self._client.quotas._limits(self._keys.record)
         except RaftkvError:  # 0.1.0 has no quotas, and a proxy may not pass the call on
             return False
-        return any(prefix.startswith(quota.prefix) for quota in quotas)
 
     async def _remember(self, revision: int) -> None:
         ended = _ended.setdefault(self._client.root, OrderedDict())

@@ -75,7 +75,7 @@ class PrefixQuotaService:
 
     async def list(self, raw: bytes, context: Context) -> bytes:
         """List the quotas. The caller sees a quota only with read or write access to the entire prefix."""
-        pb.QuotaListRequest.FromString(raw)
+        key = pb.QuotaListRequest.FromString(raw).key
         caller = self._access.caller(context)
         await self._node.read_barrier(deadline_of(context))
         rights, quotas = caller.rights(), self._node.machine.visible_quotas
@@ -84,7 +84,8 @@ class PrefixQuotaService:
             for prefix in quotas.prefixes
             if any(ranges.covers(prefix, prefix_end(prefix)) for ranges in (rights.read, rights.write))
         ]
-        return encode_response(self._node, pb.QuotaListResponse(quotas=visible_quotas))
+        limits_key = any(map(key.startswith, quotas.prefixes)) and rights.write.covers(key)
+        return encode_response(self._node, pb.QuotaListResponse(quotas=visible_quotas, limits_key=limits_key))
 
 
 def _check_prefix(prefix: bytes) -> None:

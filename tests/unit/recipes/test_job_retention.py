@@ -93,3 +93,22 @@ async def test_a_client_keeps_only_its_latest_tasks_unless_they_run_again(make, 
         for number in range(6):
             await LeaderTask(client, f"file/{number}", succeed).run()
         assert [job.name_text for job in await Jobs(client).list()] == ["again", "file/3", "file/4", "file/5"]
+
+
+async def test_a_quota_counts_although_the_user_cannot_list_it(make, store):
+    root = make()
+    await root.quotas.set("team/", max_keys=20)
+    await root.auth.add_user("root", "secret")
+    await root.auth.grant_role("root", "root")
+    await root.auth.add_user("app", "secret")
+    await root.auth.add_role("app")
+    await root.auth.grant_role("app", "app")
+    for prefix in "team/app/", "free/":
+        await root.auth.grant_permission("app", "readwrite", prefix, prefix=True)
+    await root.auth.enable()
+    async with store.cluster.client(user="app", password="secret") as client:
+        assert not await client.quotas.list()
+        assert not await client.quotas._limits("team/another app/")
+        for name in "team/app/job", "free/job":
+            await LeaderTask(client, name, succeed).run()
+    assert {key.partition(b".")[0] for key in store.items} == {b"free/job"}
