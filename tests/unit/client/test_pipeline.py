@@ -99,7 +99,7 @@ async def test_a_request_that_grpc_refuses_is_refused_alone(
         await node.stop()
         node.message_bytes_max = 1_000_000
         await node.start()
-    client = make_client()
+    client = make_client(nodes_of(cluster)[0])  # after a move to another node, a refusal would prove nothing
     await client.put("a", "1")
     sizes = {"small": 1, "large": 900_000, "too large": 1_000_001, "larger": 3_000_000, "medium": 400_000}
     results = await asyncio.gather(
