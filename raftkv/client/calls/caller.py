@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, TxnRequest
-from raftkv.client.calls.guards import GUARDED_REQUESTS, call_with_comparisons
+from raftkv.client.calls.guards import GUARDED_REQUESTS, call_with_comparisons, refuse_nested_guards
 from raftkv.client.calls.pipeline import Pipeline, SessionsUnsupported, stale_read_pipeline
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
@@ -99,6 +99,8 @@ class Caller:
                 else:
                     pool.view.on_revision(response.header.revision)  # the pipeline reports only some headers
                     return response
+            if isinstance(request, TxnRequest):
+                refuse_nested_guards(request)
             if isinstance(request, GUARDED_REQUESTS) and request.guards:
                 commit = partial(invoke, pool, TXN, purpose=RoutingPurpose.WRITE, timeout=timeouts, retry=self.retry)
                 return cast("ResponseT", await call_with_comparisons(request, commit))

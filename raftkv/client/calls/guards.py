@@ -15,6 +15,15 @@ from raftkv.client.errors import InvalidRequest, LockLost
 GUARDED_REQUESTS: Final = (PutRequest, DeleteRangeRequest, TxnRequest)
 
 
+def refuse_nested_guards(request: TxnRequest) -> None:
+    """Raise InvalidRequest, as a node does, if an operation has guards of its own."""
+    for op in (*request.success, *request.failure):
+        if op.request_put.guards or op.request_delete_range.guards or op.request_txn.guards:
+            raise InvalidRequest("guards belong to the outermost request", code="GUARD_NESTED")
+        if op.HasField("request_txn"):
+            refuse_nested_guards(op.request_txn)
+
+
 async def call_with_comparisons(
     request: PutRequest | DeleteRangeRequest | TxnRequest, commit: Callable[[TxnRequest], Awaitable[TxnResponse]]
 ) -> Any:
@@ -23,6 +32,8 @@ async def call_with_comparisons(
     if isinstance(request, TxnRequest):
         inner.CopyFrom(request)
         inner.ClearField("guards")
+        if inner.success and inner.success[0].request_range.serializable:  # a lagging node must not check the guards
+            inner.success[0].request_range.serializable = False
     elif isinstance(request, PutRequest):
         inner.success.add(request_put=request).request_put.ClearField("guards")
     else:

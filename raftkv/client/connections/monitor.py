@@ -171,7 +171,6 @@ class ClusterMonitor:
         failures = 0
         while True:
             if not endpoint.suspect:
-                failures = 0
                 await requested.wait()
             requested.clear()
             was_suspect, epoch, started_at = endpoint.suspect, endpoint.breaker.connection_epoch, clock()
@@ -179,7 +178,8 @@ class ClusterMonitor:
                 timeout_s = SUSPECT_PROBE_TIMEOUT_S * (failures + 1) if was_suspect else PROBE_TIMEOUT_S
                 if await endpoint.is_alive(min(timeout_s, KEEPALIVE_TIMEOUT_S) + endpoint.round_trip_s):
                     requested.clear()  # probes requested in the meantime are no longer needed
-                    view.on_probe_answered(endpoint, clock() - started_at)
+                    failures = 0
+                    view.on_probe_answered(endpoint, clock() - started_at, was_suspect=was_suspect)
                 else:
                     failures += was_suspect
                     view.on_probe_unanswered(endpoint, epoch)

@@ -86,6 +86,10 @@ class ClusterView(Generic[NodeT]):
         """Return whether a node of the cluster is connected, apart from those in `avoid`."""
         return any(node not in avoid and node.is_usable() for node in self.nodes)
 
+    def round_trip_s(self) -> float:
+        """Return the longest round trip to a connected node."""
+        return max((node.round_trip_s for node in self.nodes if node.is_usable()), default=0.0)
+
     def none_serves(self) -> bool:
         """Return whether there are connected nodes, and all report NOT_SERVING."""
         return {node.health for node in self.nodes if node.is_usable()} == {Health.NOT_SERVING}
@@ -174,6 +178,8 @@ class ClusterView(Generic[NodeT]):
         node.health = Health.UNKNOWN
         if node.kind is _ETCD and self.any_ready():
             self._effects.move_streams(node)  # etcd waits for them before it hands over its leadership
+        if {other.kind for other in self.nodes if other.is_usable()} == {_ETCD}:
+            self.kind = _ETCD  # only a proxy is left
         self._new_generation()
         self._effects.probe_unproven(after_failover=True)
 
@@ -188,9 +194,9 @@ class ClusterView(Generic[NodeT]):
             self._effects.on_not_serving(node)
         self._changed()
 
-    def on_probe_answered(self, node: NodeT, took_s: float) -> None:
-        """The node has answered a health check."""
-        if node.suspect:
+    def on_probe_answered(self, node: NodeT, took_s: float, *, was_suspect: bool = False) -> None:
+        """The node has answered a health check. If it `was_suspect` then, a call may have been answered first."""
+        if node.suspect or was_suspect:
             node.suspect, node.round_trip_s = False, min(took_s, ROUND_TRIP_MAX_S)
             node.breaker.connection_ready()
             self._effects.probe(node)  # tells a slow link from a node that has just woken up

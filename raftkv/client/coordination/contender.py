@@ -311,7 +311,7 @@ class Contender(Acquisition):
             await self.lease._grant(budget)
             self.key = self.prefix + b"%x" % self.lease.id
             return await self._put_key(budget, if_free)
-        grant_task = asyncio.ensure_future(self.lease._grant(budget))
+        grant_task = asyncio.ensure_future(self.lease._grant(budget, is_id_fixed=True))  # our key names the id
         try:
             await asyncio.sleep(0)  # let the grant go first: requests on one stream stay in order
             try:

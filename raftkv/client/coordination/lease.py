@@ -238,7 +238,7 @@ class Lease:
         """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
         return await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
 
-    async def _grant(self, budget: TimeoutBudget) -> Self:
+    async def _grant(self, budget: TimeoutBudget, *, is_id_fixed: bool = False) -> Self:
         if self.id:
             raise ConfigError("lease", "has already been granted")
         context = self._context
@@ -253,7 +253,7 @@ class Lease:
         try:
             with renewer.granting(self):  # closing the client during the grant revokes this lease
                 lease_grant = await grant(
-                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=False
+                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=is_id_fixed
                 )
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
@@ -490,7 +490,7 @@ class Lease:
             self.abandon()
             return
         try:
-            await self._revoke(REVOKE_TIMEOUT_S, REVOKE_PATIENCE_S)
+            await self._revoke(REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), REVOKE_PATIENCE_S)
         except Closed:
             return
         except RaftkvError:

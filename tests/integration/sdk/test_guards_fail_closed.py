@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import socket
 import subprocess
@@ -10,13 +11,17 @@ from pathlib import Path
 
 import pytest
 
-from raftkv import Client, Delete, Guard, InvalidRequest, Key, LockLost, Put, RaftkvError, Retry
+from raftkv import AsyncClient, Client, Delete, Guard, InvalidRequest, Key, LockLost, Put, RaftkvError, Retry
+from raftkv._pb.kv_pb2 import TxnRequest
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.methods import TXN
 from raftkv.local import LocalCluster
+from raftkv.local.faults.proxy import Conditions, Proxy
 from raftkv.recipes.blocking import Counter, EventLog, Queue, Semaphore, once
 from tests.support.clusters import etcd_program
 from tests.support.commands import ask_raftkv, call_raftkv
 from tests.support.ports import own_port
-from tests.support.waiting import until
+from tests.support.waiting import eventually, until
 
 pytestmark = [pytest.mark.system, pytest.mark.integration]
 RETRIES = pytest.mark.parametrize("retry", [Retry(), None], ids=["retries", "no retries"])
@@ -48,13 +53,18 @@ def serving(address: str, *command: object) -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def proxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    address = f"127.0.0.1:{own_port()}"
+def node() -> Iterator[str]:
     with LocalCluster(1) as cluster:
-        flags = [f"--endpoints={cluster.endpoints[0]}", f"--listen-addr={address}", f"--advertise-client-url={address}"]
-        flags.append(f"--data-dir={tmp_path_factory.mktemp('proxy')}")
-        with serving(address, etcd_program("etcd-3.5", "etcd"), "grpc-proxy", "start", *flags):
-            yield address
+        yield cluster.endpoints[0]
+
+
+@pytest.fixture(scope="module")
+def proxy(node: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    address = f"127.0.0.1:{own_port()}"
+    flags = [f"--endpoints={node}", f"--listen-addr={address}", f"--advertise-client-url={address}"]
+    flags.append(f"--data-dir={tmp_path_factory.mktemp('proxy')}")
+    with serving(address, etcd_program("etcd-3.5", "etcd"), "grpc-proxy", "start", *flags):
+        yield address
 
 
 def stale_guard(client: Client) -> Guard:
@@ -78,6 +88,43 @@ def test_behind_the_proxy_only_the_holder_writes(proxy: str, write, retry) -> No
             assert getattr(client.get("balance"), "text", None) != "right"
         with pytest.raises(InvalidRequest, match="token"):
             write(client, [Guard(stale.key, 0)])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("place", ["put", "delete", "transaction", "put in a transaction"])
+async def test_behind_the_proxy_a_nested_guard_is_refused(proxy: str, place: str) -> None:
+    write, guards = {"key": b"balance"}, {"guards": [{"key": b"account/1", "token": 1}]}
+    op = {
+        "put": {"request_put": write | guards},
+        "delete": {"request_delete_range": write | guards},
+        "transaction": {"request_txn": {"success": [{"request_put": write}]} | guards},
+        "put in a transaction": {"request_txn": {"failure": [{"request_put": write | guards}]}},
+    }[place]
+    async with AsyncClient(proxy, timeout=30) as client:
+        revision = (await client.put("balance", "right")).revision
+        with pytest.raises(InvalidRequest, match="outermost"):
+            await client.call(TXN, TxnRequest(success=[op]), RoutingPurpose.WRITE)
+        assert (await client.get("balance")).mod_revision == revision
+
+
+@pytest.mark.full
+async def test_a_lock_that_moves_to_the_proxy_keeps_its_key_on_the_lease_that_it_renews(node: str, proxy: str) -> None:
+    async with (
+        Proxy.in_front_of([node]) as (direct,),
+        AsyncClient([direct.address, proxy], timeout=30) as client,
+        AsyncClient(node, timeout=30) as other,
+    ):
+        pool = client._context.pool
+        await eventually(lambda: all(each.member_id and each.health.name != "UNKNOWN" for each in pool.endpoints))
+        await client.put("ready", "")
+        async with other.watch("moving/", prefix=True) as watch:
+            direct.link.set(Conditions(delay_s=0.05))
+            acquiring = asyncio.ensure_future((lock := client.lock("moving", ttl=60)).acquire())
+            await anext(aiter(watch))
+            direct.link.set(Conditions(reset=1.0))  # the lease and the key exist, but the responses are lost
+        await acquiring
+        await lock.release()
+        assert not await other.range("moving/", prefix=True)
 
 
 @pytest.mark.full

@@ -83,6 +83,29 @@ async def test_a_link_with_tls_and_a_long_round_trip_is_slow_and_not_dead(option
 
 
 @pytest.mark.full
+async def test_a_busy_client_learns_that_its_link_has_become_slow() -> None:
+    options = {"channel_options": [("grpc.enable_channelz", 0)], "timeout": 60}
+    async with (
+        AsyncLocalCluster(1) as cluster,
+        Proxy.in_front_of(cluster.endpoints) as (proxy,),
+        AsyncClient(proxy.address, **options) as client,
+        client.watch("k"),
+        asyncio.TaskGroup() as reads,
+    ):
+
+        async def keep_reading() -> None:  # each response clears the suspicion that a failed probe has raised
+            while True:
+                reads.create_task(client.range("k", prefix=True))
+                await asyncio.sleep(0.05)
+
+        reading = reads.create_task(keep_reading())
+        proxy.link.set(Conditions(delay_s=0.6))
+        # Until then, each probe fails and cancels the watch's stream.
+        await eventually(lambda: client._context.pool.endpoints[0].round_trip_s > 1)
+        reading.cancel()
+
+
+@pytest.mark.full
 async def test_links_between_nodes_last_as_long_as_the_election_timeout() -> None:
     async with proxied_cluster("raftkv", 3, ["--heartbeat-ms=400", "--election-ms=4000"]) as (cluster, proxies):
         proxies.delay(0.7)

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from raftkv import OutcomeUnknown, RaftkvError, Unavailable
+from raftkv._pb.kv_pb2 import TxnRequest
+from raftkv.client.methods import TXN
 from tests.support.virtual.loop import running
 
 ROUND_TRIP_S = 1.6
@@ -91,15 +93,15 @@ EXPECTED = {
 }
 
 
-def slow_down_clients(network, monkeypatch):
+def slow_down_clients(network, monkeypatch, round_trip_s=ROUND_TRIP_S):
     arrival, reach = network.arrival, network._reach
 
     async def reach_slowly(address):
-        await asyncio.sleep(ROUND_TRIP_S * (running().name == "clients"))
+        await asyncio.sleep(round_trip_s * (running().name == "clients"))
         await reach(address)
 
     monkeypatch.setattr(network, "_reach", reach_slowly)
-    monkeypatch.setattr(network, "arrival", lambda *ends: arrival(*ends) + ROUND_TRIP_S / 2 * ("clients" in ends))
+    monkeypatch.setattr(network, "arrival", lambda *ends: arrival(*ends) + round_trip_s / 2 * ("clients" in ends))
 
 
 @pytest.mark.parametrize("fault", FAULTS)
@@ -161,3 +163,28 @@ async def test_a_call_meets_a_fault(virtual, monkeypatch, call, fault):
             assert (own[-1].delay_s is None) == (outcome is not None)
         if fault != "token rejected":
             assert retries == sum(event.delay_s is not None for event in events)
+
+
+async def test_leaving_a_lease_waits_for_a_slow_link(virtual, monkeypatch):
+    await virtual.start(1)
+    slow_down_clients(virtual.network, monkeypatch, round_trip_s=2.5)
+    async with virtual.client(timeout=60) as client:
+        async with client.lease(60):
+            pass
+        assert not await client.leases()
+
+
+async def test_a_guard_is_not_checked_by_a_node_that_is_cut_off(virtual):
+    members = await virtual.start(3)
+    [leader] = virtual.leaders()
+    follower = next(member for member in members if member is not leader)
+    async with virtual.client(leader) as holder, virtual.client(follower, retry=None) as client:
+        async with holder.lock("lock") as held:
+            read = {"request_range": {"key": b"k", "serializable": True}}
+            request = TxnRequest(success=[read], guards=[held.guard().to_pb()])
+            await client.get("k")
+            assert (await client.call(TXN, request)).succeeded
+            for member in members:
+                virtual.network.cut(member.name, follower.name, 100)
+        with pytest.raises(RaftkvError):
+            await client.call(TXN, request)

@@ -266,3 +266,18 @@ def test_a_proxy_among_the_nodes_of_raftkv_is_used_last():
     assert view.is_raftkv
     assert view.pick(RoutingPurpose.SESSION) is direct
     assert not view.should_move(RoutingPurpose.SESSION, direct)
+
+
+def test_once_only_a_proxy_is_left_the_cluster_counts_as_etcd():
+    view, (proxy, first, second) = make()
+    view.on_session_message(first)
+    view.on_session_message(second)
+    view.on_no_sessions(proxy)
+    disconnect(view, first)
+    assert view.is_raftkv
+    disconnect(view, second)
+    assert view.is_etcd, "recipes would count on sessions"
+    first.ready = True
+    view.on_connected(first, 0.0)
+    view.on_header(first, ResponseHeader(member_id=2, raft_term=2, leader=1))
+    assert view.is_raftkv
