@@ -31,6 +31,7 @@ from h2 import events
 from h2.errors import ErrorCodes
 from h2.exceptions import FlowControlError, ProtocolError, StreamClosedError, StreamIDTooLowError
 from h2.settings import SettingCodes
+from hyperframe.exceptions import HyperframeError
 from hyperframe.frame import GoAwayFrame
 
 from raftkv.host_port import join_host_port, split_host_port
@@ -230,7 +231,9 @@ class Connection(asyncio.Protocol):
                 reason = "it speaks TLS, but this port does not" if is_tls else "it does not speak HTTP/2"
             else:
                 reason = f"the peer violated the HTTP/2 protocol: {error}"
-            self._close_with_error(error.error_code, reason)
+            # Since 6.2, hyperframe checks settings itself, and h2 drops the error code that it gives.
+            source = error.__cause__ if isinstance(error.__cause__, HyperframeError) else error
+            self._close_with_error(ErrorCodes(getattr(source, "error_code", error.error_code)), reason)
             return
         finally:
             if self.after_read is not None:

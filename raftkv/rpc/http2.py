@@ -261,6 +261,8 @@ class Http2(H2Connection):
         return [], [event]
 
     def _receive_frame(self, frame: Frame) -> list[Event]:
+        if type(frame) not in self._frame_dispatch_table:
+            return []  # an extension that hyperframe knows and h2 does not, such as PRIORITY_UPDATE
         stream_id = frame.stream_id
         self._h2_stream(stream_id)  # h2 needs a real stream in place of a `LightStream`
         if isinstance(frame, RstStreamFrame) and stream_id > max(

@@ -253,3 +253,14 @@ async def test_a_client_takes_no_message_before_the_response_headers() -> None:
     peer.receive(DataFrame(number, message(5)).serialize())
     assert (received, peer.calls[0].final_status is None) == ([], False)
     peer.connection.connection_lost(None)
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [raw(0x0C, 0, 0, b"\0\x10http://localhost"), raw(0x10, 0, 0, b"\0\0\0\1u=3")],
+    ids=["ORIGIN", "PRIORITY_UPDATE"],
+)
+async def test_an_extension_that_only_hyperframe_knows_is_ignored(peer_of: Callable[[int], Peer], frame: bytes) -> None:
+    peer = peer_of(0)
+    peer.receive(frame)
+    await peer.check_alive()
