@@ -18,6 +18,17 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run --full
 
+  # A failure here is a flaky test. Its report lists the freezes that it met.
+  stalled:
+    runs-on: ubuntu-latest
+    container: {image: "python:3.11-bookworm", options: --init}
+    env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}  # the checkout has another owner
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
+      - run: scripts/test --stall
+
   # A failure here breaks no installation. It says that the caps in pyproject.toml cannot be raised yet.
   newest-h2:
     runs-on: ubuntu-latest
