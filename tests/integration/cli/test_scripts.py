@@ -20,7 +20,6 @@ from raftkv import Client
 from raftkv.local import LocalCluster
 from tests.support.commands import RAFTKV, ask_raftkv, environment, run_raftkv
 from tests.support.proxies import AnswerLost
-from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
@@ -211,8 +210,10 @@ def test_an_interrupted_save_leaves_nothing(number: signal.Signals, tmp_path: Pa
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         endpoint = f"127.0.0.1:{frozen.getsockname()[1]}"
         words = [*RAFTKV, "snapshot", "save", str(tmp_path / "backup")]
-        with subprocess.Popen(words, env=raftkv_environment(endpoint)) as saving:
-            until(lambda: list(tmp_path.iterdir()) or saving.poll() is not None)
+        frozen.settimeout(60)
+        # Not earlier: if Ctrl-C meets the import of a dataclass, Python ends by SIGINT whatever the exit code.
+        with subprocess.Popen(words, env=raftkv_environment(endpoint)) as saving, frozen.accept()[0]:
+            assert list(tmp_path.iterdir())
             saving.send_signal(number)
             assert saving.wait(60) == 128 + number
         assert list(tmp_path.iterdir()) == []

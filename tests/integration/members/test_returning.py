@@ -13,7 +13,8 @@ import pytest
 import raftkv
 from raftkv.local.certificates import Authority
 from tests.support.commands import ask_raftkv
-from tests.support.nodes import Nodes, wait_voters
+from tests.support.nodes import Nodes, facts, wait_voters
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -29,6 +30,8 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         with raftkv.Client(nodes.endpoints, timeout=30) as client:
             client.put("k", "v")
         wait_healthy(nodes, "n3")
+        # The member list shows the new voters in the joint configuration, which still needs the first voter's disk.
+        until(lambda: "outgoing=()" in facts(nodes, "n3", "conf_changed")[-1]["detail"])
         yield nodes
 
 
