@@ -115,6 +115,7 @@ def surprises(version: str, results: dict[str, str]) -> list[str]:
     return found
 
 
+@pytest.mark.failover  # some of them are tests of failover, and `PATIENT_NODES` sets their timings
 def test_the_tests_of_a_release_pass(
     version: str,
     files_of: Callable[[str], Path],

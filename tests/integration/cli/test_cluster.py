@@ -17,6 +17,7 @@ from tests.support.commands import Terminal, wait_gone
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 
 
+@pytest.mark.failover
 def test_a_detached_cluster_is_used_disturbed_and_ended_from_other_terminals(terminal: Terminal) -> None:
     shown = terminal.run("cluster", "up", "--nodes", "3", "--base-port", "0", "--detach")
     assert "export RAFTKV_ENDPOINTS=127.0.0.1:" in shown
@@ -99,6 +100,7 @@ def test_a_taken_port_is_named(terminal: Terminal) -> None:
             assert error.splitlines()[-1].startswith("Error: ")
 
 
+@pytest.mark.failover
 def test_the_demo_loses_nothing_and_leaves_nothing(terminal: Terminal, tmp_path: Path) -> None:
     (tmp_path / "tmp").mkdir()
     terminal.environment["TMPDIR"] = str(tmp_path / "tmp")

@@ -18,7 +18,13 @@ from tests.support.commands import Terminal, run_raftkv, wait_gone
 from tests.support.released import Release
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.full,
+    pytest.mark.integration,
+    pytest.mark.slow,
+    pytest.mark.timeout(300),
+    pytest.mark.failover,
+]
 
 BROKEN = f"{sys.executable} -c 'raise SystemExit(\"this version is broken\")'"
 SILENT = f"{sys.executable} -c 'import time; time.sleep(600)'"

@@ -17,7 +17,7 @@ from tests.integration.dashboard.api import answer, is_whole, read_until, reques
 from tests.support.clusters import ETCD_COMMAND
 from tests.support.commands import Terminal
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300), pytest.mark.failover]
 
 
 @pytest.fixture(scope="module")
@@ -48,7 +48,6 @@ def url(cluster: LocalCluster) -> Iterator[str]:
         yield address
 
 
-@pytest.mark.failover
 def test_a_failover_from_before_the_command_has_its_story(url: str) -> None:
     with request(url, "cluster") as stream:
         frame = read_until(stream, lambda frame: is_whole(frame) and frame["stories"] and frame["messages"]["counts"])
@@ -105,7 +104,6 @@ def test_a_user_sees_no_more_than_its_roles_allow(cluster: LocalCluster) -> None
                 read_until(locks, lambda page: not page["locks"])
 
 
-@pytest.mark.failover
 def test_a_renewal_shows_after_the_leader_is_killed(url: str, cluster: LocalCluster) -> None:
     with (
         Client(cluster.endpoints, tls=cluster.tls, timeout=60) as client,

@@ -98,6 +98,7 @@ class Site:
 
 @pytest.mark.parametrize("kind", ["raftkv", ETCD_3_5])
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])
+@pytest.mark.failover
 def test_nothing_fires_twice_whatever_fails(host, kind, tmp_path):
     with (
         running_cluster(kind, tmp_path / "cluster") as cluster,

@@ -14,7 +14,7 @@ from raftkv.local import LocalCluster, LocalClusterError
 from tests.support.commands import Terminal
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.failover]
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +72,6 @@ def test_a_cut_goes_one_way(cluster: LocalCluster, client: Client) -> None:
         near.get("cut", timeout=0.5)
 
 
-@pytest.mark.failover
 def test_the_proof_of_a_leaders_death_passes_the_proxies(cluster: LocalCluster) -> None:
     cluster.heal(cluster.inject("delay", "all", "1ms").id)
     before = logged(cluster, "leader_suspected")

@@ -13,6 +13,7 @@ from tests.support.commands import Terminal
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(240)]
 
 
+@pytest.mark.failover
 def test_a_cluster_with_mutual_tls(tmp_path: Path) -> None:
     with Terminal(tmp_path / "a cluster") as terminal:
         lines = terminal.run("cluster", "up", "-n", "3", "--base-port", "0", "--detach", "--tls").splitlines()

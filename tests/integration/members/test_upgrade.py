@@ -15,10 +15,10 @@ from tests.support.callers import Callers
 from tests.support.released import RELEASED, Release, unpack_once
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.failover]
 
 WRITES_BETWEEN = 30
-PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")  # for an earlier release, which `patience.py` does not reach
+PATIENT = ("--heartbeat-ms=400", "--election-ms=2000")  # flags, since they must reach an earlier release
 
 
 async def switch(cluster: AsyncLocalCluster, callers: Callers, names: Sequence[str], command: Sequence[str]) -> None:

@@ -270,6 +270,7 @@ def test_a_node_that_is_told_to_stop_hands_leadership_over_first(raftkv_cluster_
         assert "transfer" in campaigns, campaigns
 
 
+@pytest.mark.failover
 def test_a_minority_refuses_what_it_cannot_know_and_drops_the_late(raftkv_cluster: LocalCluster) -> None:
     cluster = raftkv_cluster
     names = cluster.names

@@ -106,6 +106,7 @@ async def test_killing_the_followers_one_by_one_is_not_noticed(
         await pace.kill_and_restart(raftkv_cluster, *(name for name in raftkv_cluster.names if name != leader))
 
 
+@pytest.mark.failover
 async def test_without_a_quorum_reads_say_so_and_stale_reads_work(
     client: AsyncClient, raftkv_cluster: LocalCluster
 ) -> None:

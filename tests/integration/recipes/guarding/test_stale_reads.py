@@ -46,6 +46,7 @@ def test_bounded_reads_see_what_they_must(blocking_client: Client) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.failover
 def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     """A leader is paused and replaced. When it wakes, it still takes itself for the leader, and no other node lives."""
     cluster, client = raftkv_cluster, raftkv_client.with_options(timeout=30)
@@ -75,6 +76,7 @@ def test_a_node_that_missed_a_write_does_not_hide_it(raftkv_cluster: LocalCluste
 
 
 @pytest.mark.slow
+@pytest.mark.failover
 def test_readers_leave_a_node_that_is_cut_off(raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     client = raftkv_client.with_options(timeout=30)
     client.put("k", "old")
