@@ -14,6 +14,7 @@ from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.session import STREAM_METHODS
 from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.calls.unary import invoke
+from raftkv.client.connections.node import ServerKind
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.deadline_scope import current_scope, enforce_deadline
@@ -30,6 +31,7 @@ The stream packs many reads into one message. With longer keys, that message cou
 # Python 3.11 looks up the members of an enum slowly, and each call needs several.
 _STALE_READ: Final = RoutingPurpose.STALE_READ
 _WRITE: Final = RoutingPurpose.WRITE
+_ETCD: Final = ServerKind.ETCD
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +78,11 @@ class Caller:
             return await self.tracer.run(method, partial(self.call, method, request, purpose, timeout, in_tracer=True))
         # If `timeout` is a number or None, it overrides only `self.timeout.total`.
         timeouts = self.timeout if timeout is DEFAULT else timeout_from(timeout, self.timeout)
-        pool = self.pool
+        pool, view = self.pool, self.pool.view
         try:
             if (
                 self.retry is not None
-                and not pool.view.is_etcd
+                and view.kind is not _ETCD
                 and (
                     (purpose is _WRITE and method in STREAM_METHODS)
                     or (
@@ -97,7 +99,9 @@ class Caller:
                 except SessionsUnsupported:
                     pool.counters.calls -= 1  # `invoke` will count it again
                 else:
-                    pool.view.on_revision(response.header.revision)  # the pipeline reports only some headers
+                    revision = response.header.revision
+                    if revision > view.highest_revision:  # the pipeline reports only some headers
+                        view.on_revision(revision)
                     return response
             if isinstance(request, TxnRequest):
                 refuse_nested_guards(request)

@@ -55,7 +55,7 @@ CALL_TIMEOUT_S = 15.0
 """The timeout for one call to another node."""
 READ_BARRIER_TIMEOUT_S = 2.0
 """A member that serves `MEMBERS_PATH` performs a linearizable read before it returns the member list. If the read takes
-longer than this, the joining node gets an error and tries the next member."""
+longer than this and two election timeouts, the joining node gets an error and tries the next member."""
 RETRY_S = 0.5
 """The pause before retrying after all addresses have failed."""
 # Retrying a call that failed with one of these codes would not help.
@@ -269,7 +269,8 @@ class MemberListService:
             raise CallStatus(grpc.StatusCode.UNAVAILABLE, "the cluster is still being formed", trailers)
         try:
             if MemberListRequest.FromString(request_bytes or b"").linearizable:
-                await node.read_barrier(asyncio.get_running_loop().time() + READ_BARRIER_TIMEOUT_S)
+                timeout_s = max(READ_BARRIER_TIMEOUT_S, 2 * node.config.election_ms / 1000)
+                await node.read_barrier(asyncio.get_running_loop().time() + timeout_s)
         except (DecodeError, RequestError) as error:
             status = status_for_error(error, method="Members", mutates=False)
             raise CallStatus(status.code, status.text, status.trailers) from None
