@@ -265,19 +265,20 @@ class ClusterView(Generic[NodeT]):
         """The node has sent a response with this header."""
         if node.is_in_other_cluster:  # `cluster.status()` asks such nodes too
             return
-        self.on_revision(header.revision)
-        member_id, term, leader_id = header.member_id, header.raft_term, header.leader
-        if member_id and member_id != node.member_id:
+        member_id, term, leader_id, revision = header.member_id, header.raft_term, header.leader, header.revision
+        if revision > self.highest_revision:  # noqa: PLR1730 - `max` is slower
+            self.highest_revision = revision
+        if member_id != node.member_id and member_id:
             node.member_id = member_id
             self._changed()
         # etcd's proxy passes on raftkv's header, but not its health service.
-        if leader_id and node.kind is _UNKNOWN and node.health is not Health.SERVICE_UNKNOWN:
+        if node.kind is _UNKNOWN and leader_id and node.health is not Health.SERVICE_UNKNOWN:
             self._set_kind(node, _RAFTKV)
         if term != self.term or leader_id != self.leader_id:
             if term > self.term and not leader_id:
                 self._effects.find_leader()
             self.on_leader(term, leader_id)
-        if term >= self.term and node.alive_generation != self.generation:  # an older response proves nothing
+        if node.alive_generation != self.generation and term >= self.term:  # an older response proves nothing
             self._mark_alive(node)
 
     def on_revision(self, revision: int) -> None:
