@@ -266,7 +266,7 @@ class ClusterView(Generic[NodeT]):
         if node.is_in_other_cluster:  # `cluster.status()` asks such nodes too
             return
         member_id, term, leader_id, revision = header.member_id, header.raft_term, header.leader, header.revision
-        if revision > self.highest_revision:  # noqa: PLR1730 - `max` is slower
+        if revision > self.highest_revision:  # `max` is slower
             self.highest_revision = revision
         if member_id != node.member_id and member_id:
             node.member_id = member_id
