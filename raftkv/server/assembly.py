@@ -63,6 +63,7 @@ from raftkv.server.samples.service import SampleService
 from raftkv.server.services import Services
 from raftkv.server.services.activity import ActivityService
 from raftkv.server.settings.config import NodeConfig
+from raftkv.server.snapshots.backups import Backups
 from raftkv.server.tasks import Tasks, Turns
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Refusal
@@ -166,7 +167,6 @@ class Node:
         # Upkeep of the disk.
         snapshot_sender = environment.snapshot_sender(storage, raft, peers, tasks.spawn, self._on_snapshot_sent, clock)
         compaction = LogCompaction(config, storage, raft, snapshot_sender.compactable_to, log_writer.run, tasks.spawn)
-        file_pins = FilePins(lambda: (storage.log.path, storage.state.path), storage.pins_max(), tasks.spawn, clock)
         space = SpaceManager(
             config,
             storage,
@@ -177,6 +177,14 @@ class Node:
             clock,
             environment.executor,
         )
+        # Pins delay the return of space, which a defragmentation on a low disk counts on.
+        file_pins = FilePins(
+            lambda: (storage.log.path,) if space.disk_is_low else (storage.log.path, storage.state.path),
+            storage.pins_max(),
+            tasks.spawn,
+            clock,
+        )
+        backups = Backups(storage, raft, tasks.spawn, environment.executor)
 
         # Who is a member, and whose data can be trusted.
         corruption_host = NodeCorruptionHost(
@@ -209,7 +217,7 @@ class Node:
             raft, peers, incoming, tasks.spawn, lambda: tasks.stopping, lambda peer: self.runtime.on_gone(peer)
         )
         self.api = api = NodeApi(
-            config, environment, storage, raft, gate, consensus, requests, leases, members, space, snapshot_sender,
+            config, environment, storage, raft, gate, consensus, requests, leases, members, space, backups,
             local_readers, freshness, serving_status, read_probe, measures, turns, tasks,
         )  # fmt: skip
         self.health = health = NodeHealth(

@@ -164,6 +164,10 @@ class NoSpace(RequestRefused):
     """The NOSPACE alarm is active. Writes that need space are rejected until it is disarmed."""
 
 
+class NoRoom(RequestRefused):
+    """This node's disk has no room for a piece of maintenance. The message says how much is needed."""
+
+
 class Corrupt(RequestRefused):
     """The CORRUPT alarm is active because nodes disagree about the data."""
 

@@ -197,6 +197,7 @@ EXCEPTIONS: Final[dict[type[Exception], StatusTemplate]] = {
     errors.ResponseTooLarge: StatusTemplate(StatusCode.INVALID_ARGUMENT, "RESPONSE_TOO_LARGE"),
     errors.ResultWithheld: StatusTemplate(StatusCode.FAILED_PRECONDITION, "RESULT_NOT_KEPT"),
     errors.NoSpace: _etcd_status(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", "mvcc: database space exceeded"),
+    errors.NoRoom: StatusTemplate(StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE"),  # etcdctl would retry UNAVAILABLE
     errors.Corrupt: _etcd_status(StatusCode.DATA_LOSS, "CORRUPT", "corrupt cluster"),
     errors.NotLeader: _etcd_status(StatusCode.FAILED_PRECONDITION, "NOT_LEADER", "not leader"),
     errors.BadTransferee: _etcd_status(StatusCode.FAILED_PRECONDITION, "BAD_TRANSFEREE", "bad leader transferee"),

@@ -44,6 +44,7 @@ from raftkv.server.process.tls import NodeTls
 from raftkv.server.recovery.lost_writes import report_lost_writes
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.store import StateDamaged
+from raftkv.storage.ballast import make_room_to_start
 from raftkv.storage.data_dir import remove_node, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import import_advice, refuse_etcd_dir
@@ -93,6 +94,12 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
                 "etcd_data_unused",
                 path=str(etcd_dir / "member"),
                 detail=f"this node serves its own data. To import etcd's instead, {import_advice(etcd_dir)}",
+            )
+        if make_room_to_start(config.data_dir):
+            structlog.get_logger().error(
+                "ballast_released",
+                detail="the disk is full, so the node has given up the space that it keeps for starting",
+                way_out="free space on this disk now; if it fills up again first, the node cannot start",
             )
         # The previous process may have marked its state as corrupt, but exited before moving it.
         join_info = _set_aside_corrupt_state(config)

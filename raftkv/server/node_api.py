@@ -29,7 +29,7 @@ from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import PendingRequests
 from raftkv.server.settings.config import NodeConfig
-from raftkv.server.snapshots.sender import SnapshotSender
+from raftkv.server.snapshots.backups import Backups
 from raftkv.server.tasks import Tasks, Turns
 from raftkv.state.machine import StateMachine
 
@@ -116,7 +116,7 @@ class NodeApi:
         leases: LeaseManager,
         members: MembersApi,
         space: SpaceManager,
-        snapshots: SnapshotSender,
+        backups: Backups,
         local_readers: LocalReaders,
         freshness: Freshness,
         serving_status: ServingStatus,
@@ -149,7 +149,8 @@ class NodeApi:
         self.submit_read_with_waiter, self.abandon = consensus.submit_read_with_waiter, consensus.abandon
         self.mark_log_end, self.has_applied_past = consensus.mark_log_end, consensus.has_applied_past
         self.transfer_leadership = consensus.transfer_leadership
-        self.spool_snapshot = snapshots.backup
+        self.disk_budget = storage.budget
+        self.open_backup = backups.open
         self.exit_fatal = storage.exit_fatal
 
     @property

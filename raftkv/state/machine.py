@@ -69,7 +69,6 @@ from raftkv.state.keys import (
     ALARM_PREFIX,
     AUTH_END,
     AUTH_PREFIX,
-    CHANGE_ID,
     CONF_KEY,
     LEASE_DATA_END,
     LEASE_DATA_PREFIX,
@@ -79,7 +78,6 @@ from raftkv.state.keys import (
     MEMBER_PREFIX,
     QUOTA_END,
     QUOTA_PREFIX,
-    RECORD_PREFIX,
     RESTRICTED_FORMAT,
     ROLLBACK_FORMAT,
     SESSION_DATA_END,
@@ -873,15 +871,6 @@ class StateMachine:
             self.store.write(puts, deletes)
             self._sweep_position = step.next_change
         return self._sweep_position is not None
-
-    def store_split_keys(self) -> list[bytes]:
-        """Return keys that split the database into parts of about 64 MiB, for processing all of it incrementally."""
-        # If the saved size was unusable, `bytes` is only the change since the node started, and may be negative.
-        parts = 1 + (max(0, self.size.bytes) >> 26)
-        revisions_per_part = -(-self.revision // parts)  # rounded up
-        # Nearly all data is in the records of changes, whose store keys are ordered by revision.
-        split_revisions = range(revisions_per_part, self.revision, revisions_per_part)
-        return [RECORD_PREFIX + CHANGE_ID.pack(revision, 0) for revision in split_revisions]
 
     # Comparing replicas
 

@@ -13,6 +13,7 @@ The *state* is the state machine's data. A node's data directory contains:
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
-    snapshots/      SnapshotSpool    The newest snapshot, for sending to other nodes.
+    snapshots/      SnapshotSpool    The snapshot that is being sent to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.
+    ballast         ballast          Space that the node frees in order to start on a full disk.
 """

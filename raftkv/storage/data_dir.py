@@ -27,8 +27,13 @@ COPY_NAME = "state-0.tmp"
 older versions of raftkv, which do not make such copies, remove it at startup.
 """
 
+BALLAST_NAME = "ballast"
+SCRATCH_PATTERNS = ("state-[0-9]*.tmp", "comparing", "snapshots/*.snap", "snapshots/*.tmp")
+"""Copies that are of no use after the process that made them has ended."""
+
 _NODE_FILE_PATTERN = re.compile(
     rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
+    rf"|{BALLAST_NAME}"
 )
 """The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.file_sync import sync_descriptor, sync_directory
-from raftkv.storage.data_dir import node_files
+from raftkv.storage.data_dir import BALLAST_NAME, node_files
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import is_locked
 from raftkv.storage.state_store import StateStore
@@ -144,6 +144,7 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
         )
         for old_dir in older_dirs[: max(0, len(older_dirs) + 1 - EVIDENCE_MAX)]:  # the 1 counts `target`
             shutil.rmtree(old_dir)
+    (data_dir / BALLAST_NAME).unlink(missing_ok=True)
     target.mkdir(mode=0o700, exist_ok=True)
     sync_directory(data_dir)  # or a power cut could keep the moves and lose the directory
     for path in node_files(data_dir):

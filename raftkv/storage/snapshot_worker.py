@@ -27,6 +27,7 @@ from raftkv.storage.log.keys import pack_meta, unpack_meta
 from raftkv.storage.snapshots.files import write_file
 from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import CopyContent, opened_copy
+from raftkv.storage.state_store import StateStore
 
 _STDIN, _STDOUT = 0, 1  # file descriptors
 
@@ -42,8 +43,10 @@ BUSY_PAUSE_FACTOR: Final = 20
 as long as that pause instead of WORK_S, so that the worker is not starved."""
 
 
-def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], path: str, meta: str) -> dict[str, object]:
-    """Write the snapshot file `path` from a copy of the state. Return the snapshot's size and SHA-256 digest.
+def open_copy(
+    copy: str, source: str, content: dict[str, Any], mark: list[str]
+) -> contextlib.AbstractContextManager[StateStore]:
+    """Open the copy of the state that a task's arguments describe.
 
     Args:
         copy: the directory of the copy, which the node has prepared.
@@ -51,10 +54,14 @@ def _write(copy: str, source: str, content: dict[str, Any], mark: list[str], pat
         content: the fields of a `CopyContent`, which lists the LevelDB files that belong to the copy.
         mark: a key and its value at the time of copying, both in hex. Finding this pair in the copy proves that the
             copy is from the right point in time.
-        meta: the snapshot's metadata, in hex.
     """
     key, value = map(bytes.fromhex, mark)
-    with opened_copy(Path(copy), Path(source), CopyContent(**content), (key, value)) as state:
+    return opened_copy(Path(copy), Path(source), CopyContent(**content), (key, value))
+
+
+def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
+    """Write the snapshot file `path` from a copy. `meta` is in hex. Return the snapshot's size and SHA-256 digest."""
+    with open_copy(**copy) as state:
         size, digest = write_file(Path(path), state, unpack_meta(bytes.fromhex(meta)))
     return {"size": size, "digest": digest.hex()}
 

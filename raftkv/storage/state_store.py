@@ -31,7 +31,7 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -301,19 +301,29 @@ class StateStore:
             if not self._retired:
                 self._sync()
 
-    def compact(self, split_keys: Sequence[bytes] = ()) -> None:
-        """Reclaim disk space. This blocks the calling thread and `sync`, but not reads and writes.
+    def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
+        """Return the end of a range of about `bytes_max` for `compact`, and the free space that compacting it needs.
 
-        Args:
-            split_keys: ascending keys that divide the work into parts. `sync` and `close` can run between two parts.
-                The key `split_key + bytes([0])` must be unused for each split key. The compaction deletes that key,
-                because the tombstone forces LevelDB to rewrite the part.
+        The first range starts at b"", and the last one ends at `AFTER_EVERY_KEY`. This blocks like `compact`.
         """
-        for start, stop in itertools.pairwise((b"", *split_keys, AFTER_EVERY_KEY)):
-            with self._maintenance_lock:
-                if self._retired:
-                    return
+        with self._maintenance_lock:
+            if self._retired:
+                return AFTER_EVERY_KEY, 0
+            stop = self._engine.split_key(start, bytes_max)
+            return stop, self._engine.merge_bytes(start, stop)
+
+    def compact(self, start: bytes = b"", stop: bytes = AFTER_EVERY_KEY) -> None:
+        """Reclaim the disk space of a range from `next_part`, or of everything.
+
+        This blocks the calling thread and `sync`, but not reads and writes.
+        """
+        with self._maintenance_lock:
+            if not self._retired:
                 self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
+
+    def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
+        """Return the free space that `compact_prefixes` needs."""
+        return max(self._engine.merge_bytes(prefix, prefix + AFTER_EVERY_KEY) for prefix in prefixes)
 
     def compact_prefixes(self, prefixes: Iterable[bytes]) -> None:
         """Drop the deleted keys that begin with one of `prefixes`. This blocks like `compact`."""
@@ -339,6 +349,11 @@ class StateStore:
     def size_bytes(self) -> int:
         """Return the total size of the state's files."""
         return self._engine.size_bytes()
+
+    @property
+    def has_readers(self) -> bool:
+        """Whether a view is open, for which LevelDB may have to keep deleted records."""
+        return self._open_view_count > 0
 
     @property
     def poisoned(self) -> bool:

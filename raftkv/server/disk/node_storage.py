@@ -3,7 +3,7 @@
     DIR/log/            the Raft log, written with sync by a background thread
     DIR/state-<n>/      the *state* (the state machine's database), written without sync by the event loop;
                         the log records the current <n>
-    DIR/snapshots/      snapshots to be sent to followers, as files
+    DIR/snapshots/      the snapshot that is being sent to followers
     DIR/incoming/       partly received snapshots
 
 After a crash the state may lag behind the log. The missing entries are then applied again. The state is never ahead of
@@ -17,6 +17,7 @@ import shutil
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ import structlog
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
+from raftkv.server.disk.budget import DiskBudget
 from raftkv.server.logs.exceptions import location_of, safe_message_of
 from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
@@ -32,7 +34,7 @@ from raftkv.server.settings.config import NodeConfig, address_of, founding_conf,
 from raftkv.state import unfinished
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
-from raftkv.storage import set_aside, store_identity
+from raftkv.storage import ballast, set_aside, store_identity
 from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
@@ -339,6 +341,24 @@ class NodeStorage:
         """Return the free and the total bytes of the disk."""
         usage = shutil.disk_usage(self.directory)
         return usage.free, usage.total
+
+    @cached_property
+    def budget(self) -> DiskBudget:
+        """Where all that writes to this disk, besides the log and the state, reserves its space."""
+        return DiskBudget(lambda: self.disk_space())
+
+    def snapshot_bytes(self) -> int:
+        """Return a generous estimate of the size of a snapshot, and of the state without its dead space."""
+        machine = self.machine
+        if not machine.size.known:
+            return self.state.size_bytes()
+        # An eighth more for the headers of the records.
+        return (machine.size.bytes + machine.bookkeeping_bytes + machine.stored_result_bytes) * 9 // 8
+
+    def ballast_bytes(self) -> tuple[int, int]:
+        """Return the size of the ballast, and the size that it should have."""
+        database_bytes = max(self.state.size_bytes(), self.log.size_bytes())
+        return ballast.size_bytes(self.directory), ballast.wanted_bytes(database_bytes, self.disk_space()[1])
 
     def close(self) -> None:
         """Close the states. `RaftLogWriter` closes the log."""

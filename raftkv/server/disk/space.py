@@ -25,8 +25,9 @@ from typing import Final
 import structlog
 
 from raftkv._pb.kv_pb2 import CompactionRequest
+from raftkv.server.disk.budget import reserve_bytes
 from raftkv.server.disk.node_storage import NodeStorage
-from raftkv.server.errors import RequestError
+from raftkv.server.errors import NoRoom, RequestError, Stopping
 from raftkv.server.load.limits import stored_results_max
 from raftkv.server.settings.config import NodeConfig
 from raftkv.server.settings.retention import AutoCompaction, parse_retention
@@ -36,6 +37,8 @@ from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.results import Refusal, RefusalCode, Result
 from raftkv.state.size import count_steps
+from raftkv.storage import ballast
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, MERGE_EDGES_BYTES
 
 NEAR_QUOTA: Final = 7 / 8
 """The fraction of the quota at which the leader starts to compact early, so that writes do not have to wait."""
@@ -48,11 +51,17 @@ revisions are compacted only if a write would otherwise be rejected."""
 DEAD_MIN_BYTES: Final = 32 << 20
 """Dead space below this size is ignored, because the estimate of dead space can be too high by about this much. The
 estimate includes the files in which LevelDB keeps its recent writes."""
-RESERVE_BYTES: Final = 128 << 20
-"""The node rejects writes if free disk space falls below this amount or a quarter of the disk, whichever is smaller.
-LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
 LOW_BYTES: Final = 1 << 30
 """Free disk space counts as low below this amount or a third of the disk, whichever is smaller."""
+LOW_SNAPSHOTS: Final = 2.25
+"""It also counts as low if it has no room for this many snapshots. Receiving one takes twice its size."""
+PART_BYTES_MAX: Final = 64 << 20
+PART_BYTES_MIN: Final = 4 << 20
+"""A defragmentation rewrites the state in parts, which are as large as the free space allows."""
+LIVE_MARGIN_BYTES: Final = 8 << 20
+"""A merge writes only live records, except for tombstones and for the tables at the ends of its range."""
+NO_ROOM_PAUSE_S: Final = 60.0
+"""The pause after an automatic defragmentation has found no room."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
 CHANGES_PER_SWEEP_STEP: Final = 100
@@ -105,7 +114,8 @@ class SpaceManager:
         # The state machine whose size measurement was started last. Installing a snapshot replaces `storage.machine`.
         self._measured_machine: StateMachine | None = None
         self._executor = executor(1, "raftkv-space")
-        self._is_auto_compacting = self._is_rewriting = False
+        self._is_auto_compacting = self._is_rewriting = self._is_resizing_ballast = False
+        self._defragment_lock = asyncio.Lock()
         self._closing = threading.Event()
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
         self._deleted_keys = 0  # the state machine's count at the last `work`
@@ -113,6 +123,8 @@ class SpaceManager:
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
         self.disk_is_low = False
         self.disk_free_bytes = 0
+        self.disk_wanted_bytes = 0
+        """The free space below which the disk counts as low."""
 
     def close(self) -> None:
         """Wait for the thread that measures the state, because LevelDB must not be closed while that thread reads.
@@ -159,10 +171,11 @@ class SpaceManager:
         ):
             self._spawn(self._compact_early(), "make-room")
         with contextlib.suppress(OSError):  # if the directory has disappeared, the next write will report it
-            self._check_disk()
+            self._check_disk(now)
             if now >= self._next_table_check_at:
                 self._next_table_check_at = now + TABLE_CHECK_INTERVAL_S
                 self._check_tables()
+                self._check_ballast()
 
     async def make_room(self, limit: int, keep: int = 1) -> None:
         """Compact old revisions until the state is smaller than `limit`, or there are none left to compact.
@@ -275,9 +288,10 @@ class SpaceManager:
 
         self._spawn(count_in_thread(), "count-state")
 
-    def _check_disk(self) -> None:
-        free_bytes, total_bytes = self._storage.disk_space()
-        is_full = free_bytes < min(RESERVE_BYTES, total_bytes // 4)
+    def _check_disk(self, now: float) -> None:
+        budget = self._storage.budget
+        budget.check(now)
+        is_full, free_bytes, total_bytes = budget.is_full, budget.free_bytes, budget.total_bytes
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(
                 "disk_nearly_full",
@@ -287,13 +301,28 @@ class SpaceManager:
                 way_out="free some space on this disk, then run `raftkv alarm disarm`",
             )
         self.disk_is_full, self.disk_free_bytes = is_full, free_bytes
-        self.disk_is_low = free_bytes < min(LOW_BYTES, total_bytes // 3)
+        maintenance_bytes = reserve_bytes(total_bytes) + int(LOW_SNAPSHOTS * self._storage.snapshot_bytes())
+        self.disk_wanted_bytes = max(min(LOW_BYTES, total_bytes // 3), maintenance_bytes)
+        self.disk_is_low = free_bytes < self.disk_wanted_bytes
+
+    def _check_ballast(self) -> None:
+        """Start giving the ballast its size. It grows only if that leaves as much room again."""
+        size_bytes, wanted_bytes = self._storage.ballast_bytes()
+        is_due = size_bytes != wanted_bytes and not self._is_resizing_ballast
+        if is_due and (wanted_bytes < size_bytes or self._storage.budget.room() >= 2 * (wanted_bytes - size_bytes)):
+            self._is_resizing_ballast = True
+            self._spawn(self._resize_ballast(wanted_bytes), "ballast")
+
+    async def _resize_ballast(self, size_bytes: int) -> None:
+        with contextlib.suppress(OSError):  # the next check tries again
+            await to_thread_uncancellable(ballast.resize, self._storage.directory, size_bytes)
+        self._is_resizing_ballast = False
 
     def _check_tables(self) -> None:
         """Start rewriting the tables if they contain enough dead space."""
         self._disk_bytes = self._storage.state.size_bytes()
         machine = self._storage.machine
-        if self._is_rewriting or machine.sweeping or not machine.size.known or self.disk_is_full:
+        if self._is_rewriting or machine.sweeping or not machine.size.known:
             return
         dead_bytes = self._disk_bytes - machine.size.bytes
         if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
@@ -302,9 +331,12 @@ class SpaceManager:
 
     async def _drop_tombstones(self) -> None:
         """Have LevelDB forget the keys of a large delete. Until then, every read next to them steps over all."""
-        state = self._storage.state
+        state, prefixes = self._storage.state, (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX)
         try:
-            await to_thread_uncancellable(state.compact_prefixes, (LIVE_KEY_PREFIX, KEYS_BY_LEASE_PREFIX))
+            async with self._reserve_for_merge(state.prefix_merge_bytes(prefixes)):
+                await to_thread_uncancellable(state.compact_prefixes, prefixes)
+        except NoRoom:
+            pass  # LevelDB drops them in its own time
         except Exception as error:  # noqa: BLE001 - the state could not be written
             self._storage.exit_fatal(error)
 
@@ -313,16 +345,55 @@ class SpaceManager:
         try:
             await self.defragment()
             self._dead_bytes_after_rewrite = max(0, storage.state.size_bytes() - storage.machine.size.bytes)
+        except NoRoom as error:
+            structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
+            await asyncio.sleep(NO_ROOM_PAUSE_S)
+        except Stopping:
+            pass
         except Exception as error:  # noqa: BLE001 - the state could not be written
             storage.exit_fatal(error)
         finally:
             self._is_rewriting = False
 
     async def defragment(self) -> None:
-        """Rewrite the state's LevelDB tables in a thread to reclaim their dead space."""
-        storage = self._storage
+        """Rewrite the state's LevelDB tables to reclaim their dead space. As in etcd, this outlasts its caller.
+
+        Raises:
+            NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
+            Stopping: the node stops.
+        """
+        failures: list[Exception] = []
+
+        async def run() -> None:
+            try:
+                async with self._defragment_lock:
+                    await self._rewrite_in_parts()
+            except NoRoom as error:
+                failures.append(error)
+            except Exception as error:  # noqa: BLE001 - the state could not be written
+                self._storage.exit_fatal(error)
+
+        task = self._spawn(run(), "defragment")
+        await asyncio.wait((task,))
+        if task.cancelled():
+            raise Stopping
+        if failures:
+            raise failures[0]
+
+    async def _rewrite_in_parts(self) -> None:
+        storage, start = self._storage, b""
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
-        # `store_split_keys` divides the database into key ranges, which are rewritten one at a time. `compact` is
-        # LevelDB's term for this rewrite, and drops no history.
-        await asyncio.to_thread(storage.state.compact, storage.machine.store_split_keys())
+        while start != AFTER_EVERY_KEY:
+            state, room = storage.state, storage.budget.room(makes_room=True)
+            part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
+            stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
+            async with self._reserve_for_merge(merge_bytes):
+                await to_thread_uncancellable(state.compact, start, stop)  # LevelDB's term; it drops no history
+            start = stop
+
+    def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
+        storage = self._storage
+        if not storage.state.has_readers:
+            merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
+        return storage.budget.reserve("defragmenting", merge_bytes, makes_room=True)

@@ -16,7 +16,7 @@ import structlog
 
 from raftkv._pb.maintenance_pb2 import LOST_WRITES, AlarmRequest, LostWrites
 from raftkv.replica.levels import ROLLBACK_LEVEL
-from raftkv.server.errors import RequestError
+from raftkv.server.errors import NoRoom, RequestError
 from raftkv.server.node_api import NodeApi
 from raftkv.server.recovery import preserved
 from raftkv.server.recovery.restore import RestoreFailed
@@ -73,17 +73,24 @@ async def _compare(node: NodeApi, directory: Path) -> LostWrites:
         try:
             with preserved.open_preserved(directory, directory.with_name(_SCRATCH_DIR)) as (own, is_whole):
                 loss = preserved.compare(own, cluster, stopped.is_set)
-        except RestoreFailed as error:  # the alarm is due all the same
-            structlog.get_logger().error("lost_writes_unknown", node=node.config.name, detail=str(error))
-            return LostWrites()
+        except RestoreFailed as error:
+            return unknown(error)
         loss.exact &= is_whole
         if not stopped.is_set():
             with contextlib.suppress(OSError):  # the alarm names the revisions, too
                 preserved.save_loss(directory, loss)
         return loss
 
-    with contextlib.closing(node.machine.view()) as view:
-        return await in_stoppable_thread(stopped.set, compare, node.machine.reader(view))
+    def unknown(error: Exception) -> LostWrites:  # the alarm is due all the same
+        structlog.get_logger().error("lost_writes_unknown", node=node.config.name, detail=str(error))
+        return LostWrites()
+
+    try:
+        async with node.disk_budget.reserve("comparing the preserved data", preserved.copy_bytes(directory)):
+            with contextlib.closing(node.machine.view()) as view:
+                return await in_stoppable_thread(stopped.set, compare, node.machine.reader(view))
+    except (NoRoom, OSError) as error:
+        return unknown(error)
 
 
 async def _propose(node: NodeApi, request: AlarmRequest) -> bool:

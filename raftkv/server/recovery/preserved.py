@@ -64,6 +64,12 @@ def open_preserved(directory: Path, scratch_dir: Path) -> Iterator[tuple[Reader,
         shutil.rmtree(scratch_dir, ignore_errors=True)
 
 
+def copy_bytes(directory: Path) -> int:
+    """Return the space that `open_preserved` needs: the state, the log, and what the log adds to the state."""
+    files = (*directory.glob("state-*/*"), *directory.glob("log/*"), *directory.glob("log/*"))
+    return sum(path.stat().st_size for path in files)
+
+
 def compare(preserved: Reader, cluster: Reader, is_stopped: Callable[[], bool] = bool) -> LostWrites:
     """Return which revisions of `preserved` are not those of `cluster`. If `is_stopped()`, the result is worthless."""
     first = 2  # revision 1 is the empty store

@@ -65,7 +65,8 @@ class NodeConditions:
         space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server
         if space.disk_is_full or space.disk_is_low:
             name = "disk_full" if space.disk_is_full else "disk_low"
-            yield ActiveCondition(name, f"{space.disk_free_bytes >> 20} MiB are free")
+            free_mib, wanted_mib = space.disk_free_bytes >> 20, -(-space.disk_wanted_bytes >> 20)
+            yield ActiveCondition(name, f"{free_mib} MiB are free, and writes and maintenance need {wanted_mib} MiB")
         if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
             yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")
         if server.connection_count >= server.connections_max:

@@ -9,7 +9,6 @@ malformed request. `node.machine` is the node's state machine.
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import AsyncGenerator
 
@@ -39,7 +38,6 @@ from raftkv.server.errors import InvalidField, NotLeader, NotSupported
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.background_reads import BackgroundReads
 from raftkv.server.services.methods import Context, Service, ServiceMethod, deadline_of
-from raftkv.server.snapshots.sender import PortableFile, SpooledBackup
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import alarm_matches
 from raftkv.state.results import Refusal, Refused
@@ -52,9 +50,6 @@ NO_LEADER_REASONS = {"no leader", "starting"}
 
 BLOB_BYTES = 32 * 1024
 """How much of a snapshot one message carries."""
-ALIGNMENT_BYTES = 512
-"""A snapshot is padded to a multiple of this many bytes, and the 32 bytes of its checksum follow. etcdctl rejects a
-snapshot whose size does not fit this pattern."""
 
 
 class MaintenanceService:
@@ -206,20 +201,14 @@ class MaintenanceService:
         SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
-        snapshot_file = await node.spool_snapshot(portable=_expects_etcd_format(context))  # writes a file
-        try:
+        async with node.open_backup(portable=_expects_etcd_format(context)) as backup:
             caller.check_root()  # the permission may have been revoked since the call began
             digest = hashlib.sha256()
-            padded_size = -(-snapshot_file.size_bytes // ALIGNMENT_BYTES) * ALIGNMENT_BYTES  # round up
-            sent_bytes = 0
-            while sent_bytes < padded_size:
-                blob = await asyncio.to_thread(_read_blob, snapshot_file, sent_bytes, padded_size)
+            while backup.remaining_bytes:
+                blob = await backup.read(BLOB_BYTES)
                 digest.update(blob)
-                sent_bytes += len(blob)
-                yield self._blob_response(blob, padded_size - sent_bytes)
-            yield self._blob_response(digest.digest(), remaining_bytes=0)
-        finally:
-            snapshot_file.close()
+                yield self._blob_response(blob, backup.remaining_bytes)
+        yield self._blob_response(digest.digest(), remaining_bytes=0)
 
     def _blob_response(self, blob: bytes, remaining_bytes: int) -> bytes:
         response = SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=ETCD_VERSION)
@@ -249,10 +238,3 @@ def _expects_etcd_format(context: Context) -> bool:
     """
     agent = context.header("user-agent")
     return agent is not None and "grpc-python" not in agent
-
-
-def _read_blob(snapshot_file: SpooledBackup | PortableFile, offset: int, padded_size: int) -> bytes:
-    """Return the blob at `offset`, treating the file as zero-padded to `padded_size` bytes."""
-    length = min(BLOB_BYTES, padded_size - offset)
-    blob = snapshot_file.read(offset, min(length, snapshot_file.size_bytes - offset))
-    return blob.ljust(length, b"\0")

@@ -5,64 +5,56 @@
 The *appendix* is a raftkv snapshot of the whole state, except that its records lack their keys and values: the
 database's bucket `key` has those, in the same order. The appendix lies after the database's last page, so etcd never
 reads it, does not count it toward its quota, and leaves it out of its own snapshots.
-
-Run as a program, this module is the worker process that writes the database and the appendix.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import io
 import struct
-from collections.abc import Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from raftkv.raft.types import SnapshotMeta
 from raftkv.state.etcd_buckets import Entry, export_etcd, restore_records, strip_records
-from raftkv.storage import snapshot_worker
 from raftkv.storage.errors import SnapshotFailed
-from raftkv.storage.etcd.bolt import PAGE_BYTES, BoltReader, BoltWriter, is_etcd_snapshot, open_etcd_snapshot
+from raftkv.storage.etcd.bolt import PAGE_BYTES, BoltPages, BoltReader, is_etcd_snapshot, open_etcd_snapshot
 from raftkv.storage.snapshots.backup import Backup, ShowProgress, open_backup
-from raftkv.storage.snapshots.files import SequentialReader
-from raftkv.storage.snapshots.format import SnapshotParser, write_snapshot
-from raftkv.storage.snapshots.large_files import WritebackFile
+from raftkv.storage.snapshots.format import ByteCount, Records, SnapshotParser, Writable, write_snapshot
 
 MAGIC = b"rkvETCD1"
 _HEADER: Final = struct.Struct(">8sQ")
 
 
 class _Stripped:
-    def __init__(self, state: Iterable[Entry]) -> None:
+    def __init__(self, state: Records) -> None:
         self._state = state
 
     def iterate(self, start: bytes, stop: bytes | None) -> Iterator[Entry]:
-        return strip_records(self._state)
+        return strip_records(self._state.iterate(start, stop))
 
 
-def write_portable(source: int, target: int) -> dict[str, object]:
-    """Convert a snapshot file into a portable backup that lacks only its SHA-256. Return its size and that digest.
+def plan_portable(state: Records, meta: SnapshotMeta) -> tuple[int, Callable[[Writable], None]]:
+    """Measure a portable backup without its SHA-256. Return its size, and a function that writes it in order."""
 
-    Args:
-        source, target: the descriptors of the snapshot and of an empty file.
-    """
-    with io.BufferedRandom(WritebackFile(target, "r+", closefd=False), buffer_size=512 << 10) as file:
-        file.truncate(0)  # a failed worker may have begun
-        writer = BoltWriter(file)
-        export_etcd(chain.from_iterable(SnapshotParser(SequentialReader(source))), writer.add_bucket)
-        writer.complete()
-        start = file.seek(0, io.SEEK_END)
-        file.write(bytes(_HEADER.size))
-        snapshot = SnapshotParser(SequentialReader(source))
-        write_snapshot(file, _Stripped(chain.from_iterable(snapshot)), snapshot.meta)
-        end = file.tell()
-        file.write(bytes(-end % PAGE_BYTES))
-        file.seek(start)
-        file.write(_HEADER.pack(MAGIC, end - start - _HEADER.size))
-        file.seek(0)
-        digest = hashlib.file_digest(file, "sha256")
-        return {"size": file.tell(), "digest": digest.hexdigest()}
+    def write_pages(file: Writable) -> bytes:
+        pages = BoltPages(file)
+        export_etcd(state.iterate(b"", None), pages.add_bucket)
+        return pages.complete()
+
+    meta_pages = write_pages(pages := ByteCount())
+    write_snapshot(appendix := ByteCount(), _Stripped(state), meta)
+    end = len(meta_pages) + pages.size_bytes + _HEADER.size + appendix.size_bytes
+    padding = bytes(-end % PAGE_BYTES)
+
+    def write(file: Writable) -> None:
+        file.write(meta_pages)
+        write_pages(file)
+        file.write(_HEADER.pack(MAGIC, appendix.size_bytes))
+        write_snapshot(file, _Stripped(state), meta)
+        file.write(padding)
+
+    return end + len(padding), write
 
 
 class PortableBackup:
@@ -99,7 +91,3 @@ def open_any_backup(
             raise SnapshotFailed("is a backup in a format that this version of raftkv does not know")
         else:
             yield PortableBackup(database, SnapshotParser(database.after_end(_HEADER.size, length)))
-
-
-if __name__ == "__main__":
-    snapshot_worker.main({"portable": write_portable})

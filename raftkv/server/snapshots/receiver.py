@@ -12,17 +12,21 @@ import contextlib
 from collections.abc import Callable
 from typing import Protocol
 
+import structlog
+
 from raftkv._pb import raft_pb2
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import Call
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import NoRoom
 from raftkv.server.peers import codec
-from raftkv.server.snapshots.transfer import acknowledge, receive, sending_keepalives
+from raftkv.server.snapshots.transfer import NO_ROOM_PAUSE_S, acknowledge, receive, sending_keepalives
 from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
 from raftkv.storage.errors import NodeFatal, SnapshotFailed
 from raftkv.storage.set_aside import close_evidence, open_evidence
+from raftkv.storage.snapshots.received_file import received_bytes, remove_received
 
 
 class OnReceived(Protocol):
@@ -53,6 +57,14 @@ class SnapshotReceiver:
         self._on_received = on_received
         self._lock = asyncio.Lock()  # held while a snapshot arrives and a state is built from it
         self._cancellable_transfer: asyncio.Task[object] | None = None  # cancelled if a new transfer starts
+        self._keep_for_retry()  # a transfer that the end of the last process has interrupted
+
+    def _keep_for_retry(self) -> None:
+        if any(self._storage.directory.glob("incoming/*")):
+            self._storage.budget.keep_for_retry(self._remove_received)
+
+    def _remove_received(self) -> None:
+        remove_received(self._storage.directory)
 
     async def snapshot(self, call: Call) -> None:
         """Receive one snapshot. Cancel any earlier transfer that is still receiving data."""
@@ -69,12 +81,24 @@ class SnapshotReceiver:
                 self._cancellable_transfer.cancel()  # its sender has disconnected or is no longer the leader
             self._cancellable_transfer = asyncio.current_task()
             async with self._lock:
+                budget, total_bytes = self._storage.budget, header.total_bytes
+                budget.resume(self._remove_received)
                 try:
-                    await self._receive(sender, header, call)
+                    # The file and the state that is built from it. Not every file system frees the one for the other.
+                    needed_bytes = 2 * total_bytes - min(total_bytes, received_bytes(self._storage.directory))
+                    async with budget.reserve("receiving a snapshot", needed_bytes):
+                        await self._receive(sender, header, call)
+                except NoRoom as error:
+                    structlog.get_logger().warning("snapshot_refused", reason=str(error))
+                    self._remove_received()
+                    await asyncio.sleep(NO_ROOM_PAUSE_S)
+                    acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
                 except SnapshotFailed as error:
                     acknowledge(call, raft_pb2.SnapshotAck(error=str(error)))
                 except NodeFatal as error:  # this node can no longer trust its disk
                     self._storage.exit_fatal(error)
+                finally:
+                    self._keep_for_retry()
 
     async def _receive(self, sender: NodeId, header: raft_pb2.SnapshotChunk, call: Call) -> None:
         storage = self._storage
@@ -99,7 +123,14 @@ class SnapshotReceiver:
         worker = WorkerProcess()
         # `snapshot.finish` verifies the data, and calls `worker.build` to build the state directory in another process.
         # If this task is cancelled, `worker.cancel` kills that process.
-        state_name = await in_stoppable_thread(worker.cancel, snapshot.finish, worker.build)
+        built: list[str] = []
+        try:
+            await in_stoppable_thread(worker.cancel, lambda: built.append(snapshot.finish(worker.build)))
+        except asyncio.CancelledError:
+            for name in built:  # the worker had just finished
+                await to_thread_uncancellable(storage.remove_unused_state, name)
+            raise
+        (state_name,) = built
         # Our term may have advanced during the transfer. The snapshot is still valid, since it holds only committed
         # state. So report it with the higher term, because Raft would ignore a message from an older term.
         term = max(header.term, self._raft.term)

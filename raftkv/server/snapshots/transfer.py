@@ -52,6 +52,8 @@ KEEPALIVE_INTERVAL_S: Final = 2.0
 """How often a receiver reports that it is still working."""
 SILENCE_S: Final = 10.0
 """The transfer fails if the receiver is silent for this long."""
+NO_ROOM_PAUSE_S: Final = 1.0
+"""The pause before a side reports that its disk has no room, because Raft then asks for another transfer at once."""
 LEGACY_BUILD_BYTES_PER_S: Final = 1 << 20
 """The assumed speed at which a legacy receiver builds its state. Such a receiver is silent while building, so the
 sender extends its timeout by the estimated build time."""

@@ -24,7 +24,7 @@ from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import StateCopy
 
 _MODULE: Final = "raftkv.storage.snapshot_worker"
-_PORTABLE_MODULE: Final = "raftkv.server.snapshots.portable"  # storage does not know the layout of the state
+_BACKUP_MODULE: Final = "raftkv.server.snapshots.backup_format"  # storage does not know the layout of the state
 _ERROR_TYPES_BY_NAME: Final = {
     error_type.__name__: error_type for error_type in (SnapshotFailed, SyncFailed, WriteFailed, OSError)
 }
@@ -58,15 +58,7 @@ class WorkerProcess:
             SnapshotFailed: `cancel` was called.
             WorkerFailed: the process failed.
         """
-        result = self._run(
-            "write",
-            copy=str(copy.directory),
-            source=str(copy.source),  # the directory of the live database
-            content=asdict(copy.content),  # lists the database files that belong to the copy
-            mark=[part.hex() for part in version_record],  # `mark` is the worker's name for `version_record`
-            path=str(path),
-            meta=pack_meta(meta).hex(),
-        )
+        result = self._run("write", path=str(path), **_copy_arguments(copy, version_record, meta))
         return result["size"], bytes.fromhex(result["digest"])
 
     def build(self, snapshot_path: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
@@ -94,9 +86,12 @@ class WorkerProcess:
             return build_state(snapshot_path, directory)
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
-    def write_portable(self, source: int, target: int) -> dict[str, Any]:
-        """Run `portable.write_portable` on two file descriptors. Raises the same errors as `write`."""
-        return self._run("portable", _PORTABLE_MODULE, (source, target), source=source, target=target)
+    def write_backup(
+        self, copy: StateCopy, version_record: tuple[bytes, bytes], descriptor: int, meta: SnapshotMeta, portable: bool
+    ) -> None:
+        """Run `backup_format.write_backup` on a copy. The other arguments and the errors are those of `write`."""
+        arguments = _copy_arguments(copy, version_record, meta)
+        self._run("backup", _BACKUP_MODULE, (descriptor,), descriptor=descriptor, portable=portable, **arguments)
 
     def cancel(self) -> None:
         """Cancel the job by killing the worker process."""
@@ -149,3 +144,13 @@ class WorkerProcess:
                 else WorkerFailed(f"{result['fault']}: {result['text']}")
             )
         return result
+
+
+def _copy_arguments(copy: StateCopy, version_record: tuple[bytes, bytes], meta: SnapshotMeta) -> dict[str, object]:
+    return {
+        "copy": str(copy.directory),
+        "source": str(copy.source),  # the directory of the live database
+        "content": asdict(copy.content),  # lists the database files that belong to the copy
+        "mark": [part.hex() for part in version_record],  # `mark` is the worker's name for `version_record`
+        "meta": pack_meta(meta).hex(),
+    }

@@ -21,7 +21,7 @@ from typing import IO
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.backup import ShowProgress
 from raftkv.storage.snapshots.files import SequentialReader
-from raftkv.storage.snapshots.format import ALIGNMENT_BYTES, DIGEST_BYTES
+from raftkv.storage.snapshots.format import ALIGNMENT_BYTES, DIGEST_BYTES, Writable
 
 Entry = tuple[bytes, bytes]
 
@@ -203,12 +203,11 @@ class BoltReader:
             node = self._node(unread_pages.pop())
 
 
-class BoltWriter:
-    """Writes a database into an empty, seekable scratch file, and then copies it out with its hash."""
+class BoltPages:
+    """Writes the pages of a database in order, except for the two meta pages at its start."""
 
-    def __init__(self, scratch: IO[bytes]) -> None:
-        self._file = scratch
-        self._file.seek(2 * PAGE_BYTES)  # the meta pages are written last
+    def __init__(self, file: Writable) -> None:
+        self._file = file
         self._page_count = 2
         self._buckets: dict[bytes, bytes] = {}
 
@@ -216,23 +215,14 @@ class BoltWriter:
         """Write a bucket. Its entries must be in key order."""
         self._buckets[name] = _BUCKET.pack(self._write_tree(entries, flags=0), 0)
 
-    def complete(self) -> None:
-        """Complete the database in the scratch file."""
+    def complete(self) -> bytes:
+        """Write the last pages, and return the meta pages."""
         root = self._write_tree(sorted(self._buckets.items()), _IS_BUCKET)
-        self._file.seek(0)
+        pages = b""
         for page, transaction in enumerate(_TRANSACTIONS):
             meta = _META.pack(_MAGIC, _FORMAT, PAGE_BYTES, 0, root, 0, _NO_FREE_LIST, self._page_count, transaction)
-            self._file.write((_PAGE.pack(page, _META_KIND, 0, 0) + meta + _checksum(meta)).ljust(PAGE_BYTES, b"\0"))
-
-    def finish(self, write: Callable[[bytes], None]) -> None:
-        """Complete the database, and pass the whole snapshot to `write`."""
-        self.complete()
-        self._file.seek(0)
-        digest = hashlib.sha256()
-        while chunk := self._file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-            write(chunk)
-        write(digest.digest())
+            pages += (_PAGE.pack(page, _META_KIND, 0, 0) + meta + _checksum(meta)).ljust(PAGE_BYTES, b"\0")
+        return pages
 
     def _write_tree(self, entries: Iterable[Entry], flags: int) -> int:
         """Write the leaves, then each level of branches. Return the root page."""
@@ -258,6 +248,25 @@ class BoltWriter:
         self._file.write((_PAGE.pack(page, kind, len(entries), pages - 1) + body).ljust(pages * PAGE_BYTES, b"\0"))
         self._page_count += pages
         return entries[0][0] if entries else b"", page.to_bytes(8, "little")
+
+
+class BoltWriter(BoltPages):
+    """Writes a database into an empty, seekable scratch file, and then copies it out with its hash."""
+
+    def __init__(self, scratch: IO[bytes]) -> None:
+        super().__init__(scratch)
+        self._scratch = scratch
+
+    def finish(self, write: Callable[[bytes], None]) -> None:
+        """Complete the database, and pass the whole snapshot to `write`."""
+        digest = hashlib.sha256()
+        chunk = self.complete()
+        self._scratch.seek(0)
+        while chunk:
+            digest.update(chunk)
+            write(chunk)
+            chunk = self._scratch.read(_CHUNK_BYTES)
+        write(digest.digest())
 
 
 def _nodes(entries: Iterable[Entry]) -> Iterator[list[Entry]]:

@@ -38,6 +38,10 @@ from raftkv.storage.leveldb.binding import leveldb
 AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
 
+MERGE_EDGES_BYTES = 44 << 20
+"""How far a merge can reach beyond its range. The table at each end has 2 MiB, and overlaps up to ten in the next
+level."""
+
 # Directories that are open in this process.
 _open_paths: set[Path] = set()
 
@@ -221,6 +225,34 @@ class Engine:
     def size_between(self, start: bytes, stop: bytes) -> int:
         """Return the approximate size of a key range in the table files, in bytes, including deleted records."""
         return int(self.handle.approximate_size(start, stop))
+
+    def split_key(self, start: bytes, bytes_max: int) -> bytes:
+        """Return the end of a range from `start` that takes about `bytes_max` in the tables, or `AFTER_EVERY_KEY`.
+
+        The key is a valid bound for `rewrite`, because it ends with random bytes.
+        """
+        if self.size_between(start, AFTER_EVERY_KEY) <= bytes_max:
+            return AFTER_EVERY_KEY
+        width = len(AFTER_EVERY_KEY)
+        low, high = int.from_bytes(start[:width].ljust(width, b"\0")), int.from_bytes(AFTER_EVERY_KEY)
+        while high - low > 1:  # bisects the keys as numbers
+            middle = (low + high) // 2
+            size = self.size_between(start, middle.to_bytes(width))
+            if size < bytes_max * 3 // 4:
+                low = middle
+                continue
+            high = middle
+            if size <= bytes_max:
+                break
+        return min(high.to_bytes(width) + os.urandom(16), AFTER_EVERY_KEY)
+
+    def merge_bytes(self, start: bytes, stop: bytes) -> int:
+        """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
+        # Recent writes span all keys, so their merge may take in the logs, and all of levels 0 and 1.
+        listing = (self.handle.get_property(b"leveldb.sstables") or b"").partition(b"\n--- level 2 ---")[2]
+        deep_bytes = sum(map(int, re.findall(rb"^ \d+:(\d+)\[", listing, re.MULTILINE)))
+        total_bytes = self.size_bytes()
+        return min(total_bytes, max(total_bytes - deep_bytes, self.size_between(start, stop) + MERGE_EDGES_BYTES))
 
     def tables(self) -> set[int]:
         """Return the file numbers of the current tables. The newest records may not be in any table yet."""

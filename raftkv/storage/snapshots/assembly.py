@@ -36,7 +36,6 @@ from raftkv.storage.snapshots.received_file import (
     BuildStateFunction,
     ReceivedFile,
     build_state,
-    check_space,
     validated_snapshot_id,
 )
 
@@ -95,7 +94,7 @@ class AssembledSnapshot(ReceivedFile):
             block_list: the sender's encoded block list.
             state: a consistent view of this node's state.
         Raises:
-            SnapshotFailed: the id, size or list is invalid, there is too little space, or the disk fails.
+            SnapshotFailed: the id, size or list is invalid, or the disk fails.
         """
         id_text = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
@@ -107,12 +106,6 @@ class AssembledSnapshot(ReceivedFile):
         except OSError as error:
             raise SnapshotFailed(f"{directory}: {error}") from error
         incoming._initial_file_bytes = file_stat.st_size
-        try:
-            # The file is sparse, so only its disk usage shows how much has been received.
-            check_space(directory, total, received_bytes=min(total, file_stat.st_blocks * 512))
-        except SnapshotFailed:
-            incoming.discard()
-            raise
         return incoming
 
     @property

@@ -14,7 +14,7 @@ A snapshot's key-value pairs are grouped into *blocks* (see `snapshot_format`). 
 `IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
 transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
 
-The sender reuses one file for all followers, even across restarts, until it creates a newer snapshot.
+The sender uses one file for all followers.
 
 The receiver records how much of the file is durable and resumes from there. A snapshot's id (index, term, digest
 prefix) identifies its exact bytes, so any sender with the same snapshot id can resume the transfer. With a different
@@ -25,7 +25,6 @@ All methods do blocking I/O, so call them from a worker thread. Only `SnapshotFi
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import io
 import os
@@ -48,7 +47,6 @@ from raftkv.storage.snapshots.received_file import (
     BuildStateFunction,
     ReceivedFile,
     build_state,
-    check_space,
     validated_snapshot_id,
 )
 
@@ -117,10 +115,6 @@ class SnapshotFile:
         if len(data) != min(length, self.size - offset):
             raise SnapshotFailed(f"{self.path}: ends at {offset + len(data)}, not at {self.size}")
         return Chunk(offset, data, crc32c(data))
-
-    def fileno(self) -> int:
-        """Return the descriptor, which stays open as long as this object exists."""
-        return self._descriptor
 
     def read_verified(self) -> Callable[[int], bytes]:
         """Return a function that reads the next so many bytes of the snapshot, from its start.
@@ -199,15 +193,11 @@ class SnapshotSpool:
     """The sender's directory of snapshots. It keeps only the newest."""
 
     def __init__(self, directory: Path) -> None:
-        """Verify the snapshots that an earlier process has left. Keep the newest complete one and remove the others."""
+        """Create the directory, or remove what an earlier process has left in it."""
         self._directory = directory
         self._latest: SnapshotFile | None = None
         directory.mkdir(parents=True, exist_ok=True)
-        for path in sorted(directory.iterdir(), reverse=True):  # newest first
-            if self._latest is None and path.suffix == ".snap":
-                with contextlib.suppress(SnapshotFailed):
-                    self._latest = SnapshotFile.open(path)
-                    continue
+        for path in directory.iterdir():
             path.unlink()
 
     def latest(self) -> SnapshotFile | None:
@@ -234,8 +224,7 @@ class SnapshotSpool:
         temp_path = path.with_suffix(".tmp")
         try:
             size, digest = write(temp_path)
-            # Not synced, because after a restart the file is verified before it is used.
-            temp_path.replace(path)
+            temp_path.replace(path)  # not synced, because a restart deletes it
             snapshot = SnapshotFile(path, meta, size, digest)
         except OSError as error:
             temp_path.unlink(missing_ok=True)
@@ -293,7 +282,7 @@ class IncomingSnapshot(ReceivedFile):
             meta: the index, term and conf state of the snapshot.
             total: size of the snapshot in bytes.
         Raises:
-            SnapshotFailed: the id or size is invalid, there is too little space, or the disk fails.
+            SnapshotFailed: the id or size is invalid, or the disk fails.
         """
         name = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
@@ -302,15 +291,9 @@ class IncomingSnapshot(ReceivedFile):
             for other_path in directory.iterdir():
                 if other_path.stem != name:
                     other_path.unlink()
-            incoming = cls(data_dir, name, meta, total)
+            return cls(data_dir, name, meta, total)
         except OSError as error:
             raise SnapshotFailed(f"{directory}: {error}") from error
-        try:
-            check_space(directory, total, incoming.offset)
-        except SnapshotFailed:
-            incoming.discard()
-            raise
-        return incoming
 
     def write(self, offset: int, data: bytes, checksum: int) -> None:
         """Write the next chunk. A chunk that was received before is skipped.

@@ -26,7 +26,7 @@ import operator
 import struct
 import time
 from collections.abc import Iterable, Iterator
-from typing import IO, Protocol
+from typing import Protocol
 
 from google_crc32c import value as crc32c
 
@@ -66,7 +66,22 @@ class Readable(Protocol):
     def read(self, length: int, /) -> bytes: ...
 
 
-def write_snapshot(file: IO[bytes], view: Records, meta: SnapshotMeta) -> bytes:
+class Writable(Protocol):
+    """A file or a stream to which a snapshot is written."""
+
+    def write(self, data: bytes, /) -> object: ...
+
+
+class ByteCount:
+    """A `Writable` that only counts."""
+
+    size_bytes = 0
+
+    def write(self, data: bytes, /) -> None:
+        self.size_bytes += len(data)
+
+
+def write_snapshot(file: Writable, view: Records, meta: SnapshotMeta) -> bytes:
     """Write a snapshot of `view`, and return the snapshot's SHA-256."""
     digest = hashlib.sha256()
     size = record_count = 0

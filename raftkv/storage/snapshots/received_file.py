@@ -8,6 +8,7 @@ while the state directory is being built, the node stops, as after every failed 
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import shutil
@@ -21,12 +22,12 @@ from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.data_dir import next_state_name
 from raftkv.storage.errors import SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots.format import ALIGNMENT_BYTES, SnapshotParser
-from raftkv.storage.snapshots.large_files import start_writeback
+from raftkv.storage.snapshots.large_files import close_gradually, start_writeback
 from raftkv.storage.snapshots.sparse import punch_hole_at_start
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 DISK_RESERVE_BYTES = 64 << 20
-"""Disk space that is reserved for the Raft log. A snapshot is refused if it would leave less than this free."""
+"""What a recovery leaves free on the disk, for the Raft log."""
 
 FREE_STEP_BYTES = 2 << 20
 """`build_state` frees the consumed part of the received file in steps of this size."""
@@ -163,19 +164,17 @@ def validated_snapshot_id(snapshot_id: bytes, meta: SnapshotMeta, total: int) ->
     return snapshot_id.decode()
 
 
-def check_space(directory: Path, total: int, received_bytes: int) -> None:
-    """Check that there is disk space for the rest of a snapshot, plus a state directory of about the snapshot's size.
+def received_bytes(data_dir: Path) -> int:
+    """Return the space that unfinished transfers take. Their files are sparse, so their sizes do not tell."""
+    return sum(path.stat().st_blocks * 512 for path in data_dir.glob("incoming/*"))
 
-    This is the worst case, in which `build_state` cannot free the file's space while reading it.
 
-    Args:
-        directory: where the snapshot is received.
-        total: size of the snapshot in bytes.
-        received_bytes: how many of these bytes have been received.
-    Raises:
-        SnapshotFailed: there is not enough free space.
-    """
-    needed_bytes = (total - received_bytes) + total + DISK_RESERVE_BYTES
-    free_bytes = shutil.disk_usage(directory).free
-    if free_bytes < needed_bytes:
-        raise SnapshotFailed(f"{directory}: {free_bytes} bytes are free, {needed_bytes} are needed for the snapshot")
+def remove_received(data_dir: Path) -> None:
+    """Delete the files of unfinished transfers. Their space is freed in the background."""
+    for path in list(data_dir.glob("incoming/*")):
+        with contextlib.suppress(OSError):  # the next transfer or start tries again
+            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            try:
+                path.unlink()
+            finally:
+                close_gradually(descriptor)

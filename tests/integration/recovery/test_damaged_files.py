@@ -11,7 +11,7 @@ import pytest
 import raftkv
 from tests.support.commands import ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes
-from tests.unit.storage.stores import flip, place
+from tests.unit.storage.stores import flip
 
 pytestmark = pytest.mark.integration
 
@@ -41,21 +41,6 @@ def test_a_single_node_survives_damage_to_its_identity(tmp_path: Path) -> None:
         run_raftkv("recover", data.rename(tmp_path / "old"), "--data-dir", data, code=0)
         nodes.start("n1")
         check_serves(nodes, "3", b"2")
-
-
-def test_a_damaged_snapshot_file_is_written_anew(tmp_path: Path) -> None:
-    with Nodes(tmp_path, 1) as nodes, raftkv.Client(nodes.endpoints, timeout=30) as client:
-        nodes.start("n1")
-        client.put("k", "precious")
-        # A write in the background makes the node write a new file anyway.
-        for _ in range(20):
-            list(client.maintenance.snapshot())
-            (spooled,) = (tmp_path / "n1" / "snapshots").iterdir()
-            flip(spooled, place(spooled, b"precious"))
-            list(client.maintenance.snapshot())  # which the client verifies
-            if "snapshot_damaged" in nodes.log("n1"):
-                break
-        nodes.wait_logged("n1", "snapshot_damaged")
 
 
 def test_a_node_without_data_gives_no_backup(tmp_path: Path) -> None:

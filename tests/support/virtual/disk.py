@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 from raftkv.raft.types import ConfState, Index, NodeId, Store, Term, TermStart
 from raftkv.server.disk.node_storage import JoinInfo, NodeStorage
@@ -19,6 +20,7 @@ from raftkv.sim.disk import SimLog
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
 from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
 
 
 class Log(SimLog):
@@ -41,7 +43,7 @@ class Log(SimLog):
 class State(MemoryStore):
     """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
 
-    filter_incomplete = False
+    filter_incomplete = has_readers = False
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
         super().__init__()
@@ -67,6 +69,12 @@ class State(MemoryStore):
         pass
 
     close = compact = compact_prefixes = retire
+
+    def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
+        return AFTER_EVERY_KEY, 0
+
+    def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
+        return 0
 
 
 @dataclass
@@ -135,12 +143,15 @@ class Storage(NodeStorage):
     def disk_space(self) -> tuple[int, int]:
         return 1 << 40, 1 << 40
 
+    def ballast_bytes(self) -> tuple[int, int]:
+        return 0, 0
+
 
 class Sender(SnapshotSender):
     """Sends the state in one message."""
 
     def _open_spool(self) -> Any:
-        return None
+        return mock.Mock(latest=lambda: None)
 
     async def _snapshot_file(self, index: Index) -> Any:
         return SimpleNamespace(meta=self._current_meta(), view=self._storage.machine.view(), size=0)

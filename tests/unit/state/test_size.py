@@ -69,20 +69,6 @@ def test_the_sweep_lowers_the_size() -> None:
     assert driver.machine.size.bytes == one
 
 
-def test_a_store_is_divided_before_its_size_is_known() -> None:
-    """After a start without a valid `m/size`, the size is what was added since, and a sweep takes from it."""
-    driver = Driver()
-    for _ in range(5):
-        driver.apply(PutRequest(key=b"k", value=bytes(1000)))
-    driver.apply(CompactionRequest(revision=6))
-    driver.store.write([(SIZE_KEY, b"")], ())
-    machine = StateMachine(driver.store)
-    while machine.sweep(100):
-        pass
-    assert machine.size.bytes < 0
-    assert machine.store_split_keys() == []
-
-
 @pytest.mark.parametrize("stale", [b"", b"\0", b"\0" * 16], ids=["none", "of another form", "of another index"])
 def test_a_state_that_does_not_say_its_size_is_counted_while_it_changes(stale: bytes) -> None:
     """A store that was last written by an older version."""

@@ -121,7 +121,7 @@ async def test_list_has_the_status_of_every_service(served: Served) -> None:
 
 @pytest.mark.parametrize("request_bytes", [b"", b"\xff"], ids=["empty", "malformed"])
 async def test_no_reflected_method_has_an_internal_error(served: Served, request_bytes: bytes) -> None:
-    served.node.spool_snapshot = mock.AsyncMock(side_effect=NoBackup("a storage in memory has no files"))
+    served.node.open_backup = mock.Mock(side_effect=NoBackup("a storage in memory has no files"))
     ask = served.channel.stream_stream(f"/{reflection.SERVICE_NAME}/ServerReflectionInfo")
     (answer,) = [each async for each in ask(iter([ServerReflectionRequest(list_services="").SerializeToString()]))]
     paths = ["/grpc.health.v1.Health/List", "/grpc.health.v1.Health/Future"]

@@ -19,6 +19,7 @@ from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.rpc.call import Call
 from raftkv.rpc.connection import dial
 from raftkv.rpc.server import Server
+from raftkv.server.disk.budget import RESERVE_BYTES, RETRY_S, DiskBudget
 from raftkv.server.peers.links import SNAPSHOT_PATH
 from raftkv.server.snapshots import transfer
 from raftkv.server.snapshots.receiver import SnapshotReceiver
@@ -28,6 +29,7 @@ from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.received_file import BuildStateFunction, ReceivedFile
 from raftkv.storage.state_store import StateStore
+from tests.support.waiting import eventually
 
 META = SnapshotMeta(120, 7, ConfState((1, 2, 3)))
 HEADERS = (("raftkv-cluster", "1"), ("raftkv-from", "1"), ("raftkv-to", "2"))
@@ -69,11 +71,14 @@ class Node:
         self.received: list[tuple[int, int, int, Content]] = []  # sender, term, index, state
         self.state = StateStore.open(directory / "state-1", create=True)
         self.state.write(has.items(), ())
+        self.free_bytes = 1 << 40
+        self.budget = DiskBudget(lambda: (self.free_bytes, 1 << 40))
         storage = SimpleNamespace(
             directory=directory,
             state=self.state,
             machine=SimpleNamespace(applied_index=len(has)),
             exit_fatal=self.exit_fatal,
+            budget=self.budget,
         )
         self.raft = SimpleNamespace(term=7)
         self.receiver = SnapshotReceiver(lambda _: 1, cast("Any", storage), cast("Any", self.raft), self.on_snapshot)
@@ -224,6 +229,46 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
     assert receiver.received == []
     assert await send(file, receiver.address) < 0.6 * file.size
     assert receiver.received == [(1, 7, 120, content())]
+
+
+async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Path, node: Started) -> None:
+    file = spooled(tmp_path / "sender", content())
+    receiver = await node({})
+    needed_bytes = RESERVE_BYTES + 2 * file.size
+    receiver.free_bytes = needed_bytes - 1
+    with pytest.raises(SnapshotFailed, match=f"receiving a snapshot needs {needed_bytes} free bytes"):
+        await send(file, receiver.address)
+    assert not list(receiver.directory.glob("incoming/*"))
+    receiver.free_bytes += 1
+    await send(file, receiver.address)
+    assert receiver.received == [(1, 7, 120, content())]
+
+
+async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Path, node: Started) -> None:
+    part = tmp_path / "receiver" / "incoming" / "old.part"
+    part.parent.mkdir(parents=True)
+    part.write_bytes(b"half")
+    receiver = await node({})
+    receiver.budget.check(0)
+    assert part.exists()
+    receiver.budget.check(RETRY_S)
+    assert not part.exists()
+
+
+async def test_a_transfer_gives_way_when_the_disk_fills_up(
+    tmp_path: Path, node: Started, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = spooled(tmp_path / "sender", content())
+    receiver = await node({})
+    monkeypatch.setattr(transfer, "BYTES_PER_S_MAX", 500_000)
+    sending = asyncio.create_task(send(file, receiver.address))
+    await eventually(lambda: any(part.stat().st_size for part in receiver.directory.glob("incoming/*.part")))
+    receiver.free_bytes = RESERVE_BYTES - 1
+    receiver.budget.check(0)
+    with pytest.raises(SnapshotFailed, match="disk has filled up"):
+        await sending
+    assert not list(receiver.directory.glob("incoming/*"))
+    assert not receiver.budget.is_full
 
 
 @pytest.fixture

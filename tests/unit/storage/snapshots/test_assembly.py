@@ -268,15 +268,6 @@ def test_a_list_that_is_none_is_refused(tmp_path: Path, file: SnapshotFile, spoi
         )
 
 
-def test_a_disk_without_room_is_told_before_anything_is_sent(
-    tmp_path: Path, file: SnapshotFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(received_file, "DISK_RESERVE_BYTES", 1 << 62)
-    with pytest.raises(SnapshotFailed, match="bytes are free"):
-        begin(tmp_path, file, view_of({}))
-    assert list((tmp_path / "incoming").iterdir()) == []
-
-
 def test_few_blocks_change_with_few_records(tmp_path: Path, file: SnapshotFile, content: Content) -> None:
     """Added and removed records do not move the ends of later blocks."""
     other = spooled(tmp_path / "other", {b"a": b"1", **content, b"c010000+": b"", b"r005000+": bytes(100)})

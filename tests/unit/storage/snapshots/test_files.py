@@ -169,31 +169,24 @@ def test_a_killed_receiver_goes_on_where_its_disk_ends(
 
 
 def test_a_restarted_sender_goes_on_with_the_same_bytes(
-    file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
+    state: StateStore, file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
 ) -> None:
     receiving = incoming(receiver, file)
     send(file, receiving, file.size // 2)
-    again = SnapshotSpool(file.path.parent).latest()
-    assert again is not None
+    again = SnapshotSpool(file.path.parent).create(state, META)
     assert (again.snapshot_id, again.meta, again.size) == (file.snapshot_id, META, file.size)
     send(again, receiving)
     assert pairs_in(receiver / receiving.finish()) == content
 
 
-def test_a_spool_keeps_only_the_newest_complete_snapshot(state: StateStore, file: SnapshotFile) -> None:
+def test_a_spool_keeps_only_the_newest_snapshot_of_its_process(
+    state: StateStore, spool: SnapshotSpool, file: SnapshotFile
+) -> None:
     directory = file.path.parent
-    (directory / "0000000000000001-0000000000000001.snap").write_bytes(file.path.read_bytes())
-    (directory / "00000000000000ff-0000000000000009.tmp").write_bytes(b"half")
-    spool = SnapshotSpool(directory)
-    latest = spool.latest()
-    assert latest is not None
-    assert latest.meta == META
-    assert list(directory.iterdir()) == [file.path]
-    with closing(state.view()) as view:
-        newer = spool.create(view, SnapshotMeta(121, 7, META.conf))
+    newer = spool.create(state, SnapshotMeta(121, 7, META.conf))
     assert list(directory.iterdir()) == [newer.path]
-    assert latest.read(0, 8).data == b"rkvSNAP1"  # a transfer under way continues
-    flip(newer.path, newer.size // 2)
+    assert file.read(0, 8).data == b"rkvSNAP1"  # a transfer under way continues
+    (directory / "00000000000000ff-0000000000000009.tmp").write_bytes(b"half")
     assert SnapshotSpool(directory).latest() is None
     assert list(directory.iterdir()) == []
 
@@ -305,7 +298,6 @@ ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
         (ID, 0, "not a positive multiple"),
         (ID, -512, "not a positive multiple"),
         (ID, 513, "not a positive multiple"),
-        (ID, 1 << 62, "bytes are free"),
     ],
 )
 def test_an_invalid_announcement_is_refused(receiver: Path, snapshot_id: bytes, total: int, fault: str) -> None:

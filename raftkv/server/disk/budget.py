@@ -1,0 +1,123 @@
+"""One budget for all that a node writes besides its log and its state: snapshots, copies, and rewritten tables.
+
+Such work reserves its bytes first, and is refused if they would come out of the *reserve*, the free space below which
+the node rejects writes. If other writes use the space up afterwards, the work is interrupted and its files are deleted.
+Only a defragmentation may draw on the reserve, because it is the way to make room.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.server.errors import NoRoom
+
+RESERVE_BYTES: Final = 128 << 20
+"""The node rejects writes if free disk space falls below this amount or a quarter of the disk, whichever is smaller.
+LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
+LAST_BYTES: Final = 4 << 20
+"""What a defragmentation leaves free on a full disk, for the deletes and the alarms that the node still writes."""
+RETRY_S: Final = 30.0
+"""How long the files of an interrupted transfer wait for the next attempt."""
+RELEASE_S: Final = 5.0
+"""How long the space of deleted files may take to return. Large files are freed in steps."""
+
+
+def reserve_bytes(total_bytes: int) -> int:
+    """Return the reserve of a disk of this size."""
+    return min(RESERVE_BYTES, total_bytes // 4)
+
+
+@dataclass(eq=False, slots=True)
+class _Claim:
+    size_bytes: int
+    interrupt: asyncio.Timeout | None  # None if the work cannot be interrupted, or already was
+
+
+class DiskBudget:
+    """The free space of a node's disk, and who has reserved it. Use it only on the event loop."""
+
+    def __init__(self, disk_space: Callable[[], tuple[int, int]]) -> None:
+        """`disk_space` returns the free and the total bytes of the disk."""
+        self._disk_space = disk_space
+        self._claims: set[_Claim] = set()
+        self._kept: dict[Callable[[], None], float | None] = {}  # how to delete files -> when; set by `check`
+        self._was_used = False  # whether any work has begun or ended since the last `check`
+        self._released_at = -math.inf  # when the last work's files will be gone
+        self.is_full = False
+        """True if disk space is so low that a write might fail. A failed write terminates the node."""
+        self.free_bytes = self.total_bytes = 0
+        """As of the last `check`."""
+
+    def room(self, *, makes_room: bool = False) -> int:
+        """Return how many bytes can be reserved now; see `reserve`. The result may be negative."""
+        free_bytes, total_bytes = self._disk_space()
+        kept_bytes = reserve_bytes(total_bytes)
+        if makes_room:
+            kept_bytes = min(LAST_BYTES, kept_bytes // 2) if self.is_full else kept_bytes // 2
+        # What running work has already written counts twice, which errs on the safe side.
+        return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims)
+
+    @contextlib.asynccontextmanager
+    async def reserve(self, purpose: str, size_bytes: int, *, makes_room: bool = False) -> AsyncIterator[None]:
+        """Reserve space for the duration of the block.
+
+        Args:
+            purpose: what the space is for, as the subject of a sentence.
+            size_bytes: the most that the block adds to the disk at any time.
+            makes_room: the work frees space, so it may draw on the reserve, and is never interrupted.
+        Raises:
+            NoRoom: the space is not there, or the disk has filled up during the block.
+        """
+        if (room := self.room(makes_room=makes_room)) < size_bytes:
+            free_bytes, _ = self._disk_space()
+            needed_bytes = free_bytes - room + size_bytes
+            raise NoRoom(
+                f"{purpose} needs {needed_bytes} free bytes on the node's disk ({size_bytes} for itself), "
+                f"but {free_bytes} are free; free {-((free_bytes - needed_bytes) >> 20)} MiB or enlarge the disk"
+            )
+        try:
+            async with asyncio.timeout(None) as interrupt:
+                self._claims.add(claim := _Claim(size_bytes, None if makes_room else interrupt))
+                try:
+                    yield
+                finally:
+                    self._claims.remove(claim)
+                    self._was_used = True
+        except TimeoutError:
+            if not interrupt.expired():
+                raise
+            raise NoRoom(f"{purpose} was given up, because the node's disk has filled up meanwhile") from None
+
+    def keep_for_retry(self, delete: Callable[[], None]) -> None:
+        """Call `delete` after `RETRY_S`, or as soon as the disk runs short, unless `resume` comes first."""
+        self._kept[delete] = None
+
+    def resume(self, delete: Callable[[], None]) -> None:
+        """Take back `keep_for_retry`, because the files are in use again."""
+        self._kept.pop(delete, None)
+
+    def check(self, now: float) -> None:
+        """Look at the disk, and take space back if it is short. Call this about ten times a second."""
+        self.free_bytes, self.total_bytes = self._disk_space()
+        reserve = reserve_bytes(self.total_bytes)
+        is_short = self.free_bytes < reserve
+        if self._claims or self._kept or self._was_used:
+            self._released_at, self._was_used = now + RELEASE_S, False
+        # Space that is about to return must not raise the NOSPACE alarm, which would outlast the shortage.
+        may_return = now < self._released_at and not self.is_full
+        self.is_full = self.free_bytes < reserve // 2 if may_return else is_short
+        for claim in self._claims:
+            if is_short and claim.interrupt is not None:
+                claim.interrupt.reschedule(0.0)  # a deadline in the past fires immediately
+                claim.interrupt = None
+        for delete, due_at in list(self._kept.items()):
+            if is_short or (due_at is not None and now >= due_at):
+                del self._kept[delete]
+                delete()
+            elif due_at is None:
+                self._kept[delete] = now + RETRY_S

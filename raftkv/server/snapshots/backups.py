@@ -1,0 +1,166 @@
+"""Streams backups to clients, straight from the state, so that a backup needs no room on the node's disk.
+
+A *producer* writes the backup into a socket pair, and the event loop reads from the other end at the client's pace. The
+producer is a worker process if the disk has room for a copy of the state to read from, and a thread otherwise.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator, Callable
+from typing import Final
+
+import structlog
+
+from raftkv.raft.core import Raft
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import NoBackup, NoRoom, Stopping
+from raftkv.server.snapshots.backup_format import SIZE, write_backup
+from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_state, current_meta
+from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
+from raftkv.server.tasks import NewExecutor, Spawn
+from raftkv.shield import shield
+from raftkv.storage.errors import SnapshotFailed
+
+_COPY_NAME: Final = "state-0000.tmp"  # named like an unfinished state, so that a start after a crash removes it
+
+
+class BackupStream:
+    """A backup that is being produced, without its final SHA-256. Its size is a multiple of 512."""
+
+    def __init__(self, reader: asyncio.StreamReader, outcome: asyncio.Future[Exception | None]) -> None:
+        self._reader = reader
+        self._outcome = outcome  # the producer's error, if any
+        self.remaining_bytes = 0
+
+    async def begin(self) -> None:
+        """Wait until the producer has measured the backup."""
+        (self.remaining_bytes,) = SIZE.unpack(await self._read_exactly(SIZE.size))
+
+    async def read(self, length: int) -> bytes:
+        """Return the next `length` bytes, or the rest. The last bytes are withheld if the producer has failed."""
+        data = await self._read_exactly(min(length, self.remaining_bytes))
+        self.remaining_bytes -= len(data)
+        if not self.remaining_bytes:
+            if await self._reader.read(1):
+                raise NoBackup("the backup is larger than was measured; save it again")
+            await self._check_producer()
+        return data
+
+    async def _read_exactly(self, length: int) -> bytes:
+        try:
+            return await self._reader.readexactly(length)
+        except asyncio.IncompleteReadError:
+            await self._check_producer()
+            raise NoBackup("the backup is smaller than was measured; save it again") from None
+
+    async def _check_producer(self) -> None:
+        error = await self._outcome
+        if isinstance(error, SnapshotFailed | WorkerFailed | OSError):
+            raise NoBackup(f"this node cannot write the backup: {error}") from error
+        if error is not None:
+            raise error
+
+
+class Backups:
+    """The backups that clients are downloading from this node."""
+
+    def __init__(self, storage: NodeStorage, raft: Raft, spawn: Spawn, executor: NewExecutor) -> None:
+        self._storage = storage
+        self._raft = raft
+        self._spawn = spawn
+        self._executor = executor
+        self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
+
+    @contextlib.asynccontextmanager
+    async def open(self, *, portable: bool) -> AsyncIterator[BackupStream]:
+        """Yield a backup of the current state. A `portable` one is in etcd's format.
+
+        Raises:
+            NoBackup, NoRoom, Stopping, NodeFatal: also from the stream's `read`.
+        """
+        if not self._storage.machine.applied_index:
+            raise NoBackup("this node has no data yet; save the backup from another node")
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                stream = await self._start(stack, portable, may_use_worker=True)
+            except (NoBackup, NoRoom) as error:
+                structlog.get_logger().warning("snapshot_written_here", reason=str(error))
+                await stack.aclose()
+                stream = await self._start(stack, portable, may_use_worker=False)
+            yield stream
+
+    async def _start(self, stack: contextlib.AsyncExitStack, portable: bool, *, may_use_worker: bool) -> BackupStream:
+        ours, theirs = socket.socketpair()
+        outcome: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
+
+        async def produce() -> None:
+            storage, failure = self._storage, None
+            try:
+                if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
+                    await self._produce_in_worker(theirs, portable)
+                else:
+                    await self._produce_in_thread(theirs, portable)
+            except Exception as error:  # noqa: BLE001 - the call raises it
+                failure = error
+            if not outcome.done():
+                outcome.set_result(failure)
+
+        def on_ended(_: object) -> None:
+            theirs.close()
+            if not outcome.done():
+                outcome.set_result(Stopping())
+
+        # A task of the node, which closes its storage only after all of them have ended.
+        task = self._spawn(produce(), "backup")
+        task.add_done_callback(on_ended)
+        stack.callback(task.cancel)
+        reader, writer = await asyncio.open_unix_connection(sock=ours)
+        stack.callback(writer.close)
+        stream = BackupStream(reader, outcome)
+        await stream.begin()
+        return stream
+
+    async def _produce_in_worker(self, output: socket.socket, portable: bool) -> None:
+        storage, worker = self._storage, WorkerProcess()
+        self._has_worker = True
+        try:
+            async with (
+                storage.budget.reserve("this attempt at a backup", copy_bytes(storage)),
+                copy_of_state(storage, _COPY_NAME) as (copy, version_record),
+            ):
+                meta = current_meta(storage, self._raft)
+                await self._in_own_thread(
+                    worker.cancel, lambda: worker.write_backup(copy, version_record, output.fileno(), meta, portable)
+                )
+        finally:
+            self._has_worker = False
+
+    async def _produce_in_thread(self, output: socket.socket, portable: bool) -> None:
+        meta = current_meta(self._storage, self._raft)
+        with contextlib.closing(self._storage.machine.view()) as view:
+            records = RecordsInParts(view)
+
+            def stop() -> None:
+                records.stop()
+                with contextlib.suppress(OSError):  # the other end is closed already
+                    output.shutdown(socket.SHUT_RDWR)  # ends a blocked write
+
+            await self._in_own_thread(stop, lambda: write_backup(output.fileno(), records, meta, portable=portable))
+
+    async def _in_own_thread(self, stop: Callable[[], None], call: Callable[[], None]) -> None:
+        """Like `in_stoppable_thread`, but outside the shared pool, because a client can block `call` for ever."""
+        executor = self._executor(1, "raftkv-backup")
+        done = asyncio.wrap_future(executor.submit(call))
+        executor.shutdown(wait=False)
+        try:
+            await shield(done)
+        except asyncio.CancelledError:
+            stop()
+            while not done.done():
+                with contextlib.suppress(asyncio.CancelledError):  # the client, budget and node may each cancel
+                    await asyncio.wait((done,))
+            done.exception()  # the expected result of `stop`
+            raise

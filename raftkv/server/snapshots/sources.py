@@ -1,0 +1,93 @@
+"""The two ways to read the whole state, for a snapshot or a backup.
+
+A worker process reads a *copy*, which costs the node's event loop nothing but may take disk space. A thread reads a
+view of the live database, which takes no disk space but competes with the event loop for the GIL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Iterator
+from typing import Final
+
+from raftkv.raft.core import Raft
+from raftkv.raft.types import SnapshotMeta
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.snapshots.worker_process import WorkerFailed
+from raftkv.server.tasks import to_thread_uncancellable
+from raftkv.state.keys import STATE_KEY
+from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.snapshots.format import Records
+from raftkv.storage.snapshots.state_copy import StateCopy
+
+APPLY_POLL_S: Final = 0.005
+APPLY_POLLS: Final = 200
+"""How long a copy waits for a moment between two batches of entries, in which the files can be copied."""
+OPENING_BYTES_MAX: Final = 64 << 20
+"""Opening a copy duplicates LevelDB's logs, turns them into tables, and may merge those with others."""
+PART_BYTES: Final = 1 << 20
+
+
+def current_meta(storage: NodeStorage, raft: Raft) -> SnapshotMeta:
+    """Return the index, term and membership of the state as it is now."""
+    machine = storage.machine
+    return SnapshotMeta(machine.applied_index, machine.applied_term, raft.conf_at(machine.applied_index))
+
+
+def copy_bytes(storage: NodeStorage) -> int:
+    """Return the most space that a copy takes. It only links the tables, but the live state may replace them all."""
+    size_bytes = storage.state.size_bytes()
+    return size_bytes + min(2 * size_bytes, OPENING_BYTES_MAX)
+
+
+@contextlib.asynccontextmanager
+async def copy_of_state(storage: NodeStorage, name: str) -> AsyncIterator[tuple[StateCopy, tuple[bytes, bytes]]]:
+    """Yield a copy of the state as it is at the start of the block, in the temporary subdirectory `name`.
+
+    With it comes the state's header record, which changes with every write. A worker checks the copy by that record.
+
+    Raises:
+        WorkerFailed: no copy can be made now.
+    """
+    for _ in range(APPLY_POLLS):
+        if storage.machine.is_applying:
+            await asyncio.sleep(APPLY_POLL_S)
+    if storage.machine.is_applying:
+        raise WorkerFailed("the state's files may hold a part of a large command")
+    header_record = (STATE_KEY, storage.state.get(STATE_KEY) or b"")
+    try:
+        copy = StateCopy(storage.state, storage.directory / name)
+    except OSError as error:
+        raise WorkerFailed(str(error)) from error
+    try:
+        yield copy, header_record
+    finally:
+        await to_thread_uncancellable(copy.close)
+
+
+class RecordsInParts:
+    """Reads a view with a new iterator for each part, because an open iterator keeps replaced tables on disk."""
+
+    def __init__(self, view: Records) -> None:
+        self._view = view
+        self._is_stopped = False
+
+    def stop(self) -> None:
+        """Make the reading thread raise `SnapshotFailed`."""
+        self._is_stopped = True
+
+    def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        while part := self._read_part(start, stop):
+            yield from part
+            start = part[-1][0] + b"\0"
+
+    def _read_part(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]]:
+        if self._is_stopped:
+            raise SnapshotFailed("the snapshot job was cancelled")
+        part, size_bytes = [], 0
+        for key, value in self._view.iterate(start, stop):
+            part.append((key, value))
+            if (size_bytes := size_bytes + 100 + len(key) + len(value)) >= PART_BYTES:
+                break
+        return part

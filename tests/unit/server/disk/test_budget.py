@@ -1,0 +1,80 @@
+"""The budget of a node's disk."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from raftkv.server.disk.budget import LAST_BYTES, RELEASE_S, RESERVE_BYTES, RETRY_S, DiskBudget
+from raftkv.server.errors import NoRoom
+
+
+@pytest.fixture
+def budget():
+    budget = DiskBudget(lambda: (budget.free, 1 << 40))
+    budget.free = RESERVE_BYTES + 1000
+    return budget
+
+
+async def test_the_same_bytes_are_not_promised_twice(budget):
+    async with budget.reserve("one", 600):
+        with pytest.raises(NoRoom, match=f"two needs {RESERVE_BYTES + 1200} free bytes.* free 1 MiB"):
+            await budget.reserve("two", 600).__aenter__()
+    async with budget.reserve("two", 1000):
+        assert budget.room() == 0
+
+
+async def test_work_gives_way_before_the_disk_counts_as_full(budget):
+    async def work():
+        async with budget.reserve("copying", 1000):
+            budget.free = RESERVE_BYTES - 1
+            budget.check(0)
+            await asyncio.Event().wait()
+
+    with pytest.raises(NoRoom, match="copying was given up"):
+        await work()
+    budget.check(1)
+    assert not budget.is_full
+    budget.check(1 + RELEASE_S)  # that has not helped
+    assert budget.is_full
+
+
+async def test_a_defragmentation_borrows_half_of_the_reserve_without_an_alarm(budget):
+    async with budget.reserve("defragmenting", budget.room(makes_room=True), makes_room=True):
+        budget.free = RESERVE_BYTES // 2
+        budget.check(0)
+        await asyncio.sleep(0.01)  # it would be interrupted here
+        assert not budget.is_full
+        budget.free -= 1  # somebody else
+        budget.check(0)
+        assert budget.is_full
+
+
+async def test_a_defragmentation_may_use_a_full_disk_which_stays_full(budget):
+    budget.free = RESERVE_BYTES - 1
+    budget.check(0)
+    async with budget.reserve("defragmenting", budget.free - LAST_BYTES, makes_room=True):
+        budget.check(0)
+        assert (budget.is_full, budget.room(makes_room=True)) == (True, 0)
+
+
+async def test_a_timeout_of_the_work_stays_a_timeout(budget):
+    with pytest.raises(TimeoutError):
+        async with budget.reserve("waiting", 0), asyncio.timeout(0):
+            await asyncio.Event().wait()
+
+
+def test_files_for_a_retry_go_in_time_or_when_space_is_short(budget):
+    late, resumed, short = mock.Mock(), mock.Mock(), mock.Mock()
+    budget.keep_for_retry(late)
+    budget.keep_for_retry(resumed)
+    budget.check(0)
+    budget.resume(resumed)
+    budget.keep_for_retry(short)
+    budget.check(RETRY_S)
+    assert (late.call_count, resumed.call_count, short.call_count) == (1, 0, 0)
+    budget.free = RESERVE_BYTES - 1
+    budget.check(RETRY_S)
+    assert (late.call_count, resumed.call_count, short.call_count, budget.is_full) == (1, 0, 1, False)

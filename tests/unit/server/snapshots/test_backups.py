@@ -1,0 +1,138 @@
+"""Backups in both formats, as a node streams them from a worker process or from a thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.server.disk.budget import RESERVE_BYTES, DiskBudget
+from raftkv.server.errors import NoBackup, NoRoom
+from raftkv.server.snapshots.backups import Backups
+from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
+from raftkv.storage.etcd import bolt
+from raftkv.storage.snapshots.format import write_snapshot
+from raftkv.storage.state_store import StateStore
+from tests.support.waiting import eventually
+from tests.unit.state.driver import Driver
+from tests.unit.storage.backups import sealed
+
+META = SnapshotMeta(9, 2, ConfState((7,)))
+DISK_BYTES = 1 << 40
+
+
+class Node:
+    """A state of some megabytes on a disk that has `free_bytes`."""
+
+    def __init__(self, directory):
+        driver = Driver()
+        for number in range(300):
+            driver.put(b"k\0%d" % (number % 70), b"v" * (number * 100))
+        driver.delete(b"k\0" + b"1")
+        driver.store.write([(b"m/quota/team", b"limits"), (b"e/a12345678", b"answers")], ())
+        self.content = list(driver.store.iterate(b"", None))
+        self.directory, self.state = directory, StateStore.open(directory / "state-1", create=True)
+        self.state.write(self.content, ())
+        self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
+        self.free_bytes, self.tasks = DISK_BYTES, []
+        self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
+        self.backups = Backups(self, SimpleNamespace(conf_at=lambda _: META.conf), self.spawn, ThreadPoolExecutor)
+
+    def spawn(self, coroutine, name):
+        self.tasks.append(asyncio.create_task(coroutine))
+        return self.tasks[-1]
+
+    def files(self):
+        return sorted(path.name for path in self.directory.iterdir())
+
+
+@pytest.fixture
+async def node(tmp_path):
+    """Whatever happens in the test, the backups leave nothing behind."""
+    node = Node(tmp_path / "node")
+    with contextlib.closing(node.state):
+        descriptors = psutil.Process().num_fds()
+        yield node
+        await asyncio.wait(node.tasks)
+        assert (node.files(), node.state.has_readers) == (["state-1"], False)
+        assert node.budget.room() == node.free_bytes - RESERVE_BYTES
+        await eventually(lambda: psutil.Process().num_fds() <= descriptors)
+
+
+@pytest.fixture(params=["worker", "full disk", "no worker"])
+def producer(request, node, monkeypatch):
+    if request.param == "full disk":
+        node.free_bytes = 0
+    elif request.param == "no worker":
+        monkeypatch.setattr(sys, "executable", str(node.directory / "no-python"))
+    return request.param
+
+
+async def save(node, path, *, portable):
+    async with node.backups.open(portable=portable) as backup:
+        path.write_bytes(sealed(await backup.read(backup.remaining_bytes)))
+    return path
+
+
+@pytest.mark.parametrize("portable", [True, False])
+async def test_the_whole_state_comes_back_without_later_writes(node, producer, tmp_path, portable):
+    async with node.backups.open(portable=portable) as stream:
+        assert node.files() == ["state-0000.tmp", "state-1"][producer != "worker" :]
+        node.state.write([(b"r\xff", b"later")], [node.content[-1][0]])
+        (tmp_path / "backup").write_bytes(sealed(await stream.read(stream.remaining_bytes)))
+    with open_any_backup(tmp_path / "backup") as backup:
+        assert isinstance(backup, PortableBackup) == portable
+        assert (backup.meta, list(chain.from_iterable(backup))) == (META, node.content)
+        write_snapshot(plain := io.BytesIO(), node.state, META)
+        assert backup.size < 1.5 * plain.tell()  # values are stored once
+
+
+async def test_the_appendix_is_void_after_another_transaction(node, tmp_path):
+    content = bytearray((await save(node, tmp_path / "backup", portable=True)).read_bytes()[:-32])
+    content[64:72] = (4).to_bytes(8, "little")
+    content[72:80] = bolt._checksum(content[16:72])
+    (tmp_path / "db").write_bytes(content)
+    with open_any_backup(tmp_path / "db", skip_hash_check=True) as backup:
+        assert isinstance(backup, bolt.BoltReader)
+
+
+async def test_a_stalled_client_keeps_no_other_backup_waiting(node, producer, tmp_path):
+    async with node.backups.open(portable=False) as stalled:
+        await stalled.read(100)
+        with open_any_backup(await save(node, tmp_path / "backup", portable=False)) as backup:
+            assert list(chain.from_iterable(backup)) == node.content
+
+
+async def test_a_backup_may_be_cancelled_before_its_first_byte(node, producer, tmp_path):
+    task = asyncio.create_task(save(node, tmp_path / "backup", portable=True))
+    while not node.state.has_readers:  # noqa: ASYNC110 - there is no event for it
+        await asyncio.sleep(0)
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+
+async def test_a_backup_whose_worker_dies_is_not_completed(node):
+    async with node.backups.open(portable=False) as backup:
+        (worker,) = [child for child in psutil.Process().children() if child.cmdline()[-1:] == ["backup"]]
+        worker.kill()
+        with pytest.raises(NoBackup, match="exited with code -9"):
+            await backup.read(backup.remaining_bytes)
+
+
+async def test_the_copy_gives_way_when_the_disk_fills_up_and_the_next_backup_needs_none(node, tmp_path):
+    async with node.backups.open(portable=False) as backup:
+        node.free_bytes = RESERVE_BYTES - 1
+        node.budget.check(0)
+        await asyncio.wait(node.tasks)
+        with pytest.raises(NoRoom, match="disk has filled up"):
+            await backup.read(backup.remaining_bytes)
+    await save(node, tmp_path / "backup", portable=False)
