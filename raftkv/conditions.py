@@ -35,12 +35,15 @@ class Condition(NamedTuple):
         return f"docs/{MANUAL_PAGE}.md#{self.anchor}"
 
 
+_COMPACT: Final = "`raftkv compact REVISION` with the revision from `raftkv endpoint status -o json`"
+
 # fmt: off
 _ROWS: Final = (
     # Alarms. Every member reports them.
     Condition(
         "nospace", "critical", "The NOSPACE alarm is active, so the cluster refuses writes that need space.",
-        "Delete keys, free disk space or raise --quota-backend-bytes, then run `raftkv alarm disarm`.",
+        f"Free disk space, raise --quota-backend-bytes, or delete keys and run {_COMPACT}. "
+        "Then run `raftkv alarm disarm`.",
         "out-of-space", alarm="NOSPACE",
     ),
     Condition(
@@ -50,7 +53,8 @@ _ROWS: Final = (
     ),
     Condition(
         "lost_writes", "critical", "The cluster lacks writes that a member had committed.",
-        "Run `raftkv alarm list`, export the writes with `raftkv lost-writes`, then run `raftkv alarm disarm`.",
+        "Run `raftkv alarm list`, export the writes with `raftkv lost-writes DIRECTORY` on the member that it names, "
+        "then run `raftkv alarm disarm`.",
         "lost-writes", alarm="LOST_WRITES",
     ),
     # Reasons for not serving.
@@ -116,7 +120,7 @@ _ROWS: Final = (
     ),
     Condition(
         "ahead_of_cluster", "critical", "The node has committed writes that the cluster lacks.",
-        "The node preserves its data and joins again. Then export the writes with `raftkv lost-writes`.",
+        "The node preserves its data and joins again. Then `raftkv alarm list` says how to export the writes.",
         "lost-writes", reason="has writes that the cluster lacks",
     ),
     Condition(
@@ -138,17 +142,18 @@ _ROWS: Final = (
     ),
     Condition(
         "disk_full", "critical", "The node's disk is full, so the node refuses writes that need space.",
-        "Free space on the disk, then run `raftkv alarm disarm`.",
+        f"Free space on the disk, or delete keys and run {_COMPACT}, then `raftkv defrag --cluster`. "
+        "Then run `raftkv alarm disarm`.",
         "out-of-space",
     ),
     Condition(
         "disk_low", "warning", "The node's disk is running out of space.",
-        "Free space on the disk or enlarge it. `raftkv defrag` returns the space of deleted data.",
+        f"Free space on the disk or enlarge it, or delete keys and run {_COMPACT}, then `raftkv defrag --cluster`.",
         "out-of-space", 300,
     ),
     Condition(
         "database_full", "critical", "The data has almost reached the storage quota.",
-        "Delete keys and run `raftkv compact`, or raise --quota-backend-bytes.",
+        f"Delete keys and run {_COMPACT}, or raise --quota-backend-bytes.",
         "out-of-space", 60,
     ),
     Condition(

@@ -1,5 +1,8 @@
 """Real nodes enter each condition, and promtool runs the shipped rules on their real /metrics.
 
+Then an operator does what `raftkv doctor` prints, and the condition must clear with no data lost. The remedies for a
+disk are followed on real file systems, in tests/integration/node/test_small_disks.py.
+
 Most nodes run in virtual time, with disks in memory. Quotas, certificates and open files need processes.
 """
 
@@ -19,16 +22,19 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 import raftkv
+from raftkv.cli.common import calls
 from raftkv.conditions import CONDITIONS
 from raftkv.raft.messages import Append
 from raftkv.replica.admission.gate import Gate
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
+from tests.support.operator import Operator
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]
 
 LONG_S = 100_000
+KEPT = ("precious", b"written before the fault")
 
 
 def tries(*names):
@@ -101,9 +107,77 @@ def fires(virtual, tmp_path, name):
     return lambda cause: assert_fires(tmp_path, name, virtual.run(reach(cause)))
 
 
+class VirtualOperator(Operator):
+    """Runs the real commands in virtual time."""
+
+    def __init__(self, virtual):
+        super().__init__([], self._wait_virtually)
+        self._virtual = virtual
+
+    def _wait_virtually(self, condition):
+        for _ in range(60):
+            if condition():
+                return
+            self._virtual.run(asyncio.sleep(1))
+        raise AssertionError
+
+    def ask(self, *words):
+        """Use all running members as endpoints, the leader first."""
+        members = sorted(self._virtual.members, key=lambda member: member not in self._virtual.leaders())
+        self.endpoints = [member.config.listen_client for member in members if member.is_up]
+        return super().ask(*words)
+
+    def member(self):
+        """Return the member that the finding is about."""
+        (member,) = [each for each in self._virtual.members if each.name in self.finding["members"]]
+        return member
+
+    def restart(self, *members, new_disk=False):
+        """Kill the members if they run, and start them. That also ends the faults that a test has put into them."""
+
+        async def restart():
+            for member in members:
+                await member.crash()
+                if new_disk:
+                    member.disk = member.new_disk()
+                member.start()
+            await asyncio.sleep(5)
+
+        self._virtual.run(restart())
+
+    def start_the_others(self):
+        self.restart(*(member for member in self._virtual.members if not member.is_up))
+
+    def sees_it_clear(self, *remaining):
+        """Also check that every running member has the same data, with what was written, and takes a write."""
+        super().sees_it_clear("even_voters", *remaining)
+
+        async def contents():
+            members = [member for member in self._virtual.members if member.is_up]
+            for member in members:
+                async with self._virtual.client(member, discover="none") as client:
+                    await client.put("after", member.name)
+            for member in members:
+                async with self._virtual.client(member, discover="none") as client:
+                    found.append({item.key.decode(): item.value for item in (await client.range("a", end="z")).items})
+
+        found = []
+        self._virtual.run(contents())
+        assert all(each == found[0] and KEPT in each.items() for each in found)
+        return found[0]
+
+
+@pytest.fixture
+def operator(virtual, monkeypatch):
+    monkeypatch.setattr(calls, "_runner", lambda: virtual)
+    return VirtualOperator(virtual)
+
+
 async def start(virtual, count=3, **settings):
     """Return the members of a new cluster, the leader first."""
     members = await virtual.start(count, **settings)
+    async with virtual.client() as client:
+        await client.put(*KEPT)
     await asyncio.sleep(1)
     return sorted(members, key=lambda member: member not in virtual.leaders())
 
@@ -149,7 +223,7 @@ def test_no_alert_on_a_healthy_cluster_or_through_a_failover(virtual, tmp_path, 
 
 
 @tries("starting", "stopping")
-def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name):
+def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name, operator):
     async def cause():
         *_, member = await start(virtual)
         if name == "stopping":
@@ -162,10 +236,15 @@ def test_a_node_hangs_as_it_starts_or_stops(virtual, fires, name):
             virtual.network.cut(virtual.leaders()[0].name, member.name, LONG_S)
 
     fires(cause())
+    operator.find(name)
+    operator.is_told("Wait. If it lasts")
+    virtual.network.heal()
+    operator.restart(operator.member())
+    operator.sees_it_clear()
 
 
 @tries("no_leader", "election_withheld")
-def test_the_majority_is_lost(virtual, fires):
+def test_the_majority_is_lost(virtual, fires, name, operator):
     async def cause():
         leader, second, third, _, last = await start(virtual, 5)
         await last.crash()
@@ -177,10 +256,16 @@ def test_the_majority_is_lost(virtual, fires):
         await asyncio.sleep(10)
 
     fires(cause())
+    operator.find(name)
+    if name == "no_leader":
+        operator.run("status")
+    operator.is_told("the members that are")
+    operator.start_the_others()
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("no_quorum")
-def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires):
+def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires, name, operator):
     async def cause():
         leader, *followers = await start(virtual)
         for follower in followers:
@@ -188,30 +273,45 @@ def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires):
         await leader.crash()
 
     fires(cause())
+    operator.find(name)
+    operator.run("status")
+    operator.is_told("start or reconnect the members")
+    for member in virtual.members:
+        vars(member.node.raft).pop("step", None)
+    operator.start_the_others()
+    operator.sees_it_clear()
 
 
 @tries("not_catching_up", "follower_behind")
-def test_only_heartbeats_reach_one_follower(virtual, fires):
+def test_only_heartbeats_reach_one_follower(virtual, fires, name, operator):
     async def cause():
         leader, _, follower = await start(virtual, apply_lag_max=5)
         lose_entries(follower)
         await write(virtual, leader)
 
     fires(cause())
+    operator.find(name)
+    operator.is_told("check its disk and network")
+    del operator.member().node.raft.step
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("restoring")
-def test_a_follower_stops_applying(virtual, fires):
+def test_a_follower_stops_applying(virtual, fires, name, operator):
     async def cause():
         leader, _, follower = await start(virtual, apply_lag_max=2)
         follower.node.runtime.driver.run = lambda **_: None
         await write(virtual, leader)
 
     fires(cause())
+    operator.find(name)
+    operator.is_told("Wait.")
+    del operator.member().node.runtime.driver.run
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("disk_stalled")
-def test_a_disk_stalls(virtual, fires):
+def test_a_disk_stalls(virtual, fires, name, operator):
     async def cause():
         leader, _, follower = await start(virtual)
         await follower.crash()
@@ -220,19 +320,32 @@ def test_a_disk_stalls(virtual, fires):
         stall_disk(follower)
 
     fires(cause())
+    operator.find(name)
+    operator.is_told("give the node a new one")
+    operator.restart(operator.member(), new_disk=True)
+    operator.run("member replace")
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("leader_unreachable", "member_unreachable")
-def test_a_link_works_in_one_direction(virtual, fires):
+def test_a_link_works_in_one_direction(virtual, fires, name, operator):
     async def cause():
         leader, follower, _ = await start(virtual)
         virtual.network.cut(follower.name, leader.name, LONG_S)
 
     fires(cause())
+    operator.find(name)
+    if name == "leader_unreachable":
+        operator.run("member list")
+        virtual.network.heal()
+    else:
+        operator.run("member remove")
+        virtual.run(operator.member().crash())
+    operator.sees_it_clear()
 
 
 @tries("no_state_yet", "learner")
-def test_a_new_member_does_not_catch_up(virtual, fires, name):
+def test_a_new_member_does_not_catch_up(virtual, fires, name, operator):
     async def cause():
         leader, *_ = await start(virtual)
         joiner = virtual.add(4, join=leader.config.listen_client)
@@ -247,10 +360,17 @@ def test_a_new_member_does_not_catch_up(virtual, fires, name):
         await asyncio.sleep(10)
 
     fires(cause())
+    operator.find(name)
+    if name == "learner":
+        operator.run("member promote")
+    else:
+        operator.is_told("peer_unreachable")
+        virtual.network.heal()
+    operator.sees_it_clear()
 
 
 @tries("store_not_on_record")
-def test_a_disk_is_replaced(virtual, fires):
+def test_a_disk_is_replaced(virtual, fires, name, operator):
     async def cause():
         *_, member = await start(virtual)
         await member.crash()
@@ -259,20 +379,29 @@ def test_a_disk_is_replaced(virtual, fires):
         await asyncio.sleep(10)
 
     fires(cause())
+    operator.find(name)
+    operator.run("member replace")
+    operator.sees_it_clear()
 
 
 @tries("not_a_member")
-def test_a_removed_node_keeps_running(virtual, fires):
+def test_a_removed_node_keeps_running(virtual, fires, name, operator):
     async def cause():
         leader, _, member = await start(virtual)
         async with virtual.client(leader) as client:
             await client.cluster.remove(member.node.api.node_id)
 
     fires(cause())
+    operator.find(name)
+    operator.is_told("empty its data directory and run `raftkv node` with --join")
+    member = next(each for each in virtual.members if "not a member" in each.node.api.not_serving_reasons)
+    member.config = replace(member.config, initial_cluster={}, join=virtual.leaders()[0].config.listen_client)
+    operator.restart(member, new_disk=True)
+    operator.sees_it_clear()
 
 
 @tries("another_history")
-def test_a_disk_of_an_earlier_cluster_returns(virtual, fires):
+def test_a_disk_of_an_earlier_cluster_returns(virtual, fires, name, operator):
     async def cause():
         members = await start(virtual)
         await write(virtual)
@@ -283,16 +412,21 @@ def test_a_disk_of_an_earlier_cluster_returns(virtual, fires):
             member.disk = member.new_disk()
             member.start()
         await write(virtual)
+        async with virtual.client() as client:
+            await client.put(*KEPT)
         await members[0].crash()
         members[0].disk = earlier
         members[0].start()
         await asyncio.sleep(10)
 
     fires(cause())
+    operator.find(name)
+    operator.run("member replace")
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("ahead_of_cluster", "lost_writes")
-def test_a_disk_is_rolled_back(virtual, fires, name):
+def test_a_disk_is_rolled_back(virtual, fires, name, operator):
     async def cause():
         leader, second, third = await start(virtual)
         await third.crash()
@@ -317,26 +451,46 @@ def test_a_disk_is_rolled_back(virtual, fires, name):
             leader.start()
 
     fires(cause())
+    operator.find(name)
+    if name == "lost_writes":  # the export needs files: see tests/integration/recovery/test_lost_writes.py
+        assert "LOST_WRITES" in operator.run("alarm list")
+        operator.run("alarm disarm")
+    else:
+        operator.is_told("joins again")
+    operator.sees_it_clear()
 
 
 @tries("replica_differs", "corrupt")
-def test_a_replica_diverges(virtual, fires):
+def test_a_replica_diverges(virtual, fires, name, operator):
     async def cause():
         leader, _, member = await start(virtual)
         member.node.api.machine.rolling_hash ^= 1
         await write(virtual, leader)
 
     fires(cause())
+    operator.find(name)
+    if name == "corrupt":
+        assert "CORRUPT" in operator.run("alarm list")
+        operator.run("endpoint hashkv")
+    else:
+        operator.is_told("A voter repairs itself")
+    operator.sees_it_clear()
 
 
 @tries("replicas_disagree")
-def test_replicas_disagree_without_a_majority(virtual, fires):
+def test_replicas_disagree_without_a_majority(virtual, fires, name, operator):
     async def cause():
-        leader, member = await start(virtual, 2)
+        leader, member, third = await start(virtual)
+        await third.crash()
         member.node.api.machine.rolling_hash ^= 1
         await write(virtual, leader)
 
     fires(cause())
+    operator.find(name)
+    operator.run("endpoint hashkv", codes=(0, 1))
+    operator.is_told("Start the members that are down")
+    operator.start_the_others()
+    assert "k19" in operator.sees_it_clear()
 
 
 @tries("disk_low", "disk_full")
@@ -349,13 +503,20 @@ def test_a_disk_fills(virtual, fires, name):
 
 
 @tries("mixed_versions")
-def test_one_member_is_not_upgraded(virtual, fires, monkeypatch):
+def test_one_member_is_not_upgraded(virtual, fires, monkeypatch, name, operator):
     def greeting(gate, *arguments, original=Gate.greeting, **options):
         own = original(gate, *arguments, **options)
-        return replace(own, level=own.level - 1) if own.address.startswith("127.0.0.3:") else own
+        return replace(own, level=own.level - 1) if own.address in outdated else own
 
+    outdated = {"127.0.0.3:2380"}
     monkeypatch.setattr(Gate, "greeting", greeting)
     fires(start(virtual))
+    operator.find(name)
+    operator.run("endpoint status")
+    operator.is_told("Finish the upgrade")
+    outdated.clear()
+    operator.restart(virtual.members[2])
+    operator.sees_it_clear()
 
 
 @pytest.fixture
@@ -372,6 +533,7 @@ def assert_process_fires(nodes, name, address):
 @tries("database_full", "nospace")
 def test_the_quota_is_reached(nodes, name):
     with nodes.running("n1", "--quota-backend-bytes=20000000") as client:
+        client.put(*KEPT)
         with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
             [client.put(f"k{number}", bytes(400_000)) for number in range(100)]
         if name == "nospace":  # the alarm outlasts its cause
@@ -379,6 +541,18 @@ def test_the_quota_is_reached(nodes, name):
         assert_process_fires(nodes, name, nodes.client["n1"])
         status = json.loads(http(nodes.client["n1"], "/v3/maintenance/status", {})[1])
         assert name in [each["name"] for each in status["conditions"]]
+        operator = Operator(nodes.endpoints)
+        operator.find(name)
+        operator.is_told("delete keys")
+        client.delete("k", prefix=True)
+        operator.compact()
+        if name == "database_full":
+            operator.sees_it_clear("nospace")
+            operator.find("nospace")
+        operator.run("alarm disarm")
+        client.put("again", bytes(400_000))
+        operator.sees_it_clear()
+        assert client.get(KEPT[0]).value == KEPT[1]
 
 
 @tries("certificate_expiring", "certificate_expired", "certificate_unusable")
@@ -412,18 +586,35 @@ def test_a_certificate_goes_bad(nodes, tmp_path, name):
         else:
             certificate.write_text("not a certificate")
         assert_process_fires(nodes, name, address)
+        operator = Operator([address])
+        operator.find(name)
+        operator.is_told(" the file ")
+        issue(days=31)
+        operator.sees_it_clear()
 
 
 @tries("connections_full")
 def test_clients_use_up_the_open_files(nodes, name):
+    unlimited_command = nodes.command
     nodes.command = ("sh", "-c", 'ulimit -n 400 && exec "$@"', "sh", *nodes.command)
     host, port = nodes.client["n1"].split(":")
-    with nodes.running("n1", f"--listen-metrics={nodes.spare}"), contextlib.ExitStack() as stack:
+    operator = Operator(nodes.endpoints)
+    with nodes.running("n1", f"--listen-metrics={nodes.spare}") as client, contextlib.ExitStack() as stack:
+        client.put(*KEPT)
 
         def connect_until_full():
-            for _ in range(20):
+            for _ in range(8):
                 stack.enter_context(socket.create_connection((host, int(port))))
             page = http(nodes.spare, "/metrics")[1]
             return f'condition="{name}"}} 1' in page and page
 
         assert_fires(nodes.directory, name, {"n1": until(connect_until_full)})
+        until(lambda: connect_until_full() and name in operator.examine())  # the node drops silent connections
+    operator.finding = operator.findings[name]
+    operator.is_told("Raise the hard limit")
+    nodes.command = unlimited_command
+    with nodes.running("n1") as client, contextlib.ExitStack() as stack:
+        for _ in range(400):
+            stack.enter_context(socket.create_connection((host, int(port))))
+        operator.sees_it_clear()
+        assert client.get(KEPT[0]).value == KEPT[1]

@@ -38,7 +38,7 @@ def status(settings: Settings, all_members: bool) -> int:
     from raftkv._pb import maintenance_pb2
     from raftkv.client.methods import STATUS
 
-    addresses = _target_endpoints(settings, all_members)
+    addresses = target_endpoints(settings, all_members)
     responses, exit_code = _call_each_endpoint(settings, addresses, STATUS, maintenance_pb2.StatusRequest())
     for address, response in responses:
         if response.exposure:  # a warning that the node is reachable from the network without protection
@@ -82,7 +82,7 @@ def health(settings: Settings, all_members: bool) -> int:
     from raftkv.cli.common.calls import query_endpoints
 
     entries = []
-    for endpoint, result in query_endpoints(settings, _target_endpoints(settings, all_members), check_health):
+    for endpoint, result in query_endpoints(settings, target_endpoints(settings, all_members), check_health):
         checked = result if isinstance(result, Health) else Health(result.message)
         took = "" if checked.took_s is None else f"{checked.took_s * 1000:.6f}ms"
         entry: dict[str, Any] = {"endpoint": endpoint, "health": not checked.error, "took": took}
@@ -125,7 +125,7 @@ def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
     from raftkv.client.methods import HASH_KV
 
     responses, exit_code = _call_each_endpoint(
-        settings, _target_endpoints(settings, all_members), HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
+        settings, target_endpoints(settings, all_members), HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
     )
     rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
     print_answer(
@@ -150,7 +150,7 @@ _as_in_etcdctl.name = "hashkv"  # the command reference goes by this name
 endpoint.add_command(_as_in_etcdctl)
 
 
-def _target_endpoints(settings: Settings, all_members: bool) -> list[str]:
+def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
     """Return one endpoint per cluster member if `all_members` is set, otherwise the configured endpoints."""
     from raftkv._pb import cluster_pb2
     from raftkv.cli.common.calls import call_cluster, endpoint_addresses

@@ -63,15 +63,17 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
 
 
 @click.command(cls=ClientCommand)
+@click.option("--cluster", "all_members", is_flag=True, help="Defragment every member, not only the given endpoints.")
 @client_command
-def defrag(settings: Settings) -> int:
+def defrag(settings: Settings, all_members: bool) -> int:
     """Release each endpoint's unused disk space to the file system."""
     from raftkv._pb import maintenance_pb2
-    from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
+    from raftkv.cli.admin.endpoint import target_endpoints
+    from raftkv.cli.common.calls import query_endpoints
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
-    failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), endpoint_addresses(settings)
+    failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), target_endpoints(settings, all_members)
     for endpoint, result in query_endpoints(settings, addresses, lambda node: node.call(DEFRAGMENT, request)):
         if isinstance(result, RaftkvError):
             failed = True

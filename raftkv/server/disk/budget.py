@@ -58,7 +58,9 @@ class DiskBudget:
         free_bytes, total_bytes = self._disk_space()
         kept_bytes = reserve_bytes(total_bytes)
         if makes_room:
-            kept_bytes = min(LAST_BYTES, kept_bytes // 2) if self.is_full else kept_bytes // 2
+            kept_bytes //= 2  # see `check`
+            if self.is_full or free_bytes < kept_bytes:
+                kept_bytes = min(LAST_BYTES, kept_bytes)
         # What running work has already written counts twice, which errs on the safe side.
         return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims)
 

@@ -64,7 +64,9 @@ def client_server(config: NodeConfig) -> MethodServer:
     """Create the server for the client port. The caller must add services and bind it."""
     server = MethodServer(handlers={}, limits=client_limits(config))
     server.connections_max = open_files.connections_max()
-    server.served_when_full = frozenset((HEALTH_PATH,))  # also served on connections beyond `connections_max`
+    # These are also served on connections beyond `connections_max`. The status tells `raftkv doctor` what is wrong.
+    status_paths = (f"/{package}.Maintenance/Status" for package in ("raftkv.v1", "etcdserverpb"))
+    server.served_when_full = frozenset((HEALTH_PATH, *status_paths))
     return server
 
 

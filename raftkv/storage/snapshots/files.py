@@ -40,7 +40,7 @@ from raftkv.file_sync import sync_descriptor
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots.blocks import list_blocks, make_recipe
-from raftkv.storage.snapshots.format import BLOCK_HEADER, DIGEST_BYTES, Records, SnapshotParser, write_snapshot
+from raftkv.storage.snapshots.format import BLOCK_HEADER, DIGEST_BYTES, Records, write_snapshot
 from raftkv.storage.snapshots.large_files import WritebackFile, close_gradually
 from raftkv.storage.snapshots.received_file import DISK_RESERVE_BYTES as DISK_RESERVE_BYTES
 from raftkv.storage.snapshots.received_file import (
@@ -84,22 +84,6 @@ class SnapshotFile:
         self._close = weakref.finalize(self, close_gradually, self._descriptor)
         self._blocks = b""  # the cached result of `blocks`
 
-    @classmethod
-    def open(cls, path: Path) -> SnapshotFile:
-        """Open a file and verify all of it.
-
-        Raises:
-            SnapshotFailed: the file is not a complete snapshot.
-        """
-        try:
-            with path.open("rb") as file:
-                parser = SnapshotParser(file)
-                for _ in parser:
-                    pass
-                return cls(path, parser.meta, file.tell(), parser.digest)
-        except OSError as error:
-            raise SnapshotFailed(f"{path}: {error}") from error
-
     def read(self, offset: int, length: int) -> Chunk:
         """Return the `length` bytes from `offset` on, or fewer at the end of the snapshot.
 
@@ -116,31 +100,13 @@ class SnapshotFile:
             raise SnapshotFailed(f"{self.path}: ends at {offset + len(data)}, not at {self.size}")
         return Chunk(offset, data, crc32c(data))
 
-    def read_verified(self) -> Callable[[int], bytes]:
-        """Return a function that reads the next so many bytes of the snapshot, from its start.
-
-        The function raises `SnapshotFailed` instead of returning the last bytes if the file has changed.
-        """
-        digest, offset, trailer = hashlib.sha256(), 0, b""
-
-        def read(length: int) -> bytes:
-            nonlocal offset, trailer
-            data = self.read(offset, length).data
-            hashed_bytes = max(0, self.size - DIGEST_BYTES - offset)
-            digest.update(data[:hashed_bytes])
-            trailer += data[hashed_bytes:]
-            offset += len(data)
-            if offset == self.size and not digest.digest() == trailer == self.digest:
-                raise SnapshotFailed(f"{self.path}: the file has changed since it was written")
-            return data
-
-        return read
-
     def verify(self) -> None:
         """Read the whole file, and raise `SnapshotFailed` if it has changed or cannot be read."""
-        read = self.read_verified()
-        for _ in range(0, self.size, _VERIFY_BYTES):
-            read(_VERIFY_BYTES)
+        digest, end = hashlib.sha256(), self.size - DIGEST_BYTES
+        for offset in range(0, end, _VERIFY_BYTES):
+            digest.update(self.read(offset, min(_VERIFY_BYTES, end - offset)).data)
+        if not digest.digest() == self.read(end, DIGEST_BYTES).data == self.digest:
+            raise SnapshotFailed(f"{self.path}: the file has changed since it was written")
 
     def blocks(self) -> bytes:
         """Return the encoded list of the snapshot's blocks and their digests, for a delta transfer. The list is cached.

@@ -29,6 +29,7 @@ from raftkv.storage.watermark import Watermark
 from tests.support.clusters import Etcdctl
 from tests.support.commands import ask_raftkv
 from tests.support.nodes import facts, http
+from tests.support.operator import Operator
 from tests.support.survivors import entry, files
 from tests.support.waiting import until
 
@@ -97,10 +98,13 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(
         # The way out, as the alarm states it, while the node runs.
         until(lambda: not unreported(data), "the node knows that it has reported")
         before = files(Path(first.directory))
-        listed = ask_raftkv(endpoint, "alarm", "list")[1]
+        operator = Operator([endpoint])
+        operator.find("lost_writes")
+        listed = operator.run("alarm list")
         assert f"revisions {common + 1} to {common + 2}; on n3" in listed
         code, script, _ = ask_raftkv(endpoint, *shlex.split(listed.split("`")[1])[1:])
         assert (code, files(Path(first.directory))) == (0, before)
+        assert script in operator.run("lost-writes", DIRECTORY=first.directory)
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         subprocess.run(["sh"], input=script.encode(), env={"PATH": path, "RAFTKV_ENDPOINTS": endpoint}, check=True)
         assert [client.get(key).value for key in (b"lost", ODD_KEY)] == [LARGEST, ODD_VALUE]
@@ -116,7 +120,8 @@ def test_lost_writes_raise_an_alarm_and_can_be_applied_again(
         # The node crashed before it could note its report, and the alarm is cleared meanwhile.
         cluster.stop("n3")
         (Path(first.directory) / "reported").unlink()
-        assert "LOST_WRITES" in ask_raftkv(endpoint, "alarm", "disarm")[1]
+        assert "LOST_WRITES" in operator.run("alarm disarm")
         cluster.restart("n3", wait=False)
         until(lambda: not unreported(data), "the report is repeated")
+        operator.sees_it_clear()
         assert client.maintenance.alarms() == ()

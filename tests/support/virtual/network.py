@@ -48,6 +48,12 @@ class Network:
             if (end.loop.name, end.other.loop.name) == (source, target) and random.random() < 0.6:
                 self.scheduler.at(now + random.uniform(0, seconds), end.sever)
 
+    def heal(self) -> None:
+        """End all cuts. What they have held back is lost with its connections."""
+        for source, target in self._cut_until:
+            self.reset(source, target)
+        self._cut_until.clear()
+
     def arrival(self, source: str, target: str) -> float:
         share = self.scheduler.random.random()
         delay_s = self.delay_s * (share * 30 if share > 0.99 else share)

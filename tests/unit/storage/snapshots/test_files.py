@@ -42,6 +42,12 @@ def state(tmp_path: Path, content: dict[bytes, bytes]) -> Iterator[StateStore]:
         yield store
 
 
+def parsed(path: Path) -> SnapshotFile:
+    with path.open("rb") as file:
+        list(parser := SnapshotParser(file))
+        return SnapshotFile(path, parser.meta, file.tell(), parser.digest)
+
+
 @pytest.fixture
 def spool(tmp_path: Path) -> SnapshotSpool:
     return SnapshotSpool(tmp_path / "sender" / "snapshots")
@@ -128,7 +134,7 @@ def test_equal_states_give_equal_bytes(tmp_path_factory: pytest.TempPathFactory,
     assert files[0].path.read_bytes() == files[1].path.read_bytes()
     assert files[0].snapshot_id == files[1].snapshot_id
     assert files[0].size % 512 == 0
-    again = SnapshotFile.open(files[0].path)
+    again = parsed(files[0].path)
     assert (again.meta, again.size, again.digest) == (META, files[0].size, files[0].digest)
     shutil.rmtree(directory)
 
@@ -272,14 +278,14 @@ def test_every_byte_of_a_snapshot_file_counts(tmp_path: Path) -> None:
         content[offset] ^= 1 << offset % 8
         damaged.write_bytes(bytes(content))
         with pytest.raises(SnapshotFailed):
-            SnapshotFile.open(damaged)
+            parsed(damaged)
     for length in range(0, len(whole), 29):
         damaged.write_bytes(whole[:length])
         with pytest.raises(SnapshotFailed):
-            SnapshotFile.open(damaged)
+            parsed(damaged)
     damaged.write_bytes(whole + b"x")
     with pytest.raises(SnapshotFailed, match="unexpected data after"):
-        SnapshotFile.open(damaged)
+        parsed(damaged)
 
 
 ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
@@ -490,12 +496,8 @@ def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypa
 
 
 @pytest.mark.parametrize("offset", [0, 100_000, -33, -1])
-def test_a_file_that_has_changed_is_never_read_to_its_end(file: SnapshotFile, offset: int) -> None:
+def test_a_file_that_has_changed_fails_its_verification(file: SnapshotFile, offset: int) -> None:
     file.verify()
-    read = file.read_verified()
     flip(file.path, offset)
     with pytest.raises(SnapshotFailed, match="has changed"):
         file.verify()
-    read(file.size - 7)
-    with pytest.raises(SnapshotFailed, match="has changed"):
-        read(7)

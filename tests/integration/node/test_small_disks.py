@@ -1,0 +1,247 @@
+"""Maintenance on real file systems that are nearly full, and the remedies that doctor prints for them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import random
+import re
+import shutil
+import subprocess
+
+import pytest
+
+import raftkv
+from raftkv.server.disk.node_storage import EXIT_FATAL
+from tests.support.clusters import Etcdctl
+from tests.support.commands import ask_raftkv
+from tests.support.nodes import OFTEN, Nodes, facts, votes
+from tests.support.operator import Operator
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]
+
+MIB = 1 << 20
+DISK_MIB, RESERVE_MIB = 512, 128
+SHORT_LOG = ("--snapshot-log-bytes", str(4 * MIB), *OFTEN)
+
+
+class Disk:
+    """A tmpfs as a node's data directory, on which another program takes space."""
+
+    def __init__(self, path):
+        self.path = path
+        path.mkdir()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={DISK_MIB}m", "tmpfs", path], check=True)
+
+    def unmount(self):
+        subprocess.run(["umount", "--lazy", self.path], check=True)
+
+    def leave_free(self, mib):
+        with (self.path / "other").open("ab") as file:
+            while (excess := shutil.disk_usage(self.path).free - mib * MIB) > 0:
+                with contextlib.suppress(OSError):  # the node has written meanwhile
+                    os.posix_fallocate(file.fileno(), file.seek(0, os.SEEK_END), excess)
+
+    def free_other_files(self):
+        (self.path / "other").unlink()
+
+    def copies(self):
+        patterns = ("snapshots/*", "incoming/*", "*.tmp", "comparing")
+        return [path for pattern in patterns for path in self.path.glob(pattern)]
+
+
+@pytest.fixture
+def disks(tmp_path):
+    with contextlib.ExitStack() as stack:
+
+        def mount(name):
+            stack.callback((disk := Disk(tmp_path / name)).unmount)
+            return disk
+
+        yield mount
+
+
+@pytest.fixture
+def disk(disks):
+    return disks("n1")
+
+
+@pytest.fixture
+def nodes(tmp_path, disk):
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1", *SHORT_LOG)
+        yield nodes
+
+
+@pytest.fixture
+def client(nodes):
+    nodes.wait_logged("n1", "node_started")
+    with raftkv.Client(nodes.endpoints, timeout=60) as client:
+        yield client
+
+
+def value(number):
+    return random.Random(number).randbytes(MIB // 2)
+
+
+def load(client, disk, mib):
+    """Write large values, then many small ones, and wait until the node's files are at rest."""
+    for number in range(2 * mib):
+        client.put(f"data/{number:03}", value(number))
+    for number in range(100):
+        client.put("tick", str(number))
+    client.maintenance.defragment()  # leaves LevelDB nothing to merge
+    until(lambda: (disk.path / "ballast").stat().st_size > min(mib, 63) * MIB, "the ballast has grown")
+
+
+def check_data(endpoint, numbers):
+    with raftkv.Client([endpoint], timeout=60) as client:
+        assert client.range("data/", prefix=True, count_only=True).count == len(numbers)
+        assert all(client.get(f"data/{number:03}").value == value(number) for number in numbers)
+
+
+def check_takes_writes(nodes, client):
+    client.put("tick", "again")
+    assert client.maintenance.alarms() == ()
+    assert not facts(nodes, "n1", "disk_nearly_full")
+
+
+@pytest.mark.parametrize("free_mib", [RESERVE_MIB + 8, 1], ids=["low", "full"])
+def test_a_backup_in_either_format_needs_no_room(nodes, client, disk, tmp_path, free_mib):
+    load(client, disk, 20)
+    disk.leave_free(free_mib)
+    assert ask_raftkv(nodes.client["n1"], "snapshot", "save", tmp_path / "own")[0] == 0
+    Etcdctl(tuple(nodes.endpoints))("snapshot", "save", str(tmp_path / "etcd"))
+    for name in ("own", "etcd"):
+        assert (tmp_path / name).stat().st_size > 20 * MIB
+        assert ask_raftkv(nodes.client["n1"], "snapshot", "status", tmp_path / name)[0] == 0
+    assert disk.copies() == []
+    if free_mib > RESERVE_MIB:
+        check_takes_writes(nodes, client)
+
+
+@pytest.mark.full
+def test_a_crash_during_a_backup_leaves_no_copy(nodes, client, disk):
+    load(client, disk, 20)
+    with contextlib.closing(client.maintenance.snapshot()) as backup:
+        next(backup)
+        assert disk.copies()
+        nodes.kill("n1")
+    with nodes.running("n1"):
+        assert disk.copies() == []
+
+
+@pytest.mark.full
+def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
+    load(client, disk, 30)
+    with contextlib.ExitStack() as stack:
+        for _ in ("in a worker", "in a thread"):
+            next(stack.enter_context(contextlib.closing(client.maintenance.snapshot())))
+        nodes.stop("n1")
+    assert disk.copies() == []
+
+
+@pytest.mark.full
+def test_defragmenting_a_low_disk_works_in_parts(nodes, client, disk):
+    load(client, disk, 150)
+    disk.leave_free(RESERVE_MIB + 8)
+    for _ in range(2):
+        assert ask_raftkv(nodes.client["n1"], "defrag")[0] == 0
+        check_takes_writes(nodes, client)
+    check_data(nodes.client["n1"], range(300))
+
+
+def test_defragmenting_without_room_is_refused_with_the_bytes_needed(nodes, client, disk):
+    load(client, disk, 20)
+    disk.leave_free(8)
+    Operator(nodes.endpoints).find("disk_full")
+    refusal = Etcdctl(tuple(nodes.endpoints)).refused("defrag")
+    assert "ResourceExhausted" in refusal
+    assert refusal.count("retrying of unary invoker failed") <= 1
+    code, _, error = ask_raftkv(nodes.client["n1"], "defrag")
+    needed_bytes = int(re.search(r"defragmenting needs (\d+) free bytes", error)[1])
+    assert code == 1
+    disk.free_other_files()
+    disk.leave_free(needed_bytes // MIB + 1)
+    assert ask_raftkv(nodes.client["n1"], "defrag")[0] == 0
+    check_data(nodes.client["n1"], range(40))
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("name", ["disk_low", "disk_full"])
+@pytest.mark.parametrize("way", ["other files", "keys"])
+def test_the_remedies_for_a_disk(nodes, client, disk, name, way):
+    load(client, disk, 60)
+    disk.leave_free(RESERVE_MIB + 10 if name == "disk_low" else RESERVE_MIB - 3)
+    operator = Operator(nodes.endpoints)
+    operator.find(name)
+    if name == "disk_full":
+        with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
+            client.put("tick", "refused")
+    if way == "keys":
+        operator.is_told("delete keys")
+        client.delete("data/", prefix=True)
+        operator.compact()
+        operator.run("defrag")
+    else:
+        operator.is_told("Free space on the disk")
+        disk.free_other_files()
+    if name == "disk_full":
+        operator.run("alarm disarm")
+    operator.sees_it_clear()
+    assert client.get("tick").value == b"99"
+    client.put("tick", "again")
+    check_data(nodes.client["n1"], range(0 if way == "keys" else 120))
+
+
+@pytest.mark.full
+def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, client, disk):
+    load(client, disk, 100)
+    for number in range(200, 212):  # LevelDB must turn these into a table when it opens
+        client.put(f"data/{number:03}", value(number))
+    while nodes.processes["n1"].poll() is None:
+        disk.leave_free(0)
+        with contextlib.suppress(raftkv.RaftkvError):
+            client.delete("x" * 4000, timeout=2)  # a full disk refuses puts
+    assert nodes.processes["n1"].returncode == EXIT_FATAL
+    disk.leave_free(0)
+    with nodes.running("n1", *SHORT_LOG) as again:
+        assert facts(nodes, "n1", "ballast_released")
+        check_data(nodes.client["n1"], range(212))
+        operator = Operator(nodes.endpoints)
+        operator.find("disk_full")
+        for number in range(40, 212):
+            again.delete(f"data/{number:03}")
+        operator.compact()
+        operator.run("defrag")
+        operator.run("alarm disarm")
+        operator.sees_it_clear("disk_low")
+        again.put("tick", "again")
+        check_data(nodes.client["n1"], range(40))
+        disk.free_other_files()
+        until((disk.path / "ballast").exists, "the ballast is back")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("short", "work"), [("n1", "sending"), ("n2", "receiving")])
+def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, disks, short, work):
+    both = {"n1": disk, "n2": disks("n2")}
+    load(client, disk, 40)
+    if short == "n1":
+        disk.leave_free(RESERVE_MIB + 60)  # over a third of the disk, and a snapshot still fits
+        Operator(nodes.endpoints).find("disk_low")
+    both[short].leave_free(RESERVE_MIB + 30)
+    nodes.start("n2", "--join", nodes.client["n1"])
+    until(lambda: facts(nodes, "n1", "snapshot_failed"), "the refusal")
+    assert re.match(rf"{work} a snapshot needs \d+ free bytes", facts(nodes, "n1", "snapshot_failed")[0]["reason"])
+    assert both[short].copies() == []
+    check_takes_writes(nodes, client)
+
+    both[short].free_other_files()
+    if short == "n1":
+        disk.leave_free(RESERVE_MIB + 60)  # room for the file, but not for a copy to write it from
+    until(lambda: votes(client, "n2"), "the new member has caught up")
+    check_data(nodes.client["n2"], range(80))
+    until(lambda: not any(each.copies() for each in both.values()), "the transfer's files are gone")
+    check_takes_writes(nodes, client)

@@ -1,0 +1,63 @@
+"""An operator who knows only what `raftkv doctor` prints."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+
+from tests.support.commands import ask_raftkv
+from tests.support.waiting import until
+
+
+class Operator:
+    """`wait` is like `until`, for a cluster in virtual time."""
+
+    def __init__(self, endpoints, wait=until):
+        self.endpoints, self._wait = list(endpoints), wait
+        self.findings = {}
+        """By name, as of doctor's last run."""
+
+    def ask(self, *words):
+        return ask_raftkv(",".join(self.endpoints), *words)
+
+    def examine(self):
+        self.findings = {each["name"]: each for each in json.loads(self.ask("doctor", "-o", "json")[1])["findings"]}
+        return self.findings
+
+    def find(self, name):
+        """Wait until doctor reports `name`. Later calls of `run` follow its remedy."""
+        self._until(lambda: name in self.examine(), name)
+        self.finding = self.findings[name]
+        return self.finding
+
+    def is_told(self, text):
+        """Assert that the remedy asks for what the test is about to do by hand."""
+        assert text.lower() in self.finding["remedy"].lower()
+
+    def run(self, start, *, codes=(0,), **placeholders):
+        """Run the remedy's command that begins with `raftkv START` as it is printed, and return its output."""
+        commands = re.findall(r"`raftkv ([^`]*)`", self.finding["remedy"])
+        (command,) = [each for each in commands if each.startswith(start)]
+        code, out, error = self.ask(*(placeholders.get(word, word) for word in shlex.split(command)))
+        assert code in codes, f"raftkv {command}: {code}\n{out}{error}"
+        return out + error
+
+    def compact(self):
+        statuses = json.loads(self.run("endpoint status"))
+        self.run("compact", REVISION=max(each["Status"]["header"]["revision"] for each in statuses))
+
+    def sees_it_clear(self, *remaining):
+        """Wait until doctor finds no problem but the `remaining` ones."""
+
+        def is_clear():
+            return {name for name, each in self.examine().items() if each["severity"] != "note"} <= set(remaining)
+
+        self._until(is_clear, "a healthy cluster")
+        assert self.finding["name"] not in self.findings
+
+    def _until(self, condition, what):
+        try:
+            self._wait(condition)
+        except AssertionError as error:
+            raise AssertionError(f"expected {what}, but doctor finds {self.findings}") from error

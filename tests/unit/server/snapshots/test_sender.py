@@ -1,0 +1,89 @@
+"""The life of the file from which a leader sends a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv.raft.types import ConfState
+from raftkv.server.disk.budget import RESERVE_BYTES, RETRY_S, DiskBudget
+from raftkv.server.snapshots.sender import SnapshotSender
+from raftkv.state.keys import STATE_KEY
+from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.state_store import StateStore
+from tests.support.waiting import eventually
+from tests.unit.storage.stores import flip, place
+
+
+class Leader:
+    """Stands in for the storage. `transfer` stands in for the follower."""
+
+    def __init__(self, directory, state):
+        self.directory, self.state, self.free_bytes = directory, state, 1 << 40
+        self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=state.view)
+        self.log = SimpleNamespace(first_index=lambda: 1)
+        self.budget = DiskBudget(lambda: (self.free_bytes, 1 << 40))
+        self._results = asyncio.Queue()
+        self._sender = SnapshotSender(
+            self,
+            SimpleNamespace(term=2, conf_at=lambda _: ConfState((1, 2))),
+            None,
+            lambda coroutine, _: asyncio.create_task(coroutine),
+            lambda peer, index, ok: self._results.put_nowait(ok),
+            lambda: 0,
+        )
+
+    def snapshot_bytes(self):
+        return 1000
+
+    async def send(self, transfer):
+        self._sender._transfer = lambda peer, file, term: transfer(file)
+        self._sender.start(2, 9)
+        return await self._results.get()
+
+    def files(self):
+        return list(self.directory.glob("snapshots/*"))
+
+
+@pytest.fixture
+def leader(tmp_path):
+    with contextlib.closing(StateStore.open(tmp_path / "state-1", create=True)) as state:
+        state.write([(STATE_KEY, b"header"), (b"r", b"precious")], ())
+        yield Leader(tmp_path, state)
+
+
+async def broken(file):
+    raise SnapshotFailed("the follower has gone")
+
+
+async def verified(file):
+    file.verify()
+
+
+async def test_a_file_that_was_damaged_before_the_retry_is_written_anew_and_then_deleted(leader):
+    assert not await leader.send(broken)
+    (path,) = leader.files()
+    flip(path, place(path, b"precious"))
+    assert await leader.send(verified)
+    assert leader.files() == []
+
+
+async def test_the_file_goes_if_there_is_no_retry(leader):
+    assert not await leader.send(broken)
+    leader.budget.check(0)
+    assert leader.files()
+    leader.budget.check(RETRY_S)
+    assert leader.files() == []
+
+
+async def test_a_transfer_gives_way_when_the_disk_fills_up(leader):
+    async def fill_disk(file):
+        leader.free_bytes = RESERVE_BYTES - 1
+        leader.budget.check(0)
+        await eventually(lambda: False)
+
+    assert not await leader.send(fill_disk)
+    assert (leader.files(), leader.budget.is_full) == ([], False)
