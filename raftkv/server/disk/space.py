@@ -60,6 +60,8 @@ PART_BYTES_MIN: Final = 4 << 20
 """A defragmentation rewrites the state in parts, which are as large as the free space allows."""
 LIVE_MARGIN_BYTES: Final = 8 << 20
 """A merge writes only live records, except for tombstones and for the tables at the ends of its range."""
+RETURN_PAUSE_S: Final = 1.0
+"""How long the space of a rewritten part may take to return, because a reader or `FilePins` has its old tables open."""
 NO_ROOM_PAUSE_S: Final = 60.0
 """The pause after an automatic defragmentation has found no room."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
@@ -381,16 +383,22 @@ class SpaceManager:
             raise failures[0]
 
     async def _rewrite_in_parts(self) -> None:
-        storage, start = self._storage, b""
+        storage, start, may_wait = self._storage, b"", False
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
         while start != AFTER_EVERY_KEY:
             state, room = storage.state, storage.budget.room(makes_room=True)
             part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
             stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
-            async with self._reserve_for_merge(merge_bytes):
-                await to_thread_uncancellable(state.compact, start, stop)  # LevelDB's term; it drops no history
-            start = stop
+            try:
+                async with self._reserve_for_merge(merge_bytes):
+                    await to_thread_uncancellable(state.compact, start, stop)  # LevelDB's term; it drops no history
+                start, may_wait = stop, True
+            except NoRoom:
+                if not may_wait:
+                    raise
+                may_wait = False
+                await asyncio.sleep(RETURN_PAUSE_S)
 
     def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         storage = self._storage
