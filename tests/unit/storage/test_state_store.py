@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import shutil
 import threading
@@ -25,7 +26,7 @@ from raftkv.storage.errors import (
     WriteFailed,
 )
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.engine import Engine, EngineOptions
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY, Engine, EngineOptions
 from raftkv.storage.leveldb.files import log_files, oldest_needed_log, read_log
 from raftkv.storage.state_store import StateStore
 from tests.unit.storage.leveldb_writer import batch, write_log
@@ -347,7 +348,8 @@ def test_compaction_gives_back_what_was_deleted_before_it_was_in_any_table(
     for _ in range(2):
         store.write([(key, os.urandom(500)) for key in keys], ())
         store.write((), keys[100:])
-        store.compact(cuts)
+        for start, stop in itertools.pairwise((b"", *cuts, AFTER_EVERY_KEY)):
+            store.compact(start, stop)
         assert store.size_bytes() < 200_000
         assert sum(1 for _ in store.iterate(b"", None)) == 100
     store.close()
@@ -372,7 +374,15 @@ def test_closing_waits_for_one_part_of_a_compaction(tmp_path: Path) -> None:
     store = StateStore.open(path, create=True)
     keys = [b"%06d" % number for number in range(20_000)]
     store.write([(key, os.urandom(500)) for key in keys], ())
-    thread = threading.Thread(target=store.compact, args=(keys[100::100],))
+
+    def compact() -> None:
+        start = b""
+        while start != AFTER_EVERY_KEY:
+            stop, _ = store.next_part(start, 50_000)
+            store.compact(start, stop)
+            start = stop
+
+    thread = threading.Thread(target=compact)
     thread.start()
     store.close()
     thread.join()
