@@ -238,7 +238,7 @@ class Lease:
         """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
         return await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
 
-    async def _grant(self, budget: TimeoutBudget) -> Self:
+    async def _grant(self, budget: TimeoutBudget, *, is_id_fixed: bool = False) -> Self:
         if self.id:
             raise ConfigError("lease", "has already been granted")
         context = self._context
@@ -253,7 +253,7 @@ class Lease:
         try:
             with renewer.granting(self):  # closing the client during the grant revokes this lease
                 lease_grant = await grant(
-                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=False
+                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=is_id_fixed
                 )
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
@@ -490,7 +490,7 @@ class Lease:
             self.abandon()
             return
         try:
-            await self._revoke(REVOKE_TIMEOUT_S, REVOKE_PATIENCE_S)
+            await self._revoke(REVOKE_TIMEOUT_S + 3 * self._context.pool.view.round_trip_s(), REVOKE_PATIENCE_S)
         except Closed:
             return
         except RaftkvError:
@@ -502,15 +502,8 @@ class Lease:
 
 
 def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
-    """Return the object that renews the client's leases, created on first use.
-
-    The object is stored in the connection `pool`. A client therefore shares it with the clones made by `with_options`.
-    """
-    renewer = context.pool.shared_objects.get("keepalive")
-    if renewer is None:
-        renewer = context.pool.shared_objects["keepalive"] = LeaseKeepAlive(context.pool)
-    assert isinstance(renewer, LeaseKeepAlive)
-    return renewer
+    """Return the object that renews the leases of the client and its clones."""
+    return context.pool.shared(LeaseKeepAlive)
 
 
 def check_ttl(ttl: Duration, field: str = "ttl") -> float:
@@ -550,7 +543,7 @@ async def grant(
                 unknown_outcomes.append(error)
                 if not budget.allows_retry(context):
                     break
-                if context.pool.is_etcd and not is_id_fixed:
+                if context.pool.view.is_etcd and not is_id_fixed:
                     request.ID = lease_id = _random_id()
             except ConditionFailed as error:
                 if error.code != "LEASE_EXISTS" or not unknown_outcomes:
