@@ -164,8 +164,8 @@ def taking_a_snapshot(node: Node, _: Path) -> Action:
         mark = [STATE_KEY.hex(), (state.get(STATE_KEY) or b"").hex()]
 
         def write(path: Path) -> tuple[int, bytes]:
-            arguments = str(copy.directory), str(copy.source), asdict(copy.content), mark
-            written = snapshot_worker._write(*arguments, str(path), pack_meta(meta).hex())
+            where = {"copy": str(copy.directory), "source": str(copy.source), "content": asdict(copy.content)}
+            written = snapshot_worker._write(str(path), pack_meta(meta).hex(), mark=mark, **where)
             return int(str(written["size"])), bytes.fromhex(str(written["digest"]))
 
         with closing(StateCopy(state, directory / COPY_NAME)) as copy:
