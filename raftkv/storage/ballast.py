@@ -46,6 +46,15 @@ def resize(data_dir: Path, size: int) -> None:
             file.write(os.urandom(min(missing, 1 << 20)))  # zeros would be compressed away
 
 
+def release_for(data_dir: Path, missing_bytes: int) -> bool:
+    """Delete the ballast and return True if bytes are missing and the ballast makes up for them."""
+    with contextlib.suppress(OSError):
+        if 0 < missing_bytes <= size_bytes(data_dir):
+            (data_dir / BALLAST_NAME).unlink()
+            return True
+    return False
+
+
 def make_room_to_start(data_dir: Path) -> bool:
     """Delete the copies that a crash has left. If the disk is full, also delete the ballast, and return True."""
     with contextlib.suppress(OSError):  # opening the directory reports what is wrong with it

@@ -2,7 +2,8 @@
 
 Such work reserves its bytes first, and is refused if they would come out of the *reserve*, the free space below which
 the node rejects writes. If other writes use the space up afterwards, the work is interrupted and its files are deleted.
-Only a defragmentation may draw on the reserve, because it is the way to make room.
+A defragmentation may draw on the reserve, because it is the way to make room. A snapshot may borrow half of it,
+because the quorum may depend on its receiver, and nobody can delete keys without a quorum.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ def reserve_bytes(total_bytes: int) -> int:
 class _Claim:
     size_bytes: int
     interrupt: asyncio.Timeout | None  # None if the work cannot be interrupted, or already was
+    borrows: bool  # whether the work goes on when the free space falls below the reserve
 
 
 class DiskBudget:
@@ -48,15 +50,18 @@ class DiskBudget:
         self._kept: dict[Callable[[], None], float | None] = {}  # how to delete files -> when; set by `check`
         self._was_used = False  # whether any work has begun or ended since the last `check`
         self._released_at = -math.inf  # when the last work's files will be gone
+        self._repaid_at = -math.inf  # the same for work that was interrupted after borrowing
         self.is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
         self.free_bytes = self.total_bytes = 0
         """As of the last `check`."""
 
-    def room(self, *, makes_room: bool = False) -> int:
+    def room(self, *, makes_room: bool = False, may_borrow: bool = False) -> int:
         """Return how many bytes can be reserved now; see `reserve`. The result may be negative."""
         free_bytes, total_bytes = self._disk_space()
         kept_bytes = reserve_bytes(total_bytes)
+        if may_borrow:  # the other claims give way first
+            return free_bytes - kept_bytes // 2 - sum(claim.size_bytes for claim in self._claims if claim.borrows)
         if makes_room:
             kept_bytes //= 2  # see `check`
             if self.is_full or free_bytes < kept_bytes:
@@ -65,17 +70,21 @@ class DiskBudget:
         return free_bytes - kept_bytes - sum(claim.size_bytes for claim in self._claims)
 
     @contextlib.asynccontextmanager
-    async def reserve(self, purpose: str, size_bytes: int, *, makes_room: bool = False) -> AsyncIterator[None]:
+    async def reserve(
+        self, purpose: str, size_bytes: int, *, makes_room: bool = False, may_borrow: bool = False
+    ) -> AsyncIterator[None]:
         """Reserve space for the duration of the block.
 
         Args:
             purpose: what the space is for, as the subject of a sentence.
             size_bytes: the most that the block adds to the disk at any time.
             makes_room: the work frees space, so it may draw on the reserve, and is never interrupted.
+            may_borrow: if the work does not fit otherwise, it may draw on half of the reserve.
         Raises:
             NoRoom: the space is not there, or the disk has filled up during the block.
         """
-        if (room := self.room(makes_room=makes_room)) < size_bytes:
+        borrows = may_borrow and self.room() < size_bytes
+        if (room := self.room(makes_room=makes_room, may_borrow=borrows)) < size_bytes:
             free_bytes, _ = self._disk_space()
             needed_bytes = free_bytes - room + size_bytes
             raise NoRoom(
@@ -84,7 +93,7 @@ class DiskBudget:
             )
         try:
             async with asyncio.timeout(None) as interrupt:
-                self._claims.add(claim := _Claim(size_bytes, None if makes_room else interrupt))
+                self._claims.add(claim := _Claim(size_bytes, None if makes_room else interrupt, borrows or makes_room))
                 try:
                     yield
                 finally:
@@ -110,13 +119,15 @@ class DiskBudget:
         is_short = self.free_bytes < reserve
         if self._claims or self._kept or self._was_used:
             self._released_at, self._was_used = now + RELEASE_S, False
-        # Space that is about to return must not raise the NOSPACE alarm, which would outlast the shortage.
-        may_return = now < self._released_at and not self.is_full
-        self.is_full = self.free_bytes < reserve // 2 if may_return else is_short
         for claim in self._claims:
-            if is_short and claim.interrupt is not None:
+            if claim.interrupt is not None and self.free_bytes < (reserve // 2 if claim.borrows else reserve):
                 claim.interrupt.reschedule(0.0)  # a deadline in the past fires immediately
                 claim.interrupt = None
+                if claim.borrows:
+                    self._repaid_at = now + RELEASE_S
+        # Space that is about to return must not raise the NOSPACE alarm, which would outlast the shortage.
+        may_return = now < self._released_at and not self.is_full
+        self.is_full = self.free_bytes < reserve // (4 if now < self._repaid_at else 2) if may_return else is_short
         for delete, due_at in list(self._kept.items()):
             if is_short or (due_at is not None and now >= due_at):
                 del self._kept[delete]

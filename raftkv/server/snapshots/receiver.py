@@ -24,6 +24,7 @@ from raftkv.server.peers import codec
 from raftkv.server.snapshots.transfer import NO_ROOM_PAUSE_S, acknowledge, receive, sending_keepalives
 from raftkv.server.snapshots.worker_process import WorkerProcess
 from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
+from raftkv.storage import ballast
 from raftkv.storage.errors import NodeFatal, SnapshotFailed
 from raftkv.storage.set_aside import close_evidence, open_evidence
 from raftkv.storage.snapshots.received_file import received_bytes, remove_received
@@ -86,7 +87,11 @@ class SnapshotReceiver:
                 try:
                     # The file and the state that is built from it. Not every file system frees the one for the other.
                     needed_bytes = 2 * total_bytes - min(total_bytes, received_bytes(self._storage.directory))
-                    async with budget.reserve("receiving a snapshot", needed_bytes):
+                    # The ballast must not keep a follower behind. Its space may take a moment to show as free.
+                    missing_bytes = needed_bytes - budget.room(may_borrow=True)
+                    if ballast.release_for(self._storage.directory, missing_bytes):
+                        needed_bytes -= missing_bytes
+                    async with budget.reserve("receiving a snapshot", needed_bytes, may_borrow=True):
                         await self._receive(sender, header, call)
                 except NoRoom as error:
                     structlog.get_logger().warning("snapshot_refused", reason=str(error))

@@ -116,7 +116,7 @@ class SnapshotSender:
                         return await self._write_in_worker()
                 except WorkerFailed as error:
                     structlog.get_logger().warning("snapshot_written_here", reason=str(error))
-            async with storage.budget.reserve(_PURPOSE, file_bytes):
+            async with storage.budget.reserve(_PURPOSE, file_bytes, may_borrow=True):
                 with contextlib.closing(storage.machine.view()) as view:
                     records = RecordsInParts(view)
                     return await in_stoppable_thread(records.stop, self._spool.create, records, self._current_meta())
@@ -146,7 +146,8 @@ class SnapshotSender:
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
             started_at = self._clock()
             log.info("snapshot_sending", index=snapshot_index, bytes=file.size)
-            async with budget.reserve(_PURPOSE, 0):  # the file exists, but must give way if the disk fills up
+            # The file exists, but must give way if the disk fills up.
+            async with budget.reserve(_PURPOSE, 0, may_borrow=True):
                 sent_bytes = await self._transfer(peer, file, term)
             ok = True
             seconds = round(self._clock() - started_at, 3)

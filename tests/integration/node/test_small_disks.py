@@ -227,11 +227,11 @@ def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, c
 @pytest.mark.parametrize(("short", "work"), [("n1", "sending"), ("n2", "receiving")])
 def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, disks, short, work):
     both = {"n1": disk, "n2": disks("n2")}
-    load(client, disk, 40)
+    load(client, disk, 80)  # more than a snapshot may borrow from the reserve
     if short == "n1":
-        disk.leave_free(RESERVE_MIB + 60)  # over a third of the disk, and a snapshot still fits
+        disk.leave_free(RESERVE_MIB + 110)  # over a third of the disk, and a snapshot still fits
         Operator(nodes.endpoints).find("disk_low")
-    both[short].leave_free(RESERVE_MIB + 30)
+    both[short].leave_free(RESERVE_MIB + 12)
     nodes.start("n2", "--join", nodes.client["n1"])
     until(lambda: facts(nodes, "n1", "snapshot_failed"), "the refusal")
     assert re.match(rf"{work} a snapshot needs \d+ free bytes", facts(nodes, "n1", "snapshot_failed")[0]["reason"])
@@ -240,8 +240,8 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
 
     both[short].free_other_files()
     if short == "n1":
-        disk.leave_free(RESERVE_MIB + 60)  # room for the file, but not for a copy to write it from
+        disk.leave_free(RESERVE_MIB + 110)  # room for the file, but not for a copy to write it from
     until(lambda: votes(client, "n2"), "the new member has caught up")
-    check_data(nodes.client["n2"], range(80))
+    check_data(nodes.client["n2"], range(160))
     until(lambda: not any(each.copies() for each in both.values()), "the transfer's files are gone")
     check_takes_writes(nodes, client)

@@ -60,6 +60,24 @@ async def test_a_defragmentation_may_use_a_full_disk_which_stays_full(budget):
         assert (budget.is_full, budget.room(makes_room=True)) == (True, 0)
 
 
+async def test_work_that_has_borrowed_gives_way_before_the_disk_counts_as_full(budget):
+    async def work():
+        async with budget.reserve("sending", 2000, may_borrow=True):
+            budget.free = RESERVE_BYTES // 2
+            budget.check(0)
+            await asyncio.sleep(0.01)  # it would be interrupted here
+            budget.free -= 1
+            budget.check(0)
+            await asyncio.Event().wait()
+
+    with pytest.raises(NoRoom, match="sending was given up"):
+        await work()
+    budget.check(1)
+    assert (budget.free, budget.is_full) == (RESERVE_BYTES // 2 - 1, False)
+    budget.check(1 + RELEASE_S)  # that has not helped
+    assert budget.is_full
+
+
 async def test_a_timeout_of_the_work_stays_a_timeout(budget):
     with pytest.raises(TimeoutError):
         async with budget.reserve("waiting", 0), asyncio.timeout(0):

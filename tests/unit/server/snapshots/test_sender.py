@@ -87,3 +87,20 @@ async def test_a_transfer_gives_way_when_the_disk_fills_up(leader):
 
     assert not await leader.send(fill_disk)
     assert (leader.files(), leader.budget.is_full) == ([], False)
+
+
+async def test_a_leader_whose_disk_counts_as_full_still_sends_a_small_snapshot(leader):
+    """The follower may be needed for the quorum, without which nobody can delete keys."""
+
+    async def transfer(file):
+        leader.budget.check(1)
+        await asyncio.sleep(0.01)  # it would be interrupted here
+
+    leader.free_bytes = RESERVE_BYTES - 1
+    leader.budget.check(0)
+    assert await leader.send(transfer)
+
+
+async def test_the_reservation_of_a_stalled_backup_keeps_no_follower_waiting(leader):
+    async with leader.budget.reserve("a backup", leader.budget.room()):
+        assert await leader.send(verified)

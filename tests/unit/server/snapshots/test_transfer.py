@@ -234,7 +234,7 @@ async def test_a_broken_transfer_goes_on(tmp_path: Path, node: Started, monkeypa
 async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Path, node: Started) -> None:
     file = spooled(tmp_path / "sender", content())
     receiver = await node({})
-    needed_bytes = RESERVE_BYTES + 2 * file.size
+    needed_bytes = (64 << 20) + 2 * file.size  # no more than 0.4.0 asks for
     receiver.free_bytes = needed_bytes - 1
     with pytest.raises(SnapshotFailed, match=f"receiving a snapshot needs {needed_bytes} free bytes"):
         await send(file, receiver.address)
@@ -242,6 +242,19 @@ async def test_a_disk_without_room_is_told_before_anything_is_sent(tmp_path: Pat
     receiver.free_bytes += 1
     await send(file, receiver.address)
     assert receiver.received == [(1, 7, 120, content())]
+
+
+async def test_the_ballast_goes_only_if_the_snapshot_then_fits(tmp_path: Path, node: Started) -> None:
+    file = spooled(tmp_path / "sender", content())
+    receiver = await node({})
+    (ballast := receiver.directory / "ballast").write_bytes(bytes(4096))
+    receiver.free_bytes = (64 << 20) + 2 * file.size - 4097
+    with pytest.raises(SnapshotFailed, match="receiving a snapshot needs"):
+        await send(file, receiver.address)
+    assert ballast.exists()
+    receiver.free_bytes += 1
+    await send(file, receiver.address)
+    assert (receiver.received, ballast.exists()) == ([(1, 7, 120, content())], False)
 
 
 async def test_a_transfer_that_a_crash_has_ended_waits_only_a_while(tmp_path: Path, node: Started) -> None:
