@@ -333,6 +333,13 @@ class StateStore:
                     return
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
+    def remove_replaced(self, tables: set[int]) -> None:
+        """Delete those of the formerly held `tables` that were replaced meanwhile. This blocks like `compact`."""
+        with self._maintenance_lock:
+            if not self._retired and not tables <= self._engine.tables():
+                # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
+                self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
+
     def retire(self) -> threading.Thread:
         """Close and delete this state as soon as all of its views are closed. This is for a state that was replaced.
 

@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 import structlog
@@ -113,6 +113,8 @@ class SpaceManager:
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
         self._dead_bytes_after_rewrite = 0  # the dead space that the last rewrite could not reclaim
+        self._rewrite_count = 0  # the automatic rewrites that have started
+        self._rewrite_was_hindered = False  # see `pinning_old_data`
         # The state machine whose size measurement was started last. Installing a snapshot replaces `storage.machine`.
         self._measured_machine: StateMachine | None = None
         self._executor = executor(1, "raftkv-space")
@@ -320,15 +322,27 @@ class SpaceManager:
             await to_thread_uncancellable(ballast.resize, self._storage.directory, size_bytes)
         self._is_resizing_ballast = False
 
+    @contextlib.contextmanager
+    def pinning_old_data(self) -> Iterator[None]:
+        """Mark a long read of the state. What a rewrite cannot reclaim meanwhile gets another try afterwards."""
+        rewrites_ended = self._rewrite_count - self._is_rewriting
+        try:
+            yield
+        finally:
+            self._rewrite_was_hindered |= self._rewrite_count > rewrites_ended
+
     def _check_tables(self) -> None:
         """Start rewriting the tables if they contain enough dead space."""
         self._disk_bytes = self._storage.state.size_bytes()
         machine = self._storage.machine
         if self._is_rewriting or machine.sweeping or not machine.size.known:
             return
+        if self._rewrite_was_hindered:
+            self._dead_bytes_after_rewrite, self._rewrite_was_hindered = 0, False
         dead_bytes = self._disk_bytes - machine.size.bytes
         if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
             self._is_rewriting = True
+            self._rewrite_count += 1
             self._spawn(self._rewrite_tables(), "rewrite-tables")
 
     async def _drop_tombstones(self) -> None:

@@ -16,6 +16,7 @@ import structlog
 
 from raftkv.raft.core import Raft
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.space import SpaceManager
 from raftkv.server.errors import NoBackup, NoRoom, Stopping
 from raftkv.server.snapshots.backup_format import SIZE, write_backup
 from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_state, current_meta
@@ -67,9 +68,12 @@ class BackupStream:
 class Backups:
     """The backups that clients are downloading from this node."""
 
-    def __init__(self, storage: NodeStorage, raft: Raft, spawn: Spawn, executor: NewExecutor) -> None:
+    def __init__(
+        self, storage: NodeStorage, raft: Raft, space: SpaceManager, spawn: Spawn, executor: NewExecutor
+    ) -> None:
         self._storage = storage
         self._raft = raft
+        self._space = space
         self._spawn = spawn
         self._executor = executor
         self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
@@ -99,10 +103,11 @@ class Backups:
         async def produce() -> None:
             storage, failure = self._storage, None
             try:
-                if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
-                    await self._produce_in_worker(theirs, portable)
-                else:
-                    await self._produce_in_thread(theirs, portable)
+                with self._space.pinning_old_data():
+                    if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
+                        await self._produce_in_worker(theirs, portable)
+                    else:
+                        await self._produce_in_thread(theirs, portable)
             except Exception as error:  # noqa: BLE001 - the call raises it
                 failure = error
             if not outcome.done():

@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.storage.errors import StoreDamaged
+from raftkv.storage.errors import NodeFatal, StoreDamaged
 from raftkv.storage.leveldb.engine import Engine
 from raftkv.storage.leveldb.files import cut_manifest, log_files
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
@@ -55,6 +55,7 @@ class StateCopy:
         Raises:
             OSError: the file system is full or has no hard links.
         """
+        self._state = state
         self.source = state.path
         self.directory = directory
         shutil.rmtree(directory, ignore_errors=True)
@@ -72,9 +73,11 @@ class StateCopy:
         self.content = CopyContent(logs, (self.source / _CURRENT).read_text().strip(), sorted(self._held_tables.tables))
 
     def close(self) -> None:
-        """Remove the copy, and let LevelDB remove old tables of the state."""
+        """Remove the copy, and the old tables of the state that were kept for it. This may block."""
         self._held_tables.close()
         shutil.rmtree(self.directory, ignore_errors=True)
+        with contextlib.suppress(NodeFatal):  # the state's next write raises it again
+            self._state.remove_replaced(self._held_tables.tables)
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ import psutil
 import pytest
 
 from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.server.disk import space
 from raftkv.server.disk.budget import RESERVE_BYTES, DiskBudget
 from raftkv.server.errors import NoBackup, NoRoom
 from raftkv.server.snapshots.backups import Backups
@@ -44,11 +45,20 @@ class Node:
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
         self.free_bytes, self.tasks = DISK_BYTES, []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
-        self.backups = Backups(self, SimpleNamespace(conf_at=lambda _: META.conf), self.spawn, ThreadPoolExecutor)
+        self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)
+        config = SimpleNamespace(
+            tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention="0"
+        )
+        self.space = space.SpaceManager(config, self, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
+        raft = SimpleNamespace(conf_at=lambda _: META.conf)
+        self.backups = Backups(self, raft, self.space, self.spawn, ThreadPoolExecutor)
 
     def spawn(self, coroutine, name):
         self.tasks.append(asyncio.create_task(coroutine))
         return self.tasks[-1]
+
+    def snapshot_bytes(self):
+        return 0
 
     def files(self):
         return sorted(path.name for path in self.directory.iterdir())
@@ -136,3 +146,28 @@ async def test_the_copy_gives_way_when_the_disk_fills_up_and_the_next_backup_nee
         with pytest.raises(NoRoom, match="disk has filled up"):
             await backup.read(backup.remaining_bytes)
     await save(node, tmp_path / "backup", portable=False)
+
+
+async def test_tables_that_only_the_copy_has_kept_go_with_it(node):
+    node.state.compact()
+    old_tables = set(node.state.path.glob("*.ldb"))
+    async with node.backups.open(portable=False):
+        node.state.compact()
+        assert old_tables < set(node.state.path.glob("*.ldb"))
+    await asyncio.wait(node.tasks)
+    assert not old_tables & set(node.state.path.glob("*.ldb"))
+
+
+async def test_a_defragmentation_that_a_backup_has_hindered_is_repeated(node, producer, monkeypatch):
+    monkeypatch.setattr(space, "DEAD_MIN_BYTES", 1 << 20)
+    node.state.compact()
+    async with node.backups.open(portable=False):
+        node.state.write((), [key for key, _ in node.content])
+        node.free_bytes = DISK_BYTES
+        node.space._check_tables()
+        await node.tasks[-1]
+        assert node.state.size_bytes() > 4 << 20
+    await asyncio.wait(node.tasks)
+    node.space._check_tables()
+    await asyncio.wait(node.tasks)
+    assert node.state.size_bytes() < 1 << 20
