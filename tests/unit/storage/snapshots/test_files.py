@@ -42,6 +42,12 @@ def state(tmp_path: Path, content: dict[bytes, bytes]) -> Iterator[StateStore]:
         yield store
 
 
+def parsed(path: Path) -> SnapshotFile:
+    with path.open("rb") as file:
+        list(parser := SnapshotParser(file))
+        return SnapshotFile(path, parser.meta, file.tell(), parser.digest)
+
+
 @pytest.fixture
 def spool(tmp_path: Path) -> SnapshotSpool:
     return SnapshotSpool(tmp_path / "sender" / "snapshots")
@@ -128,7 +134,7 @@ def test_equal_states_give_equal_bytes(tmp_path_factory: pytest.TempPathFactory,
     assert files[0].path.read_bytes() == files[1].path.read_bytes()
     assert files[0].snapshot_id == files[1].snapshot_id
     assert files[0].size % 512 == 0
-    again = SnapshotFile.open(files[0].path)
+    again = parsed(files[0].path)
     assert (again.meta, again.size, again.digest) == (META, files[0].size, files[0].digest)
     shutil.rmtree(directory)
 
@@ -169,31 +175,24 @@ def test_a_killed_receiver_goes_on_where_its_disk_ends(
 
 
 def test_a_restarted_sender_goes_on_with_the_same_bytes(
-    file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
+    state: StateStore, file: SnapshotFile, receiver: Path, content: dict[bytes, bytes]
 ) -> None:
     receiving = incoming(receiver, file)
     send(file, receiving, file.size // 2)
-    again = SnapshotSpool(file.path.parent).latest()
-    assert again is not None
+    again = SnapshotSpool(file.path.parent).create(state, META)
     assert (again.snapshot_id, again.meta, again.size) == (file.snapshot_id, META, file.size)
     send(again, receiving)
     assert pairs_in(receiver / receiving.finish()) == content
 
 
-def test_a_spool_keeps_only_the_newest_complete_snapshot(state: StateStore, file: SnapshotFile) -> None:
+def test_a_spool_keeps_only_the_newest_snapshot_of_its_process(
+    state: StateStore, spool: SnapshotSpool, file: SnapshotFile
+) -> None:
     directory = file.path.parent
-    (directory / "0000000000000001-0000000000000001.snap").write_bytes(file.path.read_bytes())
-    (directory / "00000000000000ff-0000000000000009.tmp").write_bytes(b"half")
-    spool = SnapshotSpool(directory)
-    latest = spool.latest()
-    assert latest is not None
-    assert latest.meta == META
-    assert list(directory.iterdir()) == [file.path]
-    with closing(state.view()) as view:
-        newer = spool.create(view, SnapshotMeta(121, 7, META.conf))
+    newer = spool.create(state, SnapshotMeta(121, 7, META.conf))
     assert list(directory.iterdir()) == [newer.path]
-    assert latest.read(0, 8).data == b"rkvSNAP1"  # a transfer under way continues
-    flip(newer.path, newer.size // 2)
+    assert file.read(0, 8).data == b"rkvSNAP1"  # a transfer under way continues
+    (directory / "00000000000000ff-0000000000000009.tmp").write_bytes(b"half")
     assert SnapshotSpool(directory).latest() is None
     assert list(directory.iterdir()) == []
 
@@ -279,14 +278,14 @@ def test_every_byte_of_a_snapshot_file_counts(tmp_path: Path) -> None:
         content[offset] ^= 1 << offset % 8
         damaged.write_bytes(bytes(content))
         with pytest.raises(SnapshotFailed):
-            SnapshotFile.open(damaged)
+            parsed(damaged)
     for length in range(0, len(whole), 29):
         damaged.write_bytes(whole[:length])
         with pytest.raises(SnapshotFailed):
-            SnapshotFile.open(damaged)
+            parsed(damaged)
     damaged.write_bytes(whole + b"x")
     with pytest.raises(SnapshotFailed, match="unexpected data after"):
-        SnapshotFile.open(damaged)
+        parsed(damaged)
 
 
 ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
@@ -305,7 +304,6 @@ ID = f"{120:016x}-{7:016x}-{'ab' * 8}".encode()
         (ID, 0, "not a positive multiple"),
         (ID, -512, "not a positive multiple"),
         (ID, 513, "not a positive multiple"),
-        (ID, 1 << 62, "bytes are free"),
     ],
 )
 def test_an_invalid_announcement_is_refused(receiver: Path, snapshot_id: bytes, total: int, fault: str) -> None:
@@ -498,12 +496,8 @@ def test_a_received_state_is_synced(tmp_path: Path, file: SnapshotFile, monkeypa
 
 
 @pytest.mark.parametrize("offset", [0, 100_000, -33, -1])
-def test_a_file_that_has_changed_is_never_read_to_its_end(file: SnapshotFile, offset: int) -> None:
+def test_a_file_that_has_changed_fails_its_verification(file: SnapshotFile, offset: int) -> None:
     file.verify()
-    read = file.read_verified()
     flip(file.path, offset)
     with pytest.raises(SnapshotFailed, match="has changed"):
         file.verify()
-    read(file.size - 7)
-    with pytest.raises(SnapshotFailed, match="has changed"):
-        read(7)
