@@ -37,6 +37,7 @@ from raftkv.client.deadline_scope import no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
 from raftkv.recipes.support.names import recipe_key_prefix
+from raftkv.recipes.support.stand_in import keep_while_blocked
 
 
 class Cache(BaseCache[V]):
@@ -110,7 +111,7 @@ class Cache(BaseCache[V]):
 
     async def _put_marker(self, lease: Lease, key: str) -> bytes:
         try:
-            await lease.grant()
+            keep_while_blocked(self._client, await lease.grant())
             marker = self._marker_prefix + b"%x/" % lease.id + key_bytes(key)
             await self._client.put(marker, "", lease=lease.id)
         except (OutcomeUnknown, LeaseNotFound) as error:  # only the marker is in doubt; the source is unchanged

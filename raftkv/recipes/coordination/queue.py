@@ -76,6 +76,7 @@ from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition, RecipeLock
 from raftkv.recipes.support.names import WRITE_ATTEMPTS_MAX, Named, check_count, recipe_key_prefix
 from raftkv.recipes.support.shared_leases import RetentionLeases, in_background
+from raftkv.recipes.support.stand_in import keep_while_blocked
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import keep_room, write_timeout
 from raftkv.recipes.support.waiting import Deadline, wait_for_event
@@ -513,6 +514,7 @@ class Claim(RecipeLock):
         # commit is retried. The retry then finds our own claim, and reports failure.
         if not claim.items or claim.items[0].lease != acquisition.lease.id or not item_result.items:
             return False
+        keep_while_blocked(self._client, acquisition.lease)
         acquisition.record_fencing_token(claim)  # stores the claim key's create revision in `acquisition.fence`
         self._item = self._queue.item(item_result.items[0])
         self._item_key, self._deliveries = item.key, item_result.items[0].version - 1

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftkv.client import (
@@ -157,6 +157,7 @@ class Ownership:
         *,
         release: bool = False,
         retention_leases: RetentionLeases | None = None,
+        even_if_expired: bool = False,
     ) -> bool:
         """Write the record and execute `ops` in one transaction, at most once.
 
@@ -168,6 +169,7 @@ class Ownership:
             conditions: further conditions that must hold for the transaction to take effect.
             release: end the ownership in the same transaction.
             retention_leases: supplies a lease for the record, so that it expires. None keeps the record forever.
+            even_if_expired: also write if the lease has expired, unless another worker owns or has changed the record.
         Returns:
             False if one of `conditions` does not hold. In that case, nothing was written.
         Raises:
@@ -175,7 +177,6 @@ class Ownership:
             OutcomeUnknown: the cluster did not respond before the worker's lease expired.
         """
         comparisons = (
-            Key(self._owner_key).value == self.token,
             Key(self._record_key).mod_revision == self._record_mod_revision,
             *(condition for condition in conditions if isinstance(condition, Comparison)),
         )
@@ -184,7 +185,9 @@ class Ownership:
 
         async def commit(lease: SharedLease) -> int:
             put = Put(self._record_key, value, lease=lease.id)
-            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
+            return await self._commit(
+                Branches(when=comparisons, then=(put, *extra_ops)), guards, value, even_if_expired
+            )
 
         while True:
             try:
@@ -203,21 +206,29 @@ class Ownership:
                 self._mark_released()
         return revision != 0
 
-    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
+    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, even_if_expired: bool) -> int:
         """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
-        with contextlib.suppress(LockLost):  # raised if one of `guards` fails
-            result = await self._repeater.commit(branches, guards)
-            if result.succeeded:
-                return result.revision
-        owner, record = items_from_gets(
-            await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
-        )
-        revision = record.mod_revision if record is not None else 0
-        if record is not None and record.value == value:
-            return revision  # an earlier attempt committed, but its response was lost
-        if owner is None or owner.text != self.token or revision != self._record_mod_revision:
-            raise self.lost_error()
-        return 0
+        for is_owned in (True, False):
+            owner_key = Key(self._owner_key)
+            when = (owner_key.value == self.token if is_owned else owner_key.version == 0, *branches.when)
+            with contextlib.suppress(LockLost):  # raised if one of `guards` fails
+                result = await self._repeater.commit(replace(branches, when=when), guards)
+                if result.succeeded:
+                    if not is_owned:
+                        self._worker_lease.retired = True
+                        self._mark_released()
+                    return result.revision
+            owner, record = items_from_gets(
+                await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
+            )
+            revision = record.mod_revision if record is not None else 0
+            if record is not None and record.value == value:
+                return revision  # an earlier attempt committed, but its response was lost
+            if revision == self._record_mod_revision and owner is not None and owner.text == self.token:
+                return 0
+            if revision != self._record_mod_revision or owner is not None or not even_if_expired:
+                break
+        raise self.lost_error()
 
     def release_in_background(self) -> asyncio.Task[None] | None:
         """Release the ownership in the background. Return the task that does so, if anything is left to do."""

@@ -13,6 +13,7 @@ from raftkv.client.coordination import expiry
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.support.background import BackgroundTasks
+from raftkv.recipes.support.stand_in import keep_while_blocked
 from raftkv.shield import shield
 
 T = TypeVar("T")
@@ -41,9 +42,12 @@ class WorkerLease:
     def __init__(self, client: AsyncClient, ttl_s: float) -> None:
         self.lease: Final[Lease] = client.lease(ttl_s)
         self.retired = False  # a retired lease gets no new references, and is revoked after the last is dropped
-        self._grant_task: Final = in_background(self.lease.grant())
+        self._grant_task: Final = in_background(self._grant(client))
         self._reference_count = 0
         self._idle_timer: asyncio.TimerHandle | None = None
+
+    async def _grant(self, client: AsyncClient) -> None:
+        keep_while_blocked(client, await self.lease.grant())
 
     @property
     def usable(self) -> bool:

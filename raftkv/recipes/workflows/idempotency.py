@@ -9,8 +9,8 @@ writes with `current_attempt().write`. It can also make the commit of those writ
 
 A first transaction either finds the answer at `<name>/.once/answers/<id>`, or *claims* the id: this worker then owns
 the id under a lease, and other calls with that id wait. After the function has run, a second transaction stores the
-answer and the function's buffered writes. That transaction fails if this worker has lost the id, for example because
-its lease expired.
+answer and the function's buffered writes. That transaction fails if the lease has expired, and another worker has
+claimed the id since.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ import inspect
 import json
 import logging
 import sys
+import time
 import uuid
 import warnings
 import weakref
@@ -106,7 +107,7 @@ def once(
         ConfigError: the function called itself with the same id, which would deadlock. Or its return annotation names
             a pydantic model with a secret; this is raised before the function runs, if possible by the decorator.
         LockTimeout: another call with this id did not finish in time.
-        LockLost: this worker lost the id while the function ran, and its result was rejected.
+        LockLost: another worker claimed the id while the function ran, and this one's result was rejected.
         ConditionFailed: a condition of `Attempt.require` did not hold (code CONDITION_FAILED), or the id was used
             with a different fingerprint (code ID_REUSED).
         InvalidRequest: the function has run, but its answer cannot be encoded (code ANSWER_NOT_STORED).
@@ -244,7 +245,7 @@ class Request:
         self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard)
         scope = f"{(self._config.client.namespace + self._config.prefix).hex()}/{self._id}"
         self._attempt.scoped_id = str(uuid.uuid5(uuid.NAMESPACE_OID, scope))
-        self._must_release = True
+        self._must_release, self._claimed_at = True, time.time()
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -321,9 +322,16 @@ class Request:
 
     async def _store(self, record: bytes) -> None:
         attempt, retention_leases = self._attempt, self._config.retention_leases
+        # After `keep`, another worker's answer could have come and gone.
+        is_recent = retention_leases.keep_s is None or time.time() - self._claimed_at < retention_leases.keep_s
         try:
             if not await self._ownership.write(
-                record, attempt._queued_ops, attempt._conditions, release=True, retention_leases=retention_leases
+                record,
+                attempt._queued_ops,
+                attempt._conditions,
+                release=True,
+                retention_leases=retention_leases,
+                even_if_expired=is_recent,
             ):
                 text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
                 raise ConditionFailed(text, code="CONDITION_FAILED")

@@ -34,7 +34,7 @@ from fastapi import Depends
 
 @app.post("/stuck", status_code=201)
 async def stuck(payment: Payment):
-    result = await pay(payment)
+    result = await pay(payment, Settings())
     if not pathlib.Path("stuck").exists():
         pathlib.Path("stuck").write_text(str(os.getpid()))
         await asyncio.Event().wait()
@@ -232,3 +232,22 @@ serve("four")
 
 def test_flask_follows_its_settings_in_a_forked_worker(raftkv_cluster, tmp_path):
     run(tmp_path, SITE + PRELOADED, raftkv_cluster)
+
+
+def test_the_example_passes_several_tests_in_a_row(tmp_path):
+    (tmp_path / "shop.py").write_text(SHOP)
+    tests = """
+from fastapi.testclient import TestClient
+from shop import app
+
+def pay(http, key):
+    return http.post("/payments", json={"order": "1", "cents": 9}, headers={"Idempotency-Key": key})
+
+for number in range(3):
+    with TestClient(app) as http:
+        assert pay(http, f"a{number}").json()["receipt"] == pay(http, f"a{number}").json()["receipt"]
+    assert [pay(TestClient(app), f"b{number}").status_code for _ in range(2)] == [201, 201]
+"""
+    with running_cluster("raftkv", tmp_path / "cluster", 1) as cluster:
+        variables = environment(RAFTKV_ENDPOINTS=cluster.endpoints[0])
+        subprocess.run([sys.executable, "-c", tests], cwd=tmp_path, env=variables, check=True, timeout=200)

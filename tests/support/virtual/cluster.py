@@ -18,6 +18,7 @@ import structlog
 
 from raftkv.client import AsyncClient
 from raftkv.raft.types import Store
+from raftkv.recipes.support import stand_in
 from raftkv.rpc.connection import LOG
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.log_writer import RaftLogWriter
@@ -271,6 +272,7 @@ class Cluster:
         stack.callback(sys.set_asyncgen_hooks, *sys.get_asyncgen_hooks())
         sys.set_asyncgen_hooks(None, _on_virtual_loops(lambda _: None, Loop.close_generator))
 
+        patch.setattr(stand_in, "_start", _on_virtual_loops(stand_in._start, lambda *_: None))  # a real thread
         patch.setattr(unexpected, "_log_by_error_id", {})  # or its rate limit would hide what an earlier run has logged
         stack.callback(structlog.configure, **structlog.get_config())
         structlog.configure(processors=[self._log], wrapper_class=structlog.make_filtering_bound_logger(0))

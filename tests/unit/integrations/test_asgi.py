@@ -141,7 +141,9 @@ async def test_a_retry_at_another_worker_gets_the_same_response_without_its_cook
     [record] = await shop.client.range("", prefix=True)
     assert record.key == b"idempotency/.once/answers/-/k"
     once_header, head, body = record.value.split(b"\n", 2)
-    assert json.loads(head) == {"status": 201, "headers": [["location", "/café"], ["content-length", "9"]]}
+    sender = {"identity": "d0f2d888175dbfb276e389da2ec57bf0", "others": {}}
+    headers = [["location", "/café"], ["content-length", "9"]]
+    assert json.loads(head) == {"status": 201, "headers": headers, "sender": sender}
     assert body == first.body
     # Records outlive an upgrade, so the fingerprint must not change.
     assert json.loads(once_header)["fingerprint"] == "637b688119c1e5b6a3b82251747d3769"
@@ -343,16 +345,86 @@ async def test_half_a_request_runs_nothing(virtual, shop):
     assert (call.sent, shop.runs) == ([], 0)
 
 
-async def test_a_cancelled_request_stops_its_handler_and_frees_the_key(virtual, shop):
+async def test_a_cancelled_request_keeps_its_key_until_its_response_is_stored(virtual, shop):
     app = shop.app()
     first = await shop.start(app, "/order")
     first.task.cancel()
     await asyncio.wait([first.task])
-    assert not [task for task in asyncio.all_tasks() if "_call_app" in repr(task)]
+    await asyncio.sleep(30)
+    assert (await Call(app, "/order")).problem == (409, "IN_PROGRESS")
     shop.open.set()
+    await asyncio.sleep(100)
+    assert (await Call(app, "/order")).headers["idempotent-replayed"] == "true"
+    assert (await shop.orders(), shop.mails, first.sent) == (["orders/1"], 1, [])
+
+
+@pytest.mark.parametrize("is_flowing", [False, True])
+async def test_a_cancelled_request_ends_its_endless_stream(virtual, shop, is_flowing):
+    call = await shop.start(shop.app(), "/stream?count=-1&kind=text/event-stream")
+    if is_flowing:
+        shop.open.set()
+        await eventually(lambda: call.sent)
+    call.task.cancel()
     await asyncio.sleep(1)
-    assert (await Call(app, "/order")).status == 200
-    assert await shop.orders() == ["orders/2"]
+    shop.open.set()
+    await asyncio.sleep(5)
+    assert not [task for task in asyncio.all_tasks() if "_call_app" in repr(task)]
+
+
+async def test_a_finished_response_is_stored_if_nobody_has_claimed_the_expired_key(virtual, shop):
+    app = shop.app()
+    slow = await shop.start(app, "/order")
+    await shop.client.revoke_lease((await shop.client.get("idempotency/.once/owners/-/k")).lease)
+    shop.open.set()
+    assert [(await slow).status, (await Call(app, "/order")).status] == [200, 200]
+    assert await shop.orders() == ["orders/1"]
+
+
+@pytest.mark.parametrize("user", [None, lambda scope: "ada"], ids=["anonymous", "user"])
+@pytest.mark.parametrize(
+    "name", ["host", "x-forwarded-host", "x-org-id", "x-scope-orgid", "openai-project", "x-tenant", "x-workspace"]
+)
+async def test_another_host_or_organization_does_not_get_the_response(virtual, shop, name, user):
+    app = shop.app(user=user)
+    await Call(app, headers=[(name, "one")])
+    assert (await Call(app, headers=[(name, "two")])).problem == (422, "KEY_REUSED")
+    assert (await Call(app)).problem == (422, "KEY_REUSED")
+    assert ((await Call(app, headers=[(name.title(), "one")])).status, shop.runs) == (201, 1)
+
+
+@pytest.mark.parametrize("name", ["x-consumer-id", "x-ms-client-principal-id", "x-client-id", "x-ssl-client-dn"])
+async def test_another_caller_of_a_gateway_does_not_get_the_response(virtual, shop, name):
+    app = shop.app()
+    await Call(app, headers=[(name, "one")])
+    assert (await Call(app, headers=[(name, "two")])).problem == (422, "KEY_REUSED")
+
+
+async def test_an_honest_retry_passes_the_strict_rule(virtual, shop, caplog):
+    app = shop.app(strict=True, varying_headers=["X-Nonce"])
+    names = ["traceparent", "x-request-id", "x-forwarded-for", "x-stainless-retry-count", "sentry-trace", "x-nonce"]
+    for number in (1, 2):
+        headers = [("host", f"127.0.0.{number}:800{number}"), *((name, str(number)) for name in names)]
+        assert (await Call(app, headers=headers)).status == 201
+    assert (shop.runs, caplog.text) == (1, "")
+
+
+@pytest.mark.parametrize("filler", [0, 100])
+async def test_an_unknown_header_that_differs_is_refused_or_named(virtual, shop, caplog, filler):
+    first, second = ([*((f"a{n}", "") for n in range(filler)), ("x-zone", zone)] for zone in "12")
+    await Call(shop.app(), headers=first)
+    assert (await Call(shop.app(strict=True), headers=second)).problem == (422, "KEY_REUSED")
+    assert (await Call(shop.app(), headers=second)).status == 201
+    assert ("'*'" if filler else "'x-zone'") in caplog.text
+
+
+async def test_a_record_without_its_sender_replays(virtual, shop):
+    """As 0.4.0 has stored it."""
+    app, key = shop.app(strict=True), "idempotency/.once/answers/-/k"
+    first = await Call(app, headers=[("host", "one")])
+    once_line, line, body = (await shop.client.get(key)).value.split(b"\n", 2)
+    head = {name: value for name, value in json.loads(line).items() if name != "sender"}
+    await shop.client.put(key, b"\n".join([once_line, json.dumps(head).encode(), body]))
+    assert (await Call(app, headers=[("host", "one")])).body == first.body
 
 
 async def test_a_worker_that_lost_the_key_sends_no_success(virtual, shop):

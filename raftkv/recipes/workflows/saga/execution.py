@@ -174,6 +174,7 @@ class Execution:
                 attempt._conditions if attempt else (),
                 release=not new_state.open,
                 retention_leases=self._retention_leases if new_state.finished else None,
+                even_if_expired=attempt is not None,  # the step has run
             )
         if was_saved:
             self.stored_state = new_state

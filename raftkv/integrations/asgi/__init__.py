@@ -6,7 +6,8 @@ The application runs inside `once`, in a task of its own. Its response is held b
 a caller never sees a success that could be lost. The task then goes on, for example with background tasks.
 
 The stored answer is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
-the body. If only the fact that the request was done is kept, `headers` is null.
+the body. If only the fact that the request was done is kept, `headers` is null. `sender` is a `retries.Sender`;
+records of 0.4.0 have none.
 
 See: draft-ietf-httpapi-idempotency-key-header, RFC 8941 3.3.3 (the key's syntax), RFC 9457 (error bodies).
 """
@@ -15,14 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import inspect
 import json
 import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, MutableMapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, TypeAlias
@@ -41,6 +41,7 @@ from raftkv import (
     RaftkvError,
     Unavailable,
 )
+from raftkv.integrations.asgi import retries
 from raftkv.recipes import current_attempt, once
 
 __all__ = ["IdempotencyMiddleware", "is_final"]
@@ -56,10 +57,9 @@ LOG: Final = logging.getLogger("raftkv")
 KEY_LENGTH_MAX: Final = 255
 RESPONSE_BYTES_MAX: Final = 1 << 20  # what `once` can store
 RELEASE_TIMEOUT_S: Final = 2.0
+CLOSE_WAIT_S: Final = 10.0  # how long closing the client waits for the handlers of cancelled requests
 # The draft asks for a quoted string, which may have parameters. Most clients send a bare word.
 _KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
-_CREDENTIAL: Final = re.compile(rb"account|auth|cert|cookie|email|jwt|key|pass|secret|session|tenant|token|user")
-_BOUNDARY: Final = re.compile(rb'^multipart/.*;\s*boundary="?([^";]+)', re.IGNORECASE)
 _UNRECORDED_EXTENSIONS: Final = {"http.response.pathsend", "http.response.trailers", "http.response.zerocopysend"}
 
 
@@ -85,6 +85,8 @@ class IdempotencyMiddleware:
         request_bytes_max: a request with a key and a longer body gets 413.
         response_bytes_max: a longer response is sent but not kept, and a retry gets 410. At most 1 MiB.
         docs_url: the `type` of error bodies: your API's page about idempotency keys.
+        strict: whether a retry gets 422 if it differs in any header that is not known to vary, as those for tracing do.
+        varying_headers: further headers in which a retry may differ.
     Raises:
         ConfigError: an argument or a variable is wrong.
     """
@@ -104,9 +106,12 @@ class IdempotencyMiddleware:
         request_bytes_max: int = 10 << 20,
         response_bytes_max: int = 256 << 10,
         docs_url: str = "about:blank",
+        strict: bool = False,
+        varying_headers: Collection[str] = (),
     ) -> None:
-        if isinstance(methods, str):
-            raise ConfigError("methods", f"must be a list, such as [{methods!r}]")
+        for field, names in (("methods", methods), ("varying_headers", varying_headers)):
+            if isinstance(names, str):
+                raise ConfigError(field, f"must be a list, such as [{names!r}]")
         if not callable(required) and not isinstance(required, bool):
             raise ConfigError("required", f"{required!r} is neither a bool nor a function of the scope")
         for field, function in (("user", user or is_final), ("store", store)):
@@ -118,7 +123,8 @@ class IdempotencyMiddleware:
         self._client, self._user, self._required, self._store = client, user, required, store
         self._methods = {method.upper() for method in methods}
         self._request_bytes_max, self._response_bytes_max = request_bytes_max, response_bytes_max
-        self._docs_url = docs_url
+        self._docs_url, self._strict, self._varying = docs_url, strict, {name.lower() for name in varying_headers}
+        self._tasks: set[asyncio.Task[None]] = set()  # requests that have outlived their callers
         self._once = partial(
             once, key="id", fingerprint="fingerprint", name=name, keep=keep, ttl=ttl, timeout=0, codec=_Response
         )
@@ -141,16 +147,43 @@ class IdempotencyMiddleware:
             return await problem.response(self._docs_url).send_to(send)
         if body is not None:
             user = await self._user_of(scope)
-            id = f"{'-' if user is None else _digest(user.encode(errors='backslashreplace'))}/{key}"
-            exchange = _Exchange(self.app, scope, body, receive, send, self._store, self._response_bytes_max)
-            try:
-                await self._serve(id, _fingerprint(scope, body, with_credentials=user is None), exchange, send)
-            finally:
-                await exchange.cancel()
+            id = f"{'-' if user is None else retries.digest(user.encode(errors='backslashreplace'))}/{key}"
+            sender = retries.Sender.of(scope, id, has_user=user is not None, varying=self._varying)
+            exchange = _Exchange(self.app, scope, body, receive, send, self._store, self._response_bytes_max, sender)
+            fingerprint = retries.fingerprint(scope, body, with_credentials=user is None)
+            await self._serve_to_the_end(self._client or self._own_client(), id, fingerprint, exchange)
         return None
 
-    async def _serve(self, id: str, fingerprint: str, exchange: _Exchange, send: Send) -> None:
-        client = self._client or self._own_client()
+    async def _serve_to_the_end(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
+        """Cancelling a handler does not stop its thread or undo its work, so let it finish, and store its response."""
+        task = asyncio.create_task(self._serve(client, id, fingerprint, exchange))
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            self._tasks.add(task)
+            task.add_done_callback(self._on_detached_done)
+            if exchange.detach():
+                client.delay_close(task, CLOSE_WAIT_S)
+            else:
+                task.cancel()
+                await asyncio.wait([task])
+            raise
+        task.result()
+
+    def _on_detached_done(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            LOG.error("raftkv asgi: a request failed after it was cancelled", exc_info=error)
+
+    async def _serve(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
+        try:
+            await self._decide(client, id, fingerprint, exchange)
+            await exchange.finish()
+        finally:
+            await exchange.cancel()
+
+    async def _decide(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
+        send = exchange.send_to_caller
         try:
             response = await self._once(client)(_run)(id, fingerprint, exchange)
         except _NotStored:
@@ -164,14 +197,23 @@ class IdempotencyMiddleware:
             exchange.discard(perhaps_stored=isinstance(error, (OutcomeUnknown, Closed)))
         else:
             if exchange.guard is None:  # an earlier request has done the work
-                await self._replay(response, send)
-        await exchange.finish()
+                await self._replay(response, exchange.sender, send)
 
-    async def _replay(self, response: _Response, send: Send) -> None:
+    async def _replay(self, response: _Response, sender: retries.Sender, send: Send) -> None:
+        first = response.sender or sender
+        differences = ", ".join(first.differences(sender))
+        if first.identity != sender.identity or (differences and self._strict):
+            text = f"This Idempotency-Key was used with {'other headers' if differences else 'another host or caller'}."
+            if differences:
+                LOG.info("raftkv asgi: a retry gets 422. It differs in the headers %r", differences)
+            return await _Problem(422, "KEY_REUSED", text).response(self._docs_url).send_to(send)
+        if differences:
+            text = "raftkv asgi: replaying although the headers %r differ; see `strict` and `varying_headers`"
+            LOG.warning(text, differences)
         if response.headers is None:
             text = f"The request was done, with status {response.status}, but its response could not be kept."
             response = _Problem(410, "RESPONSE_NOT_KEPT", text).response(self._docs_url)
-        await response.send_to(send, (b"idempotent-replayed", b"true"))
+        return await response.send_to(send, (b"idempotent-replayed", b"true"))
 
     async def _user_of(self, scope: Scope) -> str | None:
         found = self._user(scope) if self._user else None
@@ -203,19 +245,21 @@ class _Response:
     status: int
     headers: list[tuple[bytes, bytes]] | None = None
     body: bytes = b""
+    sender: retries.Sender | None = None
 
     @staticmethod
     def dumps(response: _Response, /) -> bytes:
         pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.headers or ()]
         headers = None if response.headers is None else pairs
-        return json.dumps({"status": response.status, "headers": headers}).encode() + b"\n" + response.body
+        sender = {} if response.sender is None else {"sender": asdict(response.sender)}
+        return json.dumps({"status": response.status, "headers": headers, **sender}).encode() + b"\n" + response.body
 
     @staticmethod
     def loads(data: bytes, /) -> _Response:
         line, _, body = data.partition(b"\n")
         head = json.loads(line)
         headers = head["headers"] and [(a.encode("latin-1"), b.encode("latin-1")) for a, b in head["headers"]]
-        return _Response(head["status"], headers, body)
+        return _Response(head["status"], headers, body, retries.Sender(**head["sender"]) if "sender" in head else None)
 
     async def send_to(self, send: Send, *more_headers: tuple[bytes, bytes]) -> None:
         headers = [*(self.headers or ()), *more_headers]
@@ -258,7 +302,9 @@ class _Exchange:
         send: Send,
         store: Callable[[int], bool],
         response_bytes_max: int,
+        sender: retries.Sender,
     ) -> None:
+        self.sender = sender
         extensions = scope.get("extensions") or {}
         if unrecorded := _UNRECORDED_EXTENSIONS.intersection(extensions):
             scope = {**scope, "extensions": {name: extensions[name] for name in extensions.keys() - unrecorded}}
@@ -275,6 +321,7 @@ class _Exchange:
         self._is_waiting = False
         self._is_discarded = False
         self._is_rejected = False
+        self._is_detached = False
 
     async def run(self) -> _Response:
         """Start the application, and return what is to be stored."""
@@ -287,7 +334,18 @@ class _Exchange:
         # A cookie is often a credential, which must not lie in the cluster.
         headers = [(name, value) for name, value in self._start["headers"] if name.lower() != b"set-cookie"]
         response = _Response(status, headers, bytes(self._chunks))
-        return _Response(status) if self._has_more or len(_Response.dumps(response)) > self._bytes_max else response
+        stored = replace(response, sender=self.sender)
+        fits = len(_Response.dumps(response)) <= self._bytes_max and len(_Response.dumps(stored)) <= RESPONSE_BYTES_MAX
+        return stored if fits and not self._has_more else _Response(status, sender=self.sender)
+
+    def detach(self) -> bool:
+        """Stop talking to the server, which has cancelled the request. Return whether there is a response to store."""
+        self._is_detached = True
+        return self._task is not None and not self._is_decided.is_set()
+
+    async def send_to_caller(self, message: Message) -> None:
+        if not self._is_detached:
+            await self._server_send(message)
 
     def discard(self, *, perhaps_stored: bool) -> None:
         """Drop the response. If it is certainly not stored, `send` raises, so that background tasks do not run."""
@@ -296,6 +354,8 @@ class _Exchange:
     async def finish(self) -> None:
         """Let the application go on, and wait for it to end. Raises what the application raises."""
         self._is_decided.set()
+        if self._is_detached and self._is_waiting and self._has_more:  # nobody reads the rest of the stream
+            return
         try:
             if self._task is not None:
                 await self._task
@@ -317,14 +377,14 @@ class _Exchange:
         # Frameworks cancel a handler when they see a disconnect. It must finish, as the caller is about to retry.
         await self._is_decided.wait()
         self._raise_if_rejected()
-        return await self._server_receive()
+        return {"type": "http.disconnect"} if self._is_detached else await self._server_receive()
 
     async def _send(self, message: Message) -> None:
         if self._is_decided.is_set() or message["type"] not in ("http.response.start", "http.response.body"):
             return await self._forward(message)
         if message["type"] == "http.response.start":
             self._start = {**message, "headers": list(message.get("headers", ()))}
-            if not _header(self._start, b"content-type").lower().startswith(b"text/event-stream"):
+            if not retries.header(self._start, b"content-type").lower().startswith(b"text/event-stream"):
                 return None
         else:
             self._chunks += message.get("body", b"")
@@ -341,7 +401,7 @@ class _Exchange:
     async def _forward(self, message: Message) -> None:
         self._raise_if_rejected()
         if not self._is_discarded:
-            await self._server_send(message)
+            await self.send_to_caller(message)
 
     def _raise_if_rejected(self) -> None:
         if self._is_rejected:
@@ -400,26 +460,3 @@ async def _read_body(receive: Receive, bytes_max: int) -> bytes | None:
         if not message.get("more_body"):
             return bytes(body)
     return None
-
-
-def _fingerprint(scope: Scope, body: bytes, *, with_credentials: bool) -> str:
-    """Digest what a retry must repeat. Records hold the result, so a change here makes retries fail with 422."""
-    if boundary := _BOUNDARY.match(_header(scope, b"content-type")):
-        body = body.replace(b"--" + boundary[1], b"--")  # clients choose a new one for each attempt
-    parts = [scope["method"].encode(), scope["path"].encode(errors="backslashreplace"), scope["query_string"], body]
-    if with_credentials:
-        # Credentials are compared, and are not part of the id: there, a refreshed token would run the request again.
-        for name, value in sorted((name.lower(), value) for name, value in scope["headers"]):
-            if _CREDENTIAL.search(name) and name not in (b"idempotency-key", b"user-agent"):
-                parts += name, value
-        tls = (scope.get("extensions") or {}).get("tls", {})
-        parts += [certificate.encode() for certificate in tls.get("client_cert_chain") or ()]
-    return _digest(*parts)
-
-
-def _header(message: Message, name: bytes) -> bytes:
-    return next((value for other, value in message["headers"] if other.lower() == name), b"")
-
-
-def _digest(*parts: bytes) -> str:
-    return hashlib.sha256(b"".join(hashlib.sha256(part).digest() for part in parts)).hexdigest()[:32]

@@ -1,0 +1,107 @@
+"""Renews a lease from another thread while the application's event loop is blocked.
+
+Work that calls a blocking library is still running, so nobody else may take it over. The stand-in connects only once
+the loop has stopped answering.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import weakref
+from typing import Final
+
+from raftkv.client import DEFAULT, AsyncClient, Lease, RaftkvError, clock
+from raftkv.client.blocking.loop_thread import LoopThread
+
+CHECK_INTERVAL_MAX_S: Final = 0.25
+CHECKS_PER_TTL: Final = 10
+OVERDUE_FRACTION: Final = 0.4  # of the TTL; the client renews after a third
+
+_stand_ins: Final = weakref.WeakKeyDictionary[AsyncClient, "_StandIn | None"]()
+
+
+def keep_while_blocked(client: AsyncClient, lease: Lease) -> None:
+    """Keep the granted `lease` alive until it is revoked or lost, even while the running event loop is blocked."""
+    root = client.root
+    if root not in _stand_ins:
+        _stand_ins[root] = _start(root)
+    if (stand_in := _stand_ins[root]) is not None:
+        stand_in.leases.add(lease)
+        lease.on_lost(lambda: stand_in.leases.discard(lease))
+
+
+def _start(client: AsyncClient) -> _StandIn | None:
+    loop, other_loop = asyncio.get_running_loop(), LoopThread().loop
+    if loop is other_loop:  # a blocking client's work runs in other threads
+        return None
+    stand_in = _StandIn(client, loop)
+    asyncio.run_coroutine_threadsafe(stand_in.run(), other_loop)
+    return stand_in
+
+
+class _StandIn:
+    """Runs in the thread of the blocking clients, for one asynchronous client."""
+
+    def __init__(self, client: AsyncClient, loop: asyncio.AbstractEventLoop) -> None:
+        self.leases: Final[set[Lease]] = set()
+        self._client = weakref.ref(client)
+        self._loop = loop
+        self._is_waiting_for_loop = False
+
+    async def run(self) -> None:
+        while (client := self._client()) is not None and not client._context.pool.closed and not self._loop.is_closed():
+            if self._overdue() and self._is_loop_blocked():
+                await self._renew_while_blocked(AsyncClient(**{**client._settings(), "event_hooks": None}))
+            del client
+            await self._pause()
+        self.leases.clear()
+
+    async def _pause(self) -> None:
+        await asyncio.sleep(min([CHECK_INTERVAL_MAX_S, *(each.ttl_s / CHECKS_PER_TTL for each in self.leases.copy())]))
+
+    def _overdue(self) -> list[Lease]:
+        now = clock.now()
+        return [
+            each
+            for each in self.leases.copy()
+            if each.remaining() and now > each.confirmed + each.ttl_s * OVERDUE_FRACTION
+        ]
+
+    def _is_loop_blocked(self) -> bool:
+        """Return whether the loop has yet to answer the previous call of this method."""
+        if self._is_waiting_for_loop:
+            return self._loop.is_running()
+        self._is_waiting_for_loop = True
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(setattr, self, "_is_waiting_for_loop", False)
+        return False
+
+    async def _renew_while_blocked(self, client: AsyncClient) -> None:
+        copies: dict[Lease, Lease] = {}
+        grants: list[asyncio.Task[None]] = []
+        try:
+            # The client's own renewal needs several turns of the loop, so a single answer does not end this.
+            while self._is_loop_blocked() or (self._overdue() and self._loop.is_running()):
+                for lease in self._overdue():
+                    if lease not in copies:
+                        copies[lease] = Lease(client._context, lease.ttl_s, True, DEFAULT, id=lease.id)
+                        grants.append(asyncio.create_task(_adopt(copies[lease])))
+                await self._pause()
+                for lease, copy in copies.items():
+                    if not lease.remaining():
+                        copy.let_run_out()
+                    elif copy.remaining():
+                        lease.renewed(copy.confirmed, copy.ttl_s)
+        finally:
+            for grant in grants:
+                grant.cancel()
+            await asyncio.gather(*grants, return_exceptions=True)
+            for copy in copies.values():
+                copy.let_run_out()  # closing the client would revoke it
+            await client.close()
+
+
+async def _adopt(lease: Lease) -> None:
+    with contextlib.suppress(RaftkvError):
+        await lease.grant()

@@ -1,0 +1,41 @@
+"""Work that blocks its event loop for longer than `ttl` is still running, so it keeps its claim."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+import uuid
+
+import pytest
+
+from raftkv import AsyncClient, Client, LockLost
+from raftkv.recipes import Queue, Saga, Step, current_attempt, once
+from tests.support.etcd_user import PREFIX
+
+pytestmark = pytest.mark.integration
+TTL_S = 6
+
+
+async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints: str) -> None:
+    namespace, runs = f"{PREFIX}{uuid.uuid4()}/", []
+    async with AsyncClient(endpoints, namespace=namespace, timeout=30) as client:
+
+        async def step(attempt) -> None:
+            runs.append(attempt.id)
+            time.sleep(2 * TTL_S)  # noqa: ASYNC251
+            with Client(endpoints, namespace=namespace, timeout=30) as other:
+                other.put("written", "", guards=[attempt.guard(), current_attempt().guard(), claim.guard()])
+
+        @once(client, key="request", name="once", ttl=TTL_S)
+        async def work(request: str) -> str:
+            return (await Saga(client, "saga", [Step(step, attempts=1)], ttl=TTL_S).run(request)).status
+
+        queue, lock = Queue(client, "queue"), client.lock("lock", ttl=TTL_S)
+        await queue.put("item")
+        async with queue.take(ttl=TTL_S) as claim:
+            await lock.acquire()
+            await work("id")
+            await asyncio.sleep(TTL_S)  # the client's own renewals have taken over again
+        assert (len(runs), await client.get("written") is not None) == (1, True)
+        with pytest.raises(LockLost):
+            lock.check()
