@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -33,6 +34,7 @@ from raftkv.client import (
     Put,
     RaftkvError,
     Unavailable,
+    clock,
 )
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
@@ -101,6 +103,7 @@ class Ownership:
         self._record_mod_revision = 0
         self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
         self._is_released = False
+        self._created_at = clock.now()
         self.token: Final = secrets.token_hex(12)
         self.record: bytes | None = None
 
@@ -182,12 +185,14 @@ class Ownership:
         )
         guards = [condition for condition in conditions if isinstance(condition, Guard)]
         extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
+        unowned_until = math.inf if even_if_expired else -math.inf
+        if not self._record_mod_revision and retention_leases and retention_leases.keep_s is not None:
+            # From then on, a missing record proves nothing: ours or a successor's may have come and gone.
+            unowned_until = min(unowned_until, self._created_at + retention_leases.keep_s)
 
         async def commit(lease: SharedLease) -> int:
             put = Put(self._record_key, value, lease=lease.id)
-            return await self._commit(
-                Branches(when=comparisons, then=(put, *extra_ops)), guards, value, even_if_expired
-            )
+            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value, unowned_until)
 
         while True:
             try:
@@ -206,8 +211,11 @@ class Ownership:
                 self._mark_released()
         return revision != 0
 
-    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, even_if_expired: bool) -> int:
-        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
+    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, unowned_until: float) -> int:
+        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed.
+
+        Before the `clock.now()` time `unowned_until`, it is enough that nobody else owns the record.
+        """
         for is_owned in (True, False):
             owner_key = Key(self._owner_key)
             when = (owner_key.value == self.token if is_owned else owner_key.version == 0, *branches.when)
@@ -226,7 +234,7 @@ class Ownership:
                 return revision  # an earlier attempt committed, but its response was lost
             if revision == self._record_mod_revision and owner is not None and owner.text == self.token:
                 return 0
-            if revision != self._record_mod_revision or owner is not None or not even_if_expired:
+            if revision != self._record_mod_revision or owner is not None or clock.now() >= unowned_until:
                 break
         raise self.lost_error()
 

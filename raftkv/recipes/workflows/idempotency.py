@@ -23,7 +23,6 @@ import inspect
 import json
 import logging
 import sys
-import time
 import uuid
 import warnings
 import weakref
@@ -245,7 +244,7 @@ class Request:
         self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard)
         scope = f"{(self._config.client.namespace + self._config.prefix).hex()}/{self._id}"
         self._attempt.scoped_id = str(uuid.uuid5(uuid.NAMESPACE_OID, scope))
-        self._must_release, self._claimed_at = True, time.time()
+        self._must_release = True
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
@@ -322,8 +321,6 @@ class Request:
 
     async def _store(self, record: bytes) -> None:
         attempt, retention_leases = self._attempt, self._config.retention_leases
-        # After `keep`, another worker's answer could have come and gone.
-        is_recent = retention_leases.keep_s is None or time.time() - self._claimed_at < retention_leases.keep_s
         try:
             if not await self._ownership.write(
                 record,
@@ -331,7 +328,7 @@ class Request:
                 attempt._conditions,
                 release=True,
                 retention_leases=retention_leases,
-                even_if_expired=is_recent,
+                even_if_expired=True,
             ):
                 text = f"request {self._id!r} requires a condition that is not met, so nothing was written"
                 raise ConditionFailed(text, code="CONDITION_FAILED")
