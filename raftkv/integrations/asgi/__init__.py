@@ -6,8 +6,8 @@ The application runs inside `once`, in a task of its own. Its response is held b
 a caller never sees a success that could be lost. The task then goes on, for example with background tasks.
 
 The stored answer is a line of JSON, `{"status": 201, "headers": [[name, value], ...]}` with Latin-1 text, followed by
-the body. If only the fact that the request was done is kept, `headers` is null. `sender` is a `retries.Sender`;
-records of 0.4.0 have none.
+the body. If only the fact that the request was done is kept, `headers` is null. `sender` has digests of the request's
+headers; records of 0.4.0 have none.
 
 See: draft-ietf-httpapi-idempotency-key-header, RFC 8941 3.3.3 (the key's syntax), RFC 9457 (error bodies).
 """
@@ -22,7 +22,7 @@ import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, MutableMapping
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, TypeAlias
@@ -42,7 +42,7 @@ from raftkv import (
     Unavailable,
 )
 from raftkv.integrations.asgi import retries
-from raftkv.recipes import current_attempt, once
+from raftkv.recipes import TimeIsUp, current_attempt, once
 
 __all__ = ["IdempotencyMiddleware", "is_final"]
 
@@ -189,23 +189,23 @@ class IdempotencyMiddleware:
         except _NotStored:
             await _release(client, exchange.guard)
         except RaftkvError as error:
-            if (problem := _problem_for(error, id)) is None:
+            # A caller's `deadline` ends only the wait for the record, which is still being stored.
+            is_late = isinstance(error, TimeIsUp) and exchange.guard is not None
+            if (problem := _problem_for(OutcomeUnknown(str(error)) if is_late else error, id)) is None:
                 raise
             if isinstance(error, ConditionFailed):
                 await _release(client, exchange.guard)
             await problem.response(self._docs_url).send_to(send)
-            exchange.discard(perhaps_stored=isinstance(error, (OutcomeUnknown, Closed)))
+            exchange.discard(perhaps_stored=is_late or isinstance(error, (OutcomeUnknown, Closed)))
         else:
             if exchange.guard is None:  # an earlier request has done the work
                 await self._replay(response, exchange.sender, send)
 
     async def _replay(self, response: _Response, sender: retries.Sender, send: Send) -> None:
-        first = response.sender or sender
-        differences = ", ".join(first.differences(sender))
-        if first.identity != sender.identity or (differences and self._strict):
-            text = f"This Idempotency-Key was used with {'other headers' if differences else 'another host or caller'}."
-            if differences:
-                LOG.info("raftkv asgi: a retry gets 422. It differs in the headers %r", differences)
+        differences = [] if response.sender is None else sender.differences(response.sender)
+        if differences and (self._strict or sender.is_another(differences)):
+            LOG.info("raftkv asgi: a retry gets 422. It differs in the headers %r", differences)
+            text = "This Idempotency-Key was used with another host, caller or headers."
             return await _Problem(422, "KEY_REUSED", text).response(self._docs_url).send_to(send)
         if differences:
             text = "raftkv asgi: replaying although the headers %r differ; see `strict` and `varying_headers`"
@@ -245,13 +245,13 @@ class _Response:
     status: int
     headers: list[tuple[bytes, bytes]] | None = None
     body: bytes = b""
-    sender: retries.Sender | None = None
+    sender: dict[str, str] | None = None
 
     @staticmethod
     def dumps(response: _Response, /) -> bytes:
         pairs = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in response.headers or ()]
         headers = None if response.headers is None else pairs
-        sender = {} if response.sender is None else {"sender": asdict(response.sender)}
+        sender = {} if response.sender is None else {"sender": response.sender}
         return json.dumps({"status": response.status, "headers": headers, **sender}).encode() + b"\n" + response.body
 
     @staticmethod
@@ -259,7 +259,7 @@ class _Response:
         line, _, body = data.partition(b"\n")
         head = json.loads(line)
         headers = head["headers"] and [(a.encode("latin-1"), b.encode("latin-1")) for a, b in head["headers"]]
-        return _Response(head["status"], headers, body, retries.Sender(**head["sender"]) if "sender" in head else None)
+        return _Response(head["status"], headers, body, head.get("sender"))
 
     async def send_to(self, send: Send, *more_headers: tuple[bytes, bytes]) -> None:
         headers = [*(self.headers or ()), *more_headers]
@@ -334,9 +334,9 @@ class _Exchange:
         # A cookie is often a credential, which must not lie in the cluster.
         headers = [(name, value) for name, value in self._start["headers"] if name.lower() != b"set-cookie"]
         response = _Response(status, headers, bytes(self._chunks))
-        stored = replace(response, sender=self.sender)
+        stored = replace(response, sender=self.sender.digests)
         fits = len(_Response.dumps(response)) <= self._bytes_max and len(_Response.dumps(stored)) <= RESPONSE_BYTES_MAX
-        return stored if fits and not self._has_more else _Response(status, sender=self.sender)
+        return stored if fits and not self._has_more else _Response(status, sender=self.sender.digests)
 
     def detach(self) -> bool:
         """Stop talking to the server, which has cancelled the request. Return whether there is a response to store."""

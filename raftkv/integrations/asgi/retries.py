@@ -1,7 +1,7 @@
 """What a retry must have in common with the first request to get its response.
 
 The *fingerprint* covers the request and its credentials, and `once` compares it. Its formula is that of 0.4.0, whose
-workers and records may still be around. `Sender` covers the other headers, and is stored with the response.
+workers and records may still be around. `Sender` covers the other headers, whose digests are stored with the response.
 """
 
 from __future__ import annotations
@@ -17,6 +17,12 @@ from typing import Any, Final
 HEADERS_MAX: Final = 64  # that are recorded by name
 _BOUNDARY: Final = re.compile(rb'^multipart/.*;\s*boundary="?([^";]+)', re.IGNORECASE)
 _CREDENTIAL: Final = re.compile(rb"account|auth|cert|cookie|email|jwt|key|pass|secret|session|tenant|token|user")
+_SECRET: Final = re.compile(r"auth|cert|cookie|jwt|key|pass|secret|session|token|^x-ms-client-principal$")
+_PROXIED_HOSTS: Final = ("forwarded", "x-forwarded-host", "x-original-host")
+_FORWARDED_HOST: Final = re.compile(rb'\bhost="?([^";,]+)', re.IGNORECASE)
+_NOT_A_NAME: Final = re.compile(
+    r"signature|hmac|nonce|timestamp|token|jwt|[-_](auth|authorization|session|sig|time|date|ip-address|user-agent)$"
+)
 _ORGANIZATION: Final = re.compile(
     r"tenant|organi[sz]ation|workspace|company|merchant|realm|stripe-context"
     r"|(^|[-_])(org|project|team|shop|store|site|subscription|account)(id)?($|[-_](id|name|slug|domain)$)"
@@ -26,7 +32,7 @@ _CALLER: Final = re.compile(
 )
 _VARYING: Final = re.compile(
     r"trace|baggage|^b3$|^x-b3-|^x-datadog-|^newrelic$|(request|correlation|invocation)[-_]?id|^x-request-start$|^cf-ray$"
-    r"|retry|attempt|^x-forwarded-(for|port|proto|scheme|server)$|^forwarded$|^via$|[-_]ip$|^x-amz-cf-id$"
+    r"|retry|attempt|^x-forwarded-(for|port|proto|scheme|server)$|^via$|[-_]ip$|^x-amz-cf-id$"
     r"|^x-envoy-(expected-rq-timeout-ms|external-address|internal)$|^content-(length|type)$|^accept-encoding$"
     r"|^(date|connection|keep-alive|transfer-encoding|te|expect|priority|user-agent|idempotency-key)$"
 )
@@ -34,36 +40,53 @@ _VARYING: Final = re.compile(
 
 @dataclass(frozen=True, slots=True)
 class Sender:
-    """Digests of the headers that the fingerprint leaves out."""
+    """The headers of a request that the fingerprint leaves out.
 
-    identity: str  # of the host, and of the headers that are known to name a caller or an organization
-    others: dict[str, str]  # by name, without those that are known to vary
+    Records hold `digests`, which are by name, so that a later version or setting can judge each header anew.
+    """
+
+    digests: dict[str, str]  # without the headers that may vary
+    has_user: bool  # if so, the caller is known, and the credentials may change
+    varying: Collection[str]
 
     @classmethod
     def of(cls, scope: MutableMapping[str, Any], id: str, *, has_user: bool, varying: Collection[str]) -> Sender:
-        """Describe a request. With `has_user`, its caller is known, and the credentials may change."""
+        """Describe a request."""
         values: dict[str, list[bytes]] = defaultdict(list)
-        for name, value in scope["headers"]:
-            values[name.decode("latin-1").lower()].append(value)
-        identity: list[bytes] = []
-        others: dict[str, str] = {}
+        for raw_name, value in scope["headers"]:
+            name = raw_name.decode("latin-1").lower()
+            for part in _FORWARDED_HOST.findall(value) if name == "forwarded" else [value]:
+                values[name].append(_host(part) if name == "host" or name in _PROXIED_HOSTS else part)
+        sender = cls({}, has_user, varying)
+        digests = sender.digests
         for name, parts in sorted(values.items()):
-            if name == "forwarded":
-                identity += [_host(each) for each in re.findall(rb'(?i)\bhost="?([^";,]+)', b",".join(parts))]
-            elif name in ("host", "x-forwarded-host", "x-original-host"):
-                identity += name.encode(), *map(_host, parts)
-            elif name in varying or _VARYING.search(name):
-                continue
-            elif _ORGANIZATION.search(name) or (not has_user and _CALLER.search(name)):
-                identity += name.encode(), *parts
-            elif not (_CREDENTIAL.search(name.encode()) or _CALLER.search(name)):
-                label = name[:64] if len(others) < HEADERS_MAX else "*"
-                others[label] = digest(id.encode(), others.get(label, "").encode(), name.encode(), *parts)[:16]
-        return cls(digest(id.encode(), *identity), others)
+            if not sender._may_vary(name):
+                label = name if len(digests) < HEADERS_MAX or sender._names_owner(name) else "*"
+                digests[label] = digest(id.encode(), digests.get(label, "").encode(), name.encode(), *parts)[:16]
+        return sender
 
-    def differences(self, other: Sender) -> list[str]:
-        """Return the names of the other headers that differ."""
-        return sorted({name for name, _ in self.others.items() ^ other.others.items()})
+    def differences(self, first: dict[str, str]) -> list[str]:
+        """Return the names of the headers that differ from the `first` request's, although they should not."""
+        return sorted({name for name, _ in self.digests.items() ^ first.items() if not self._may_vary(name)})
+
+    def is_another(self, differences: list[str]) -> bool:
+        """Return whether these headers show that the request is for another host, organization or caller."""
+        # Behind a balancer that reports the caller's host, `Host` may name whichever backend it chose.
+        is_proxied = any(name in self.digests for name in _PROXIED_HOSTS)
+        return any(self._names_owner(name) and not (name == "host" and is_proxied) for name in differences)
+
+    def _may_vary(self, name: str) -> bool:
+        if name in self.varying or _VARYING.search(name):
+            return True
+        if self.has_user:
+            return bool(_SECRET.search(name)) and not self._names_owner(name)
+        return bool(_CREDENTIAL.search(name.encode()))  # the fingerprint covers these
+
+    def _names_owner(self, name: str) -> bool:
+        if name == "host" or name in _PROXIED_HOSTS:
+            return True
+        is_named = _ORGANIZATION.search(name) or (not self.has_user and _CALLER.search(name))
+        return bool(is_named) and not _NOT_A_NAME.search(name)
 
 
 def _host(value: bytes) -> bytes:

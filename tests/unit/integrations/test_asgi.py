@@ -15,7 +15,7 @@ from starlette.middleware.base import BaseHTTPMiddleware
 
 import raftkv
 from raftkv.integrations.asgi import IdempotencyMiddleware
-from raftkv.recipes import current_attempt
+from raftkv.recipes import current_attempt, deadline
 from tests.support.waiting import eventually
 
 
@@ -141,9 +141,8 @@ async def test_a_retry_at_another_worker_gets_the_same_response_without_its_cook
     [record] = await shop.client.range("", prefix=True)
     assert record.key == b"idempotency/.once/answers/-/k"
     once_header, head, body = record.value.split(b"\n", 2)
-    sender = {"identity": "d0f2d888175dbfb276e389da2ec57bf0", "others": {}}
     headers = [["location", "/café"], ["content-length", "9"]]
-    assert json.loads(head) == {"status": 201, "headers": headers, "sender": sender}
+    assert json.loads(head) == {"status": 201, "headers": headers, "sender": {}}
     assert body == first.body
     # Records outlive an upgrade, so the fingerprint must not change.
     assert json.loads(once_header)["fingerprint"] == "637b688119c1e5b6a3b82251747d3769"
@@ -382,7 +381,7 @@ async def test_a_finished_response_is_stored_if_nobody_has_claimed_the_expired_k
 
 @pytest.mark.parametrize("user", [None, lambda scope: "ada"], ids=["anonymous", "user"])
 @pytest.mark.parametrize(
-    "name", ["host", "x-forwarded-host", "x-org-id", "x-scope-orgid", "openai-project", "x-tenant", "x-workspace"]
+    "name", ["host", "x-forwarded-host", "x-org-id", "x-scope-orgid", "openai-project", "x-auth-tenant", "x-workspace"]
 )
 async def test_another_host_or_organization_does_not_get_the_response(virtual, shop, name, user):
     app = shop.app(user=user)
@@ -415,6 +414,64 @@ async def test_an_unknown_header_that_differs_is_refused_or_named(virtual, shop,
     assert (await Call(shop.app(strict=True), headers=second)).problem == (422, "KEY_REUSED")
     assert (await Call(shop.app(), headers=second)).status == 201
     assert ("'*'" if filler else "'x-zone'") in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("name", "user"),
+    [
+        *((name, None) for name in ("x-merchant-signature", "x-consumer-timestamp", "x-fapi-customer-ip-address")),
+        *((name, lambda scope: "ada") for name in ("x-tenant-token", "x-workspace-jwt", "x-merchant-nonce")),
+    ],
+)
+async def test_a_signature_or_a_refreshed_token_is_not_another_caller(virtual, shop, name, user):
+    app = shop.app(user=user)
+    assert [(await Call(app, headers=[(name, value)])).body for value in "12"] == [b"1 tea"] * 2
+
+
+@pytest.mark.parametrize(("name", "form"), [("x-forwarded-host", "{}"), ("forwarded", "for=127.0.0.1;host={}")])
+async def test_a_balancer_may_put_each_backend_in_the_host_header(virtual, shop, name, form):
+    app = shop.app()
+    hosts = [("web-1", "one"), ("web-2", "one"), ("web-1", "two")]
+    calls = [[("host", backend), (name, form.format(public))] for backend, public in hosts]
+    assert ([(await Call(app, headers=headers)).status for headers in calls], shop.runs) == ([201, 201, 422], 1)
+
+
+@pytest.mark.parametrize("name", ["host", "x-client-id", "x-zone"])
+async def test_varying_headers_apply_to_the_host_and_to_earlier_records(virtual, shop, name):
+    await Call(shop.app(strict=True), headers=[(name, "one")])
+    app = shop.app(strict=True, varying_headers=[name])
+    assert [(await Call(app, headers=[(name, value)])).body for value in ("one", "two")] == [b"1 tea"] * 2
+
+
+@pytest.mark.parametrize("name", ["x-on-behalf-of", "x-customer-id", "x-impersonate-user", "x-target-email"])
+async def test_one_user_who_acts_for_two_others_is_refused_or_named(virtual, shop, caplog, name):
+    strict, lax = (shop.app(user=lambda scope: "ada", strict=strict) for strict in (True, False))
+    await Call(strict, headers=[(name, "bob"), ("authorization", "1")])
+    assert (await Call(strict, headers=[(name, "bob"), ("authorization", "2")])).status == 201
+    assert (await Call(strict, headers=[(name, "eve")])).problem == (422, "KEY_REUSED")
+    assert (await Call(lax, headers=[(name, "eve")])).status == 201
+    assert f"'{name}'" in caplog.text
+
+
+async def test_a_handler_that_outlasts_its_callers_deadline_is_stored_with_its_background_tasks(virtual, shop):
+    app = shop.app()
+
+    async def limited(*arguments):
+        with deadline(5, interrupt=True):
+            await app(*arguments)
+
+    first = await shop.start(limited, "/order")
+    await asyncio.sleep(10)
+    shop.open.set()
+    assert (await first).problem == (503, "UNAVAILABLE")
+    assert (await Call(app, "/order")).headers["idempotent-replayed"] == "true"
+    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
+
+
+async def test_the_digests_of_headers_outlive_an_upgrade(virtual, shop):
+    await Call(shop.app(), headers=[("Host", "One:80"), ("x-zone", "1"), ("authorization", "ada")])
+    line = (await shop.client.get("idempotency/.once/answers/-/k")).value.split(b"\n")[1]
+    assert json.loads(line)["sender"] == {"host": "02a619855ce560b5", "x-zone": "f8b7a54a05912562"}
 
 
 async def test_a_record_without_its_sender_replays(virtual, shop):
