@@ -57,7 +57,7 @@ LOG: Final = logging.getLogger("raftkv")
 KEY_LENGTH_MAX: Final = 255
 RESPONSE_BYTES_MAX: Final = 1 << 20  # what `once` can store
 RELEASE_TIMEOUT_S: Final = 2.0
-CLOSE_WAIT_S: Final = 10.0  # how long closing the client waits for the handlers of cancelled requests
+CLOSE_WAIT_S: Final = 10.0  # how long a shutdown, or closing the client, waits for the handlers of cancelled requests
 # The draft asks for a quoted string, which may have parameters. Most clients send a bare word.
 _KEY: Final = re.compile(rb'"(?P<quoted>(?:[ !#-\[\]-~]|\\["\\])*)"(?:;[^,]*)?|(?P<bare>[!#-+\--~]*)')
 _UNRECORDED_EXTENSIONS: Final = {"http.response.pathsend", "http.response.trailers", "http.response.zerocopysend"}
@@ -134,7 +134,7 @@ class IdempotencyMiddleware:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            return await self.app(scope, receive, partial(self._send_lifespan, send))
+            return await self.app(scope, partial(self._receive_lifespan, receive), partial(self._send_lifespan, send))
         if scope["type"] != "http" or scope["method"] not in self._methods:
             return await self.app(scope, receive, send)
         keys = [value for name, value in scope["headers"] if name.lower() == b"idempotency-key"]
@@ -230,6 +230,18 @@ class IdempotencyMiddleware:
                 self._own_clients.pop(other, None)
             self._own_clients[loop] = AsyncClient()
         return self._own_clients[loop]
+
+    async def _receive_lifespan(self, receive: Receive) -> Message:
+        """The server does not know of detached handlers, which still need what the application closes at shutdown."""
+        message, loop = await receive(), asyncio.get_running_loop()
+        if message["type"] == "lifespan.shutdown":
+            await asyncio.sleep(0)  # the server may have just cancelled requests
+            if tasks := [task for task in self._tasks.copy() if task.get_loop() is loop]:
+                await asyncio.wait(tasks, timeout=CLOSE_WAIT_S)
+                for task in tasks:
+                    task.cancel()
+                await asyncio.wait(tasks, timeout=RELEASE_TIMEOUT_S)
+        return message
 
     async def _send_lifespan(self, send: Send, message: Message) -> None:
         is_shutdown = message["type"].startswith("lifespan.shutdown.")

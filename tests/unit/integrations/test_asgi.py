@@ -529,6 +529,23 @@ async def test_the_lifespan_passes_through_and_closes_only_the_default_client(vi
         await lifespan
 
 
+@pytest.mark.parametrize("ends", [True, False])
+async def test_the_application_shuts_down_after_the_handlers_of_cancelled_requests(virtual, shop, ends):
+    app, events, answers = shop.app(), asyncio.Queue(), asyncio.Queue()
+    lifespan = asyncio.create_task(app({"type": "lifespan"}, events.get, answers.put))
+    events.put_nowait({"type": "lifespan.startup"})
+    await answers.get()
+    (await shop.start(app)).task.cancel()
+    events.put_nowait({"type": "lifespan.shutdown"})
+    await asyncio.sleep(5)
+    assert answers.empty()  # the handler may need the application's database
+    if ends:
+        shop.open.set()
+    await asyncio.wait_for(lifespan, 6)
+    assert bool(await shop.client.get("idempotency/.once/answers/-/k")) == ends
+    assert not [task for task in asyncio.all_tasks() if "_call_app" in repr(task)]
+
+
 async def test_a_key_expires(virtual, shop):
     app = shop.app(keep=100)
     await Call(app)
