@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftkv import LockLost, OutcomeUnknown, Put
-from raftkv.recipes import current_attempt, once
+from raftkv.recipes import Saga, Step, current_attempt, once
 
 
 async def test_writes_are_not_repeated_after_their_unconfirmed_answer_has_expired(virtual, make):
@@ -53,3 +53,17 @@ async def test_a_slow_commit_does_not_follow_a_successors_expired_answer(virtual
     with pytest.raises(LockLost):
         await work("a")
     assert (await client.get("effect")).version == 1
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+async def test_finished_steps_are_stored_once_although_their_claims_have_expired(virtual, make, is_noticed):
+    client, runs = make(), []
+
+    async def step(attempt):
+        runs.append(attempt.id)
+        attempt.write(Put("effect"))
+        await client.revoke_lease((await client.get(attempt.guard().key)).lease)
+        await asyncio.sleep(20 if is_noticed else 0)
+
+    state = await Saga(client, "s", [Step(step, name=name) for name in "ab"]).run(1)
+    assert (state.status, len(runs), (await client.get("effect")).version) == ("completed", 2, 2)
