@@ -8,15 +8,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import inspect
+import threading
 import weakref
 from typing import Final
 
-from raftkv.client import DEFAULT, AsyncClient, Lease, RaftkvError, clock
+from raftkv.client import DEFAULT, AsyncClient, Lease, RaftkvError, Retry, clock
 from raftkv.client.blocking.loop_thread import LoopThread
 
 CHECK_INTERVAL_MAX_S: Final = 0.25
 CHECKS_PER_TTL: Final = 10
 OVERDUE_FRACTION: Final = 0.4  # of the TTL; the client renews after a third
+# The stand-in tries for as long as a lease lasts, however impatient the application's calls are.
+SETTINGS: Final = {"event_hooks": None, "timeout": None, "retry": Retry()}
 
 _stand_ins: Final = weakref.WeakKeyDictionary[AsyncClient, "_StandIn | None"]()
 
@@ -32,11 +37,14 @@ def keep_while_blocked(client: AsyncClient, lease: Lease) -> None:
 
 
 def _start(client: AsyncClient) -> _StandIn | None:
+    if not inspect.isbuiltin(threading.get_ident):  # gevent or eventlet: a green thread cannot run a second loop
+        return None
     loop, other_loop = asyncio.get_running_loop(), LoopThread().loop
     if loop is other_loop:  # a blocking client's work runs in other threads
         return None
     stand_in = _StandIn(client, loop)
-    asyncio.run_coroutine_threadsafe(stand_in.run(), other_loop)
+    # It serves all later claims, so it must not inherit the deadline or the trace of the first.
+    contextvars.Context().run(asyncio.run_coroutine_threadsafe, stand_in.run(), other_loop)
     return stand_in
 
 
@@ -52,7 +60,7 @@ class _StandIn:
     async def run(self) -> None:
         while (client := self._client()) is not None and not client._context.pool.closed and not self._loop.is_closed():
             if self._overdue() and self._is_loop_blocked():
-                await self._renew_while_blocked(AsyncClient(**{**client._settings(), "event_hooks": None}))
+                await self._renew_while_blocked(AsyncClient(**{**client._settings(), **SETTINGS}))
             del client
             await self._pause()
         self.leases.clear()

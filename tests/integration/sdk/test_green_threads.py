@@ -48,3 +48,29 @@ def test_a_call_that_waits_lets_other_greenlets_run(raftkv_cluster, library):
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stdout.split()) == (0, ["yes", "release", "guarded"]), done.stderr
     assert "Traceback" not in done.stderr
+
+
+ASYNC_THEN_BLOCKING = """
+import asyncio, sys
+import raftkv
+from raftkv.recipes import Queue
+
+async def main():
+    async with raftkv.AsyncClient(sys.argv[1], timeout=30) as client:
+        await Queue(client, sys.argv[2] + "-queue").put("item")
+        async with Queue(client, sys.argv[2] + "-queue").take() as claim:
+            print(claim.value.decode())
+
+asyncio.run(main())
+with raftkv.Client(sys.argv[1], timeout=30) as client:
+    print(client.get("missing"))
+"""
+
+
+@pytest.mark.parametrize("library", PATCHES)
+def test_a_claim_in_asyncio_starts_no_second_loop_in_its_thread(raftkv_cluster, library):
+    program = PATCHES[library] + ASYNC_THEN_BLOCKING
+    command = [sys.executable, "-c", program, ",".join(raftkv_cluster.endpoints), library]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout.split()) == (0, ["item", "None"]), done.stderr
+    assert "Traceback" not in done.stderr

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 import uuid
 
+import grpc
 import pytest
 
-from raftkv import AsyncClient, Client, LockLost
-from raftkv.recipes import Queue, Saga, Step, current_attempt, once
+from raftkv import AsyncClient, Client, LockLost, Retry
+from raftkv.recipes import Cache, Queue, Saga, Step, current_attempt, deadline, once
 from tests.support.etcd_user import PREFIX
 
 pytestmark = pytest.mark.integration
@@ -39,3 +41,26 @@ async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints
         assert (len(runs), await client.get("written") is not None) == (1, True)
         with pytest.raises(LockLost):
             lock.check()
+
+
+@pytest.mark.parametrize("limit", ["deadline", "timeout", "interceptors"])
+async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, limit: str, caplog) -> None:
+    namespace = f"{PREFIX}{uuid.uuid4()}/"
+    settings = {"timeout": {"timeout": 1e-6, "retry": None}, "interceptors": {"interceptors": [Passing()]}}
+    async with AsyncClient(endpoints, namespace=namespace, **settings.get(limit, {})) as root:
+        client = root.with_options(timeout=30, retry=Retry())
+        cache = Cache(client, "cache", asyncio.sleep, writer_ttl=TTL_S)
+        block = deadline(3600, interrupt=True)
+        with block:
+            async with cache.changing("key"):
+                block.end = 0 if limit == "deadline" else block.end
+                time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
+                block.end = math.inf
+                for _ in range(200):
+                    assert await client.range("cache/.cache/changing/", prefix=True)
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+class Passing(grpc.aio.UnaryUnaryClientInterceptor):
+    async def intercept_unary_unary(self, continuation, details, request):
+        return await continuation(details, request)
