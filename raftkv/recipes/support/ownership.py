@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import secrets
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raftkv.client import (
@@ -33,6 +34,7 @@ from raftkv.client import (
     Put,
     RaftkvError,
     Unavailable,
+    clock,
 )
 from raftkv.client.coordination.expiry import SharedLease
 from raftkv.recipes.support.shared_leases import NO_LEASE, RetentionLeases, WorkerLease, in_background, worker_lease
@@ -101,6 +103,7 @@ class Ownership:
         self._record_mod_revision = 0
         self._claim_revision = 0  # the create revision of the owner key; 0 until the claim is confirmed
         self._is_released = False
+        self._created_at = clock.now()
         self.token: Final = secrets.token_hex(12)
         self.record: bytes | None = None
 
@@ -157,6 +160,7 @@ class Ownership:
         *,
         release: bool = False,
         retention_leases: RetentionLeases | None = None,
+        even_if_expired: bool = False,
     ) -> bool:
         """Write the record and execute `ops` in one transaction, at most once.
 
@@ -168,6 +172,7 @@ class Ownership:
             conditions: further conditions that must hold for the transaction to take effect.
             release: end the ownership in the same transaction.
             retention_leases: supplies a lease for the record, so that it expires. None keeps the record forever.
+            even_if_expired: also write if the lease has expired, unless another worker owns or has changed the record.
         Returns:
             False if one of `conditions` does not hold. In that case, nothing was written.
         Raises:
@@ -175,16 +180,19 @@ class Ownership:
             OutcomeUnknown: the cluster did not respond before the worker's lease expired.
         """
         comparisons = (
-            Key(self._owner_key).value == self.token,
             Key(self._record_key).mod_revision == self._record_mod_revision,
             *(condition for condition in conditions if isinstance(condition, Comparison)),
         )
         guards = [condition for condition in conditions if isinstance(condition, Guard)]
         extra_ops = (*ops, Delete(self._owner_key)) if release else tuple(ops)
+        unowned_until = math.inf if even_if_expired else -math.inf
+        if not self._record_mod_revision and retention_leases and retention_leases.keep_s is not None:
+            # From then on, a missing record proves nothing: ours or a successor's may have come and gone.
+            unowned_until = min(unowned_until, self._created_at + retention_leases.keep_s)
 
         async def commit(lease: SharedLease) -> int:
             put = Put(self._record_key, value, lease=lease.id)
-            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value)
+            return await self._commit(Branches(when=comparisons, then=(put, *extra_ops)), guards, value, unowned_until)
 
         while True:
             try:
@@ -203,21 +211,32 @@ class Ownership:
                 self._mark_released()
         return revision != 0
 
-    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes) -> int:
-        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed."""
-        with contextlib.suppress(LockLost):  # raised if one of `guards` fails
-            result = await self._repeater.commit(branches, guards)
-            if result.succeeded:
-                return result.revision
-        owner, record = items_from_gets(
-            await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
-        )
-        revision = record.mod_revision if record is not None else 0
-        if record is not None and record.value == value:
-            return revision  # an earlier attempt committed, but its response was lost
-        if owner is None or owner.text != self.token or revision != self._record_mod_revision:
-            raise self.lost_error()
-        return 0
+    async def _commit(self, branches: Branches, guards: Sequence[Guard], value: bytes, unowned_until: float) -> int:
+        """Commit `branches`. Return the revision that wrote `value`, or 0 if a caller-supplied condition failed.
+
+        Before the `clock.now()` time `unowned_until`, it is enough that nobody else owns the record.
+        """
+        for is_owned in (True, False):
+            owner_key = Key(self._owner_key)
+            when = (owner_key.value == self.token if is_owned else owner_key.version == 0, *branches.when)
+            with contextlib.suppress(LockLost):  # raised if one of `guards` fails
+                result = await self._repeater.commit(replace(branches, when=when), guards)
+                if result.succeeded:
+                    if not is_owned:
+                        self._worker_lease.retired = True
+                        self._mark_released()
+                    return result.revision
+            owner, record = items_from_gets(
+                await self._client.commit(Branches(then=(Get(self._owner_key), Get(self._record_key))))
+            )
+            revision = record.mod_revision if record is not None else 0
+            if record is not None and record.value == value:
+                return revision  # an earlier attempt committed, but its response was lost
+            if revision == self._record_mod_revision and owner is not None and owner.text == self.token:
+                return 0
+            if revision != self._record_mod_revision or owner is not None or clock.now() >= unowned_until:
+                break
+        raise self.lost_error()
 
     def release_in_background(self) -> asyncio.Task[None] | None:
         """Release the ownership in the background. Return the task that does so, if anything is left to do."""

@@ -1,0 +1,66 @@
+"""Work that blocks its event loop for longer than `ttl` is still running, so it keeps its claim."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+import uuid
+
+import grpc
+import pytest
+
+from raftkv import AsyncClient, Client, LockLost, Retry
+from raftkv.recipes import Cache, Queue, Saga, Step, current_attempt, deadline, once
+from tests.support.etcd_user import PREFIX
+
+pytestmark = pytest.mark.integration
+TTL_S = 6
+
+
+async def test_claims_outlast_a_blocked_loop_and_a_plain_lock_does_not(endpoints: str) -> None:
+    namespace, runs = f"{PREFIX}{uuid.uuid4()}/", []
+    async with AsyncClient(endpoints, namespace=namespace, timeout=30) as client:
+
+        async def step(attempt) -> None:
+            runs.append(attempt.id)
+            time.sleep(2 * TTL_S)  # noqa: ASYNC251
+            with Client(endpoints, namespace=namespace, timeout=30) as other:
+                other.put("written", "", guards=[attempt.guard(), current_attempt().guard(), claim.guard()])
+
+        @once(client, key="request", name="once", ttl=TTL_S)
+        async def work(request: str) -> str:
+            return (await Saga(client, "saga", [Step(step, attempts=1)], ttl=TTL_S).run(request)).status
+
+        queue, lock = Queue(client, "queue"), client.lock("lock", ttl=TTL_S)
+        await queue.put("item")
+        async with queue.take(ttl=TTL_S) as claim:
+            await lock.acquire()
+            await work("id")
+            await asyncio.sleep(TTL_S)  # the client's own renewals have taken over again
+        assert (len(runs), await client.get("written") is not None) == (1, True)
+        with pytest.raises(LockLost):
+            lock.check()
+
+
+@pytest.mark.parametrize("limit", ["deadline", "timeout", "interceptors"])
+async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, limit: str, caplog) -> None:
+    namespace = f"{PREFIX}{uuid.uuid4()}/"
+    settings = {"timeout": {"timeout": 1e-6, "retry": None}, "interceptors": {"interceptors": [Passing()]}}
+    async with AsyncClient(endpoints, namespace=namespace, **settings.get(limit, {})) as root:
+        client = root.with_options(timeout=30, retry=Retry())
+        cache = Cache(client, "cache", asyncio.sleep, writer_ttl=TTL_S)
+        block = deadline(3600, interrupt=True)
+        with block:
+            async with cache.changing("key"):
+                block.end = 0 if limit == "deadline" else block.end
+                time.sleep(1.5 * TTL_S)  # noqa: ASYNC251
+                block.end = math.inf
+                for _ in range(200):
+                    assert await client.range("cache/.cache/changing/", prefix=True)
+    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+class Passing(grpc.aio.UnaryUnaryClientInterceptor):
+    async def intercept_unary_unary(self, continuation, details, request):
+        return await continuation(details, request)
