@@ -35,6 +35,7 @@ DEFAULTS_S: Final = {"join_timeout": 600, "last_call_timeout": 30, "read_timeout
 SECONDS_MAX: Final = 10**9
 CONTROL: Final = "rendezvous/"
 STORE: Final = "store/"
+EXIT_BARRIER: Final = "torchelastic/agent/terminal_state"  # where an agent waits once its workers have succeeded
 
 
 class Handler(rendezvous.RendezvousHandler):
@@ -48,6 +49,7 @@ class Handler(rendezvous.RendezvousHandler):
         self._key = CONTROL + AGENTS + self._name
         self._round: Round | None = None  # the one that its workers run in
         self._last_round_id = ""
+        self._finishing_round_id = ""  # of a round in which a member's workers have succeeded
         self._workers_store: dist.TCPStore | None = None  # served by rank 0
         self._changed = threading.Condition()  # guards the next three
         self._view: View | None = None
@@ -85,7 +87,10 @@ class Handler(rendezvous.RendezvousHandler):
         """torchrun restarts its workers if this is not 0, without counting that against --max-restarts."""
         with self._changed:
             view = self._next_view(None, math.inf)
-            return 0 if self._closed or self._round is None else view.reasons_to_restart(self._round)
+        if self._closed or (round := self._round) is None:
+            return 0
+        reasons = view.reasons_to_restart(round)
+        return reasons if reasons and self._may_restart(round) else 0
 
     def next_rendezvous(self) -> rendezvous.RendezvousInfo:
         self._round = None
@@ -111,6 +116,17 @@ class Handler(rendezvous.RendezvousHandler):
             self._leave()
             return False
         return self._leave()
+
+    def _may_restart(self, round: Round) -> bool:
+        """A member whose workers have succeeded joins no further round, so the others must be left to finish."""
+        if round.id != self._finishing_round_id:
+            try:
+                if not self._client.range(f"{STORE}keys/{round.id}/{EXIT_BARRIER}", prefix=True, keys_only=True).items:
+                    return True
+                self._finishing_round_id = round.id
+            except RaftkvError as error:
+                LOG.warning("cannot tell whether the run %r is ending, trying again: %s", self.get_run_id(), error)
+        return False
 
     def _join(self) -> Round:
         nodes_min, nodes_max = self._parameters.min_nodes, self._parameters.max_nodes

@@ -158,6 +158,20 @@ def case_an_agent_that_was_given_up_does_not_end_the_run():
     meet(two, three)
 
 
+def case_an_agent_that_has_finished_is_not_lost():
+    from torch.distributed.elastic.agent.server.api import _TERMINAL_STATE_SYNC_ID
+    from torch.distributed.elastic.utils.store import barrier
+
+    saving, idle = handler(2, 2), handler(2, 2)
+    _, info = meet(saving, idle)
+    with raises(dist.DistStoreError):
+        barrier(info.store, 2, _TERMINAL_STATE_SYNC_ID, barrier_timeout=1)
+    idle._leave()  # as after SIGTERM
+    until(lambda: len(saving._view.agents) == 1)
+    assert saving.num_nodes_waiting() == 0
+    saving.shutdown()
+
+
 def case_runs_are_apart_and_an_id_serves_again():
     inner, outer = handler(run_id="a/store"), handler(run_id="a")
     meet(inner)[0].store.set("key", "value")
