@@ -101,4 +101,4 @@ nav:
       - internals/invariants.md
       - internals/verification.md
       - internals/contributing.md
-  - Reference: [reference/client.md, reference/recipes.md, reference/testing.md, reference/commands.md]
+  - Reference: [reference/client.md, reference/recipes.md, reference/testing.md, reference/commands.md, reference/job-keys.md]

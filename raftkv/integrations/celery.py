@@ -1,23 +1,27 @@
 """A scheduler for several instances of Celery beat: `celery beat -S raftkv`. See docs/build/celery.md.
 
-The leader of a `JobGroup` claims each due entry by writing its new last run time, and only then sends it. An entry's
-state is JSON with the members `last_run_at`, `total_run_count` and `claim`, which is random.
+The leader of a `JobGroup` claims each due entry by writing its new last run time, and only then sends it. An instance
+campaigns only while its broker answers. docs/reference/job-keys.md describes an entry's state.
 """
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import logging
 import math
 import threading
 import time
 import uuid
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 try:
-    from celery import beat
+    from celery import beat, schedules
+    from kombu.exceptions import OperationalError
 except ImportError as error:
     raise ImportError("raftkv.integrations.celery needs Celery: install raftkv with the extra `celery`") from error
 
@@ -30,12 +34,44 @@ LOG: Final = logging.getLogger("celery.beat.raftkv")  # below Celery's logger, w
 TICK_MAX_S: Final = 1.0  # beat notices a request to stop only between ticks
 RETRY_AFTER_REFUSAL_S: Final = 5.0
 CLOSE_WAIT_S: Final = 5.0
+PROBE_AFTER_S: Final = 2.0  # a broker that has not been heard from for this long must answer before the next claim
+ABANDON_AFTER_S: Final = 60.0  # when a call that hangs is left behind for a new connection
+RETIRED_S: Final = 7 * 86400  # how long the state of an entry stays that the leaders lack
+FAILOVER: Final = timedelta(seconds=60)  # a changed crontab begins this much earlier, so that a handover loses no time
 
 
 class _Forecast(NamedTuple):
     basis: tuple[int, str]  # the revision of the entry's state, and its schedule
-    time: datetime | None  # None if the schedule cannot tell
+    time: datetime
     ask_at: datetime
+
+
+class _Work(NamedTuple):
+    name: str
+    entry: Any  # None if it is not in this instance's schedule
+    state: KeyValue | None
+    is_due: bool
+
+
+class _BrokerLost(Exception):
+    """The text is the reason to resign."""
+
+
+class _Sender(threading.Thread):
+    """Beat's signal handlers raise SystemExit in its own thread, which must not come between a claim and its send."""
+
+    waiting_since = math.inf  # for the broker
+    run_number: int | None = None  # in the history, during a send
+    error: Exception | None = None  # of the last send
+    trouble = ""  # why this instance cannot work
+
+    @contextlib.contextmanager
+    def waiting_for_broker(self) -> Iterator[None]:
+        self.waiting_since = time.monotonic()
+        try:
+            yield
+        finally:
+            self.waiting_since = math.inf
 
 
 class Scheduler(beat.Scheduler):
@@ -48,16 +84,20 @@ class Scheduler(beat.Scheduler):
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
         self._name = app.conf.get("raftkv_name") or f"celery/{app.main or 'default'}"
         self._client = Client()  # connects at its first call, which a lazy instance never makes
+        ttl = app.conf.get("raftkv_ttl", 10.0)
         try:
-            self._group = JobGroup(self._client, self._name, ttl=app.conf.get("raftkv_ttl", 10.0))
+            self._group = JobGroup(self._client, self._name, ttl=ttl)
         except ConfigError as error:
             error.add_note("see the Celery settings raftkv_name and raftkv_ttl")
             raise
+        self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else float(ttl)
         self._campaign: contextlib.ExitStack | None = None
         self._is_active = self._is_closed = False
         self._forecasts: dict[str, _Forecast] = {}
         self._retry_at: dict[str, float] = {}
-        self._sender: threading.Thread | None = None
+        self._sender: _Sender | None = None
+        self._heard_at = -math.inf  # when the broker last answered
+        self._probe_at: float | None = -math.inf  # None while this instance campaigns
         super().__init__(app, *args, **kwargs)
 
     @property
@@ -74,16 +114,12 @@ class Scheduler(beat.Scheduler):
         """Send what is due, or wait a short while. It waits here because beat's own sleep cannot be woken."""
         if self._is_closed:
             return TICK_MAX_S
-        if self._campaign is None:
-            LOG.info("beat: Standing by for %s", self._name)
-            self._campaign = contextlib.ExitStack()
-            self._campaign.enter_context(self._group)
-        if self._sender is not None and self._sender.is_alive():
-            self._sender.join(TICK_MAX_S)
+        if not self._is_ready():
             return 0
         states = self._group.states()
         if self._is_active != (states is not None):
             self._is_active = states is not None
+            self._forecasts.clear()
             LOG.info("beat: %s for %s", "Active" if self._is_active else "Standing by", self._name)
         if states is None:
             self._group.wait(TICK_MAX_S)
@@ -94,18 +130,27 @@ class Scheduler(beat.Scheduler):
         self._forecasts = {name: forecast for name, forecast in self._forecasts.items() if name in entries}
         times = {name: forecast.time for name, forecast in self._forecasts.items()}
         self._group.publish({name: JobPlan(_text(entry.schedule), times.get(name)) for name, entry in entries.items()})
-        work = due | set(self._group.requested()) | (states.keys() - entries.keys())
+        work = (
+            due
+            | set(self._group.requested())
+            | {name for name in states.keys() - entries.keys() if not states[name].lease}
+        )
         if names := sorted(name for name in work if self._retry_at.get(name, 0) <= time.monotonic()):
-            producer = self.producer  # waits for the broker, before anything is claimed
-            jobs = [(name, entries.get(name), states.get(name), name in due) for name in names]
-            # Beat's signal handlers raise SystemExit in this thread, which must not come between a claim and its send.
-            self._sender = threading.Thread(target=self._serve_all, args=(jobs, producer), daemon=True)
-            self._sender.start()
+            self._start([_Work(name, entries.get(name), states.get(name), name in due) for name in names])
         else:
             now = datetime.now(UTC)
             delays = [(each.ask_at - now).total_seconds() for name, each in self._forecasts.items() if name not in due]
             self._group.wait(min(TICK_MAX_S, self.max_interval, *delays))
         return 0
+
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Keep the error, which `apply_entry` only logs."""
+        try:
+            return super().apply_async(*args, **kwargs)
+        except Exception as error:
+            if isinstance(sender := threading.current_thread(), _Sender):
+                sender.error = error
+            raise
 
     def close(self) -> None:
         """Finish the send in progress, and hand over to another instance."""
@@ -119,9 +164,51 @@ class Scheduler(beat.Scheduler):
         self._client.close()
         super().close()
 
+    def _is_ready(self) -> bool:
+        """Wait a short while for the sender. Campaign if the broker answers, and resign if it does not."""
+        if (sender := self._sender) is None:
+            if self._probe_at is None:
+                return True
+            if time.monotonic() >= self._probe_at:
+                self._start([])
+            else:
+                time.sleep(TICK_MAX_S)
+            return False
+        sender.join(TICK_MAX_S)
+        is_alive, waited_s = sender.is_alive(), time.monotonic() - sender.waiting_since
+        if waited_s > self._ttl_s and not sender.trouble:
+            sender.trouble = f"its broker has not answered for {self._ttl_s:g} s"
+            if (run := sender.run_number) is not None:
+                self._group.end(run, "failed", f"{sender.trouble}; the message may still arrive")
+        if sender.trouble:
+            self._group.resign(sender.trouble)
+        if is_alive and not (sender.trouble and waited_s > ABANDON_AFTER_S):
+            return False
+        self._sender = None
+        if sender.trouble:
+            LOG.error("beat: Out of the election for %s, because %s", self._name, sender.trouble)
+            self._probe_at = time.monotonic() + (TICK_MAX_S if self._is_active else RETRY_AFTER_REFUSAL_S)
+            self._is_active, self._heard_at = False, -math.inf
+            self.__dict__.pop("producer", None)
+            if (connection := self.__dict__.pop("connection", None)) is not None and not is_alive:
+                connection.collect()  # `release` would wait for the broker
+        elif self._probe_at is not None:
+            LOG.info("beat: Standing by for %s", self._name)
+            if self._campaign is None:
+                self._campaign = contextlib.ExitStack()
+                self._campaign.enter_context(self._group)
+            self._group.campaign()
+            self._probe_at = None
+        return self._probe_at is None
+
+    def _start(self, work: list[_Work]) -> None:
+        sender = _Sender(target=lambda: self._serve_all(sender, work), name="raftkv-beat", daemon=True)
+        sender.start()
+        self._sender = sender
+
     def _needs_claim(self, name: str, entry: Any, state: KeyValue | None) -> bool:
-        """Bring `entry` and its forecast up to date. Return whether it is due, or has no usable state."""
-        if state is None:
+        """Bring `entry` and its forecast up to date. Return whether it is due, or needs a new state."""
+        if state is None or state.lease:
             return True
         now, basis = datetime.now(UTC), (state.mod_revision, repr(entry.schedule))
         known = self._forecasts.get(name)
@@ -129,76 +216,124 @@ class Scheduler(beat.Scheduler):
             known = None
         if known is not None and now < known.ask_at:
             return False
-        if not _restore(entry, state):
+        if _restore(entry, state) != _crontab_id(entry):
             return True
         try:
             is_due, delay_s = self.is_due(entry)
             then = now + timedelta(seconds=0 if is_due else self.max_interval if delay_s is None else delay_s)
         except Exception:
             LOG.exception("beat: Cannot calculate the next run of %s", name)
-            self._forecasts[name] = _Forecast(basis, None, now + timedelta(seconds=self.max_interval))
+            since = known.time if known else now  # so that it becomes overdue
+            self._forecasts[name] = _Forecast(basis, since, now + timedelta(seconds=self.max_interval))
             return False
-        if not (is_due and known and known.time):  # a due entry keeps its time, so that it can become overdue
+        if not (is_due and known):  # a due entry keeps its time, so that it can become overdue
             shown = datetime.fromtimestamp(math.floor(then.timestamp() + 0.5), UTC)
             self._forecasts[name] = _Forecast(basis, shown, then)
         return bool(is_due)
 
-    def _serve_all(self, jobs: list[tuple[str, Any, KeyValue | None, bool]], producer: Any) -> None:
+    def _serve_all(self, sender: _Sender, work: list[_Work]) -> None:
         self.app.set_current()
-        for name, entry, state, is_due in jobs:
-            if self._is_closed:
-                return
-            try:
-                self._serve(name, entry, state, is_due, producer)
-            except Closed:
-                return
-            except Unavailable as error:
-                LOG.warning("beat: %s waits for the cluster: %s", name, error)
-                self._group.wait(TICK_MAX_S)
-                return
-            except Exception as error:
-                LOG.error("beat: Cannot claim %s: %s", name, error, exc_info=not isinstance(error, RaftkvError))
-                self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S
+        try:
+            producer = self._connect(sender)
+            for each in work:
+                if self._is_closed or sender.trouble:
+                    return
+                try:
+                    self._serve(sender, producer, *each)
+                except (Closed, Unavailable, _BrokerLost):
+                    raise
+                except Exception as error:
+                    LOG.error(
+                        "beat: Cannot claim %s: %s", each.name, error, exc_info=not isinstance(error, RaftkvError)
+                    )
+                    self._retry_at[each.name] = time.monotonic() + RETRY_AFTER_REFUSAL_S
+        except Closed:
+            pass
+        except Unavailable as error:
+            LOG.warning("beat: %s waits for the cluster: %s", self._name, error)
+            time.sleep(TICK_MAX_S)
+        except _BrokerLost as error:
+            sender.trouble = sender.trouble or str(error)
 
-    def _serve(self, name: str, entry: Any, state: KeyValue | None, is_due: bool, producer: Any) -> None:
+    def _connect(self, sender: _Sender) -> Any:
+        """Return the producer. A connection that was cut in silence would only show in a send, after its claim."""
+        try:
+            with sender.waiting_for_broker():
+                if time.monotonic() - self._heard_at > PROBE_AFTER_S:
+                    with self.app.connection_for_write() as probe:
+                        probe.ensure_connection(max_retries=len(probe.alt), interval_start=0, interval_step=0)
+                        probe.channel().close()
+                return self.producer
+        except Exception as error:
+            raise _BrokerLost(f"it cannot reach its broker: {error}") from error
+
+    def _serve(
+        self, sender: _Sender, producer: Any, name: str, entry: Any, state: KeyValue | None, is_due: bool
+    ) -> None:
         group, revision = self._group, state.mod_revision if state else 0
-        if entry is None:  # it has left the schedule
-            group.claim(name, revision, None)
-        elif state is None or not _restore(entry, state):
+        if entry is None:  # another version of the application may have it
+            assert state is not None
+            group.claim(name, revision, state.value, ttl=RETIRED_S)
+        elif state is None or (crontab_id := _restore(entry, state)) is None:
             if state is not None:
                 LOG.warning("beat: The key %r is damaged, so %s begins as a new entry", state.key, name)
             group.claim(name, revision, _state(entry, 0))
+        elif crontab_id != _crontab_id(entry) or state.lease:
+            is_changed = crontab_id != _crontab_id(entry)
+            last_run_at = max(entry.last_run_at, datetime.now(UTC) - FAILOVER) if is_changed else entry.last_run_at
+            group.claim(name, revision, _state(entry, entry.total_run_count, last_run_at))
         else:
             if name in group.requested() and group.claim_request(name):
-                self._send(name, entry, producer, None)
-            if is_due:
+                self._send(sender, producer, name, entry, None, lambda: group.request(name))
+            if is_due and not sender.trouble:
                 is_paused = group.is_paused(name)
-                if (
-                    group.claim(name, revision, _state(entry, entry.total_run_count + (not is_paused)))
-                    and not is_paused
-                ):
-                    self._send(name, entry, producer, self._forecasts[name].time)
+                claimed = _state(entry, entry.total_run_count + (not is_paused))
+                if group.claim(name, revision, claimed) and not is_paused:
+                    give_back = partial(self._give_back, name, claimed, state.value)
+                    self._send(sender, producer, name, entry, self._forecasts[name].time, give_back)
 
-    def _send(self, name: str, entry: Any, producer: Any, scheduled: datetime | None) -> None:
+    def _send(
+        self,
+        sender: _Sender,
+        producer: Any,
+        name: str,
+        entry: Any,
+        scheduled: datetime | None,
+        give_back: Callable[[], None],
+    ) -> None:
         run = self._group.begin(name, scheduled or datetime.now(UTC), manual=scheduled is None)
-        LOG.info("Scheduler: Sending due task %s (%s)", name, entry.task)
-        try:
-            self.apply_async(entry, producer=producer, advance=False)  # `apply_entry` would hide the error
-        except Exception as error:
-            LOG.exception("Message Error: %s", error)
-            self._group.end(run, "failed", error)
-        else:
+        sender.run_number = run
+        with sender.waiting_for_broker():
+            self.apply_entry(entry, producer=producer)  # monitoring such as Sentry's hooks into it
+        sender.run_number = None
+        error, sender.error = sender.error, None
+        if error is None:
+            self._heard_at = time.monotonic()
             self._group.end(run)
+            return
+        self._group.end(run, "failed", error)
+        if isinstance(error.__context__, OperationalError):
+            # If the broker has taken the message after all, this repeats it, just as Celery's own retries would.
+            if entry.options.get("retry", self.app.conf.task_publish_retry):
+                self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S  # the other entries go first
+                with contextlib.suppress(RaftkvError):
+                    give_back()
+            raise _BrokerLost(f"its broker has failed: {error.__context__}")
+
+    def _give_back(self, name: str, claimed: str, before: bytes) -> None:
+        if (state := self._client.get(self._group.key(name), serializable=False)) and state.value == claimed.encode():
+            self._group.claim(name, state.mod_revision, before)
 
 
-def _state(entry: Any, count: int) -> str:
-    """Return the state of an entry whose last run is now."""
-    now = entry.schedule.maybe_make_aware(entry.default_now()).astimezone(UTC)
-    return json.dumps({"last_run_at": now.isoformat(), "total_run_count": count, "claim": uuid.uuid4().hex})
+def _state(entry: Any, count: int, last_run_at: datetime | None = None) -> str:
+    """Return the state of an entry whose last run is `last_run_at`, or now."""
+    last_run_at = (last_run_at or entry.schedule.maybe_make_aware(entry.default_now())).astimezone(UTC)
+    members = {"last_run_at": last_run_at.isoformat(), "total_run_count": count, "crontab": _crontab_id(entry)}
+    return json.dumps(members | {"claim": uuid.uuid4().hex})
 
 
-def _restore(entry: Any, state: KeyValue) -> bool:
-    """Copy a stored state into `entry`. Return False if it is damaged."""
+def _restore(entry: Any, state: KeyValue) -> str | None:
+    """Copy a stored state into `entry`. Return the `_crontab_id` that it belongs to, or None if it is damaged."""
     try:
         members = json.loads(state.value)
         # A crontab compares hours and days, so the time must be in the schedule's zone.
@@ -206,8 +341,17 @@ def _restore(entry: Any, state: KeyValue) -> bool:
         entry.last_run_at = datetime.fromisoformat(members["last_run_at"]).astimezone(zone)
         entry.total_run_count = int(members["total_run_count"])
     except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
-        return False
-    return True
+        return None
+    own = _crontab_id(entry)
+    return own and str(members.get("crontab", own))  # an interval counts from the last run of any schedule
+
+
+def _crontab_id(entry: Any) -> str:
+    """Return a digest of the entry's crontab, or "" for another kind of schedule."""
+    if not isinstance(crontab := entry.schedule, schedules.crontab):
+        return ""
+    fields = crontab.minute, crontab.hour, crontab.day_of_week, crontab.day_of_month, crontab.month_of_year
+    return hashlib.sha256(repr([*map(sorted, fields), str(crontab.tz)]).encode()).hexdigest()[:16]
 
 
 def _text(schedule: object) -> str:

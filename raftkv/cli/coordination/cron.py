@@ -6,6 +6,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
@@ -47,6 +48,17 @@ class CronCommand(ClientCommand):
     type=Duration(),
     help="Skip a run that would start more than this long after its time.  [default: run the latest missed time]",
 )
+@click.option(
+    "--max-runtime",
+    type=Duration(),
+    help="Stop COMMAND after this time, and record the run as failed.  [default: no limit]",
+)
+@click.option(
+    "--drain",
+    "drain_s",
+    type=Duration(),
+    help="After a signal, let COMMAND run for this long before it gets the signal too.  [default: forward it at once]",
+)
 @click.option("--owner", default="", help="The name of this process in 'raftkv jobs'.  [default: HOST:PID]")
 @click.option(
     "--ttl",
@@ -61,7 +73,7 @@ class CronCommand(ClientCommand):
     type=Duration(),
     default="5s",
     show_default=True,
-    help="If leadership is lost, COMMAND gets SIGTERM, and SIGKILL after this time.",
+    help="At --max-runtime, or if leadership is lost, COMMAND gets SIGTERM, and SIGKILL after this time.",
 )
 @client_command
 def cron(
@@ -72,6 +84,8 @@ def cron(
     timezone: str | None,
     owner: str,
     grace_s: float,
+    drain_s: float | None,
+    max_runtime: float | None,
     **options: Any,
 ) -> int:
     """Run COMMAND at each time of SCHEDULE, in only one of the processes that use this NAME.
@@ -88,7 +102,7 @@ def cron(
     exits with 0. The exit code is 126 or 127 if COMMAND cannot be run at the start.
     """
     from raftkv.cli.common.child import check_command
-    from raftkv.cli.coordination.cron_runner import run_on_schedule, say
+    from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule, say
     from raftkv.client import ConfigError
     from raftkv.recipes.coordination.scheduled_task import Schedule
 
@@ -102,8 +116,17 @@ def cron(
         return exit_code
     next_time = checked.times_around(datetime.now(UTC)).next
     say(f"{name}: {checked.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
-    run_on_schedule(settings, name, command, grace_s, {**times, **options, "owner": argument_bytes(owner)})
+    if max_runtime is None and _has_command_timeout(click.get_current_context()):
+        say("Warning: --command-timeout limits the calls to the cluster; to limit COMMAND, use --max-runtime")
+    limits = Limits(max_runtime, drain_s, grace_s)
+    run_on_schedule(settings, name, command, limits, {**times, **options, "owner": argument_bytes(owner)})
     return 0
+
+
+def _has_command_timeout(ctx: click.Context | None) -> bool:
+    if ctx is None:
+        return False
+    return ctx.get_parameter_source("timeout_s") is ParameterSource.COMMANDLINE or _has_command_timeout(ctx.parent)
 
 
 def _times(schedule: str, timezone: str | None) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Implements `raftkv cron`: a `ScheduledTask` whose work is a child process.
 
 The task is cancelled to stop it, which resigns. While a child runs, a signal goes to the child instead, and the task is
-cancelled only when the child has ended. This process thus leads, and the child's guard stays valid, until then.
+cancelled only when the run has ended. This process thus leads, and the child's guard stays valid, until then.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import logging
 import os
 import signal
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftkv.cli.common.calls import create_client, run_coroutine
 from raftkv.cli.common.child import Child, lock_variables
@@ -26,6 +26,15 @@ from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 
 STDERR_BYTES_MAX = ERROR_BYTES_MAX - 50  # leaves room for the exit code
+KILL_WAIT_S = 5.0
+
+
+class Limits(NamedTuple):
+    """How long the child may run, in seconds."""
+
+    runtime_s: float | None
+    drain_s: float | None  # from a signal to its forwarding
+    grace_s: float  # from SIGTERM to SIGKILL
 
 
 def say(line: str) -> None:
@@ -34,12 +43,11 @@ def say(line: str) -> None:
 
 
 def run_on_schedule(
-    settings: Settings, name: str, command: Sequence[str], grace_s: float, task_options: Mapping[str, Any]
+    settings: Settings, name: str, command: Sequence[str], limits: Limits, task_options: Mapping[str, Any]
 ) -> None:
     """Take part in the job `name` until a signal arrives.
 
     Args:
-        grace_s: if leadership is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
         task_options: keyword arguments for `ScheduledTask`.
     """
 
@@ -48,7 +56,7 @@ def run_on_schedule(
         with signals.handlers_installed():
             async with create_client(settings) as client:
                 environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
-                runner = _Runner(command, environment, grace_s)
+                runner = _Runner(command, environment, limits)
                 await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
 
     log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
@@ -72,13 +80,16 @@ class _Warnings(logging.Handler):
 class _Runner:
     """Runs the command for a `ScheduledTask`, and stops both on a signal."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], grace_s: float) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str], limits: Limits) -> None:
         self._command = command
         self._environment = environment
-        self._grace_s = grace_s
+        self._limits = limits
         self._task: asyncio.Task[None]
         self._child: Child | None = None
         self._is_stopping = False
+        self._is_in_run = False  # from before the child's start until its outcome is recorded
+        self._signal = 0  # that has arrived while the child was being started
+        self._was_signalled = False  # whether a child has got a signal
 
     async def run_until_signal(
         self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any], signals: Signals
@@ -91,15 +102,32 @@ class _Runner:
             await self._task
 
     def _stop(self, signal_number: int) -> None:
-        if self._child is not None:
-            self._child.forward_signal(signal_number)
-            self._child.send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
-        else:
+        if not self._is_in_run:
             self._task.cancel()
+        elif (drain_s := self._limits.drain_s) and not self._is_stopping:
+            say(f"Stopping: the command has {drain_s:g} s to finish")
+            asyncio.get_running_loop().call_later(drain_s, self._forward, signal_number)
+        else:
+            self._forward(signal_number)
         self._is_stopping = True
 
+    def _forward(self, signal_number: int) -> None:
+        self._signal = signal_number
+        if self._child is not None:
+            self._was_signalled = True
+            self._child.forward_signal(signal_number)
+            self._child.send(signal.SIGCONT)  # a stopped process handles a signal only when it continues
+
+    def _after_run(self) -> None:
+        self._is_in_run = False
+        if self._is_stopping and not self._task.cancelling():
+            self._task.cancel()
+
     async def _serve(self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any]) -> None:
-        scheduled = ScheduledTask(client, name, self._work, **task_options)
+        # The task's own limit is for a child that even SIGKILL does not end, as on a network file system that hangs.
+        limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
+        scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
+        scheduled._after_run = self._after_run
         while not self._is_stopping:
             try:
                 await client.get(JobKeys(name, "scheduled").done)  # the task would not mention a wrong endpoint
@@ -114,7 +142,7 @@ class _Runner:
 
     async def _work(self, run: ScheduledRun) -> None:
         variables = {"RAFTKV_JOB_TIME": run.time.isoformat(), **lock_variables(run.guard.key, run.guard.token)}
-        stderr = StderrRelay()
+        stderr, self._is_in_run = StderrRelay(), True
         try:
             self._child = child = await Child.start(
                 self._command,
@@ -125,32 +153,45 @@ class _Runner:
             )
         finally:
             os.close(stderr.write_end)
+        if self._signal:
+            self._forward(self._signal)
         try:
             exit_code = await self._wait(child)
         except asyncio.CancelledError as cancelled:
             raise cancelled from _describe(await child.wait(), stderr)  # the text of the interrupted run
         await stderr.flush()
+        what = f"the run for {run.time:%Y-%m-%d %H:%M:%S} UTC"
+        if exit_code is None:
+            limit = f"has exceeded its time limit of {self._limits.runtime_s:g} s"
+            say(f"Error: {what} {limit}")
+            raise JobFailed(f"it {limit}; {_describe(await child.wait(), stderr)}")
         if exit_code:
-            say(f"Error: the run for {run.time:%Y-%m-%d %H:%M:%S} UTC failed with exit code {exit_code}")
+            say(f"Error: {what} failed with exit code {exit_code}")
             raise _describe(exit_code, stderr)
 
-    async def _wait(self, child: Child) -> int:
-        """Return the child's exit code. If the child was told to stop, raise CancelledError once it has ended."""
+    async def _wait(self, child: Child) -> int | None:
+        """Return the child's exit code, or None after the time limit. If it got a signal, raise CancelledError."""
         # Ctrl-Z does not reach the child, which would run on next to the command of the next leader.
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
-            exit_code = await child.wait()
-            if self._is_stopping:
-                await child.kill_after(self._grace_s)  # its subprocesses must not overlap with the next leader's run
+            try:
+                exit_code = await asyncio.wait_for(child.wait(), self._limits.runtime_s)
+            except TimeoutError:
+                await child.terminate(self._limits.grace_s)
+                return None
+            if self._was_signalled:
+                await child.kill_after(
+                    self._limits.grace_s
+                )  # its subprocesses must not overlap with the next leader's run
         except asyncio.CancelledError:
             say("Warning: leadership was lost; sending SIGTERM to the command")
-            await child.terminate(self._grace_s)
+            await child.terminate(self._limits.grace_s)
             raise
         finally:
             loop.remove_signal_handler(signal.SIGTSTP)
             self._child = None
-            if self._is_stopping:
+            if self._was_signalled:
                 self._task.cancel()
                 await asyncio.sleep(0)  # delivers the cancellation
         return exit_code

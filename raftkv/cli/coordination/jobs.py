@@ -120,17 +120,18 @@ def check(settings: Settings, names: tuple[str, ...], prefix: bool) -> int:
     """Exit with 1 if a job needs attention. Without a NAME, check all jobs.
 
     A job needs attention if its last run failed, was interrupted or was missed, if it is more than a minute overdue,
-    or if no process is left to run it. A NAME that matches no job and a cluster that does not answer also give 1.
+    or if no process is left to run it. So does a job whose last outcome or next time is unknown. A NAME that matches
+    no job and a cluster that does not answer also give 1. A retired job counts only if it is named in full.
     """
 
     async def examine(jobs: Jobs) -> list[tuple[bytes, str | None]]:
         if not names:
-            return [(job.name, job.attention) for job in await _list(jobs, "")]
+            return [(job.name, job.attention) for job in await _list(jobs, "") if not job.retired]
         results: list[tuple[bytes, str | None]] = []
         for name in names:
             found = await _list(jobs, name) if prefix else [await jobs.get(argument_bytes(name))]
             missing = (argument_bytes(name), "no job has this prefix" if prefix else "there is no such job")
-            results += [(job.name, job.attention) for job in found if job] or [missing]
+            results += [(job.name, job.attention) for job in found if job and not (prefix and job.retired)] or [missing]
         return list(dict.fromkeys(results))
 
     results = sorted(_call(settings, examine), key=lambda result: result[1] is None)  # monitors show the first line
@@ -225,7 +226,7 @@ def _run_row(run: JobRun) -> list[str]:
 
 
 def _state(job: Job) -> str:
-    states = {"running": job.running, "paused": job.paused, "run requested": job.requested}
+    states = {"running": job.running, "paused": job.paused, "run requested": job.requested, "retired": job.retired}
     return ", ".join(state for state, holds in states.items() if holds) or ("stopped" if job.runner is None else "idle")
 
 

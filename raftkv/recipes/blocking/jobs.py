@@ -62,6 +62,18 @@ class JobGroup(Wrapper, twin=job_group.JobGroup):
     def __exit__(self, *_: object) -> None:
         self._loop_thread.run(self._wrapped.__aexit__())
 
+    def resign(self, reason: str) -> None:
+        """See `raftkv.recipes.JobGroup.resign`."""
+        self._loop_thread.run(self._wrapped.resign(reason))
+
+    def campaign(self) -> None:
+        """See `raftkv.recipes.JobGroup.campaign`."""
+        self._loop_thread.run(self._wrapped.campaign())
+
+    def reserved(self, job: str) -> int:
+        """See `raftkv.recipes.JobGroup.reserved`."""
+        return self._wrapped.reserved(job)
+
     def key(self, job: str) -> bytes:
         """See `raftkv.recipes.JobGroup.key`."""
         return self._wrapped.key(job)
@@ -82,9 +94,9 @@ class JobGroup(Wrapper, twin=job_group.JobGroup):
         """See `raftkv.recipes.JobGroup.claim`."""
         return self._loop_thread.run(self._wrapped.claim(job, revision, state, ttl=ttl))
 
-    def publish(self, plans: Mapping[str, JobPlan]) -> None:
+    def publish(self, plans: Mapping[str, JobPlan], *, complete: bool = False) -> None:
         """See `raftkv.recipes.JobGroup.publish`."""
-        self._loop_thread.run(as_coroutine(lambda: self._wrapped.publish(plans)))
+        self._loop_thread.run(as_coroutine(lambda: self._wrapped.publish(plans, complete=complete)))
 
     def is_paused(self, job: str) -> bool:
         """See `raftkv.recipes.JobGroup.is_paused`."""
@@ -93,6 +105,10 @@ class JobGroup(Wrapper, twin=job_group.JobGroup):
     def requested(self) -> tuple[str, ...]:
         """See `raftkv.recipes.JobGroup.requested`."""
         return self._loop_thread.run(as_coroutine(self._wrapped.requested))
+
+    def request(self, job: str) -> None:
+        """See `raftkv.recipes.JobGroup.request`."""
+        self._loop_thread.run(self._wrapped.request(job))
 
     def claim_request(self, job: str) -> bool:
         """See `raftkv.recipes.JobGroup.claim_request`."""

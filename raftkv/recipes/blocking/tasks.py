@@ -265,6 +265,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                         client.loop_thread.run(self._retention.task_has_ended())
 
     def _campaign_until_done(self) -> T | None:
+        log = leader_task.CampaignLog(self._name)
         while True:
             was_elected = False
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
@@ -282,10 +283,14 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                     self._lead(leadership, results)
             except LockLost as loss:
                 leader_task.log_hidden_failure(loss, self._name)
+                if was_elected and not (results or self._is_stopping):
+                    log.lost(loss)
             except RaftkvError as error:
                 if not (results or is_outage(error) or (not was_elected and self._made_room(error))):
                     raise
-                if was_elected and not results:
+                if not was_elected:
+                    log.failed(error)
+                elif not results:
                     LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._was_aborted = self._leadership is not None and self._leadership.has_aborted
@@ -325,8 +330,9 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
 class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
     """See `raftkv.recipes.ScheduledTask`. `work` is synchronous, and cannot be cancelled.
 
-    It learns from `run.held`, `run.check()` or `run.lost` that leadership is lost, or that the task is stopping. The
-    end of a `with` block stops the task, and so does SIGTERM if the application does not handle it.
+    It learns from `run.held`, `run.check()` or `run.lost` that leadership is lost, that `max_runtime` is over, or that
+    the task is stopping. The end of a `with` block stops the task, and so does SIGTERM if the application does not
+    handle it.
     """
 
     def __init__(
@@ -341,12 +347,20 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         timezone: str | tzinfo | None = None,
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
+        max_runtime: Duration | None = None,
         owner: Text = b"",
         ttl: Duration = 10.0,
     ) -> None:
         check_client(client, Client)
         self._schedule = scheduled_task.Schedule(
-            name, every, offset, cron, timezone, at_least_once=at_least_once, max_lateness=max_lateness
+            name,
+            every,
+            offset,
+            cron,
+            timezone,
+            at_least_once=at_least_once,
+            max_lateness=max_lateness,
+            max_runtime=max_runtime,
         )
         self._name = name
         check_synchronous("work", work)
@@ -385,6 +399,9 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
             in_loop(shift.begin())
             while True:
                 run = in_loop(shift.next_run(leadership.lost))
+                if self._leader_task._is_stopping and leadership.is_really_held:
+                    return  # `close` gives the run back
+                in_loop(as_coroutine(partial(shift.begin_run, run, leadership.end)))
                 try:
                     call_synchronous(self._work, run)
                 except BaseException as error:

@@ -4,7 +4,7 @@ The group's keys are below `<name>/.group/`:
 
     leader/<lease>      the election
     state/<job>         whatever the scheduler remembers about a job
-    control/<job>/      the requests of `Jobs`
+    control/<job>/      the requests of `Jobs`, and the reservations of former leaders
 
 `job_records` describes the controls, and each job's record and history.
 """
@@ -17,7 +17,9 @@ import itertools
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from typing import Literal, Self, TypeAlias, TypeVar
+from functools import partial
+from typing import Final, Literal, Self, TypeAlias, TypeVar
+from urllib.parse import unquote
 
 from raftkv.client import (
     AsyncClient,
@@ -29,24 +31,30 @@ from raftkv.client import (
     Key,
     KeyValue,
     Leadership,
+    Lease,
     LockLost,
     OutcomeUnknown,
+    Put,
     RaftkvError,
     Text,
-    Unavailable,
 )
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination import job_records
 from raftkv.recipes.coordination.following import FollowedKeys, follow
-from raftkv.recipes.coordination.job_recorder import RETRY_AFTER_OUTAGE_S, WAIT_MAX_S, Recorder, with_room
+from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import JobKeys, JobPlan, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value
 from raftkv.recipes.support.background import BackgroundTasks, wait_until_set
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
+from raftkv.recipes.support.transactions import commit_with_retries
 
 T = TypeVar("T")
 Ending: TypeAlias = Literal["succeeded", "failed", "interrupted", "missed"]
+# A new leader writes the record of every job. All at once, these writes would crowd out the renewal of its lease.
+PLAN_WRITERS: Final = 2
+WRITES_AT_ONCE: Final = 8
+BATCH: Final = 64  # below etcd's limit for the operations in a transaction
 
 
 @dataclass(slots=True)
@@ -55,20 +63,41 @@ class _Term:
 
     leadership: Leadership
     guard: Guard  # taken at the start, so that only the cluster refuses a write
-    seen: FollowedKeys
-    written_revision: int = 0  # `seen` is out of date until it has reached this
-    is_published: bool = False
-    recorders: dict[str, tuple[JobKeys, Recorder]] = field(default_factory=dict)
-    open_runs: dict[int, tuple[str, Recorder, int, JobRun, float]] = field(default_factory=dict)
+    revision: int = 0  # of the next three, which come from a watch
+    states: dict[str, KeyValue] = field(default_factory=dict)
+    requests: dict[str, KeyValue] = field(default_factory=dict)
+    reservations: dict[str, set[bytes]] = field(default_factory=dict)
+    written_revision: int = 0  # they are out of date until they have reached this
+    plans: dict[str, JobPlan] | None = None  # None until `publish`
+    retired: set[str] = field(default_factory=set)  # the jobs that have a state and a record, but no plan
+    outdated: dict[str, None] = field(default_factory=dict)  # the jobs whose records await a writer, in order
+    writers: int = 0
+    turns: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(WRITES_AT_ONCE))
+    recorders: dict[str, Recorder] = field(default_factory=dict)
     served: dict[str, int] = field(default_factory=dict)  # the revision of each job's last request
     background: BackgroundTasks = field(default_factory=lambda: BackgroundTasks("raftkv job group"))
+    over: asyncio.Event = field(default_factory=asyncio.Event)  # set after its last write
+
+
+@dataclass(frozen=True, slots=True)
+class _Run:
+    """A run between `begin` and `end`."""
+
+    term: _Term
+    job: str
+    recorder: Recorder
+    position: int
+    entry: JobRun
+    started_at: float
+    reservation: bytes  # the key, which exists only after `resign`
 
 
 class JobGroup(Named):
     """The jobs of another scheduler, of which several processes run a copy. The adapters for schedulers use it.
 
     Inside `async with group:`, this process campaigns in the background, and again after each loss. The scheduler reads
-    `states`, calls `publish`, and `claim`s each due job before it starts it. `Jobs` shows the jobs as `<name>/<job>`.
+    `states`, calls `publish`, and `claim`s each due job before it starts it. It calls `resign` when it cannot start
+    jobs, and `campaign` when it can again. `Jobs` shows the jobs as `<name>/<job>`.
 
     Args:
         client: a raftkv or etcd client.
@@ -85,17 +114,54 @@ class JobGroup(Named):
         self._prefix = recipe_key_prefix(name, "group")
         self._folder = to_bytes(name, "name") + b"/"
         self._task = LeaderTask(client, self._prefix + b"leader", self._lead, value=owner, ttl=ttl, record=False)
+        self._ttl = ttl
+        self._is_campaigning = False
+        self._reserves = False  # whether the end of a term reserves the jobs that are running
+        self._lease: Lease | None = None  # of the reservations
         self._term: _Term | None = None
+        self._runs: dict[int, _Run] = {}
+        self._late_ends: set[asyncio.Task[None]] = set()
+        self._background = BackgroundTasks("raftkv job group")
         self._run_numbers = itertools.count(1)
         self._woken = asyncio.Event()
         self._advanced = asyncio.Event()
 
     async def __aenter__(self) -> Self:
         await self._task.__aenter__()
+        self._is_campaigning = True
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._task.__aexit__()
+        try:
+            await self._leave(reserve=False)
+            if self._late_ends:
+                await asyncio.wait(self._late_ends, timeout=WAIT_MAX_S)
+        finally:
+            self._runs.clear()
+            await self._background.stop()
+            if (lease := self._lease) is not None:
+                self._lease = None
+                with contextlib.suppress(RaftkvError):  # it will expire
+                    await lease.revoke(timeout=WAIT_MAX_S)
+
+    async def resign(self, reason: str) -> None:
+        """Leave the election until `campaign`, and log `reason`. First undo, with `claim`, what has not begun.
+
+        A job whose run has begun stays `reserved` until `end`, the end of the block, or the death of this process.
+        """
+        if self._is_campaigning:
+            log = LOG.info if self._term is None else LOG.warning
+            log("raftkv job group %r: this process resigns, because %s", self._name, reason)
+            await self._leave(reserve=True)
+
+    async def campaign(self) -> None:
+        """Join the election again after `resign`, behind the other processes. Does not wait to be elected."""
+        if not self._is_campaigning:
+            await self.__aenter__()
+
+    def reserved(self, job: str) -> int:
+        """Return how many runs of a job former leaders are still finishing. Only the leader knows."""
+        return 0 if self._term is None else len(self._term.reservations.get(job, ()))
 
     def key(self, job: str) -> bytes:
         """Return the key of a job's state. Any process may read it, or write it with `if_revision`."""
@@ -105,13 +171,12 @@ class JobGroup(Named):
         """Return the states by job, or None unless this process leads. They come from a watch, and may be behind."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_MAX_S):
-                while (term := self._term) and term.seen.revision < term.written_revision:
+                while (term := self._term) and term.revision < term.written_revision:
                     self._advanced.clear()
                     await self._advanced.wait()
         if (term := self._term) is None or not term.leadership.held:
             return None
-        prefix, items = self.key(""), term.seen.items
-        return {key[len(prefix) :].decode(errors="replace"): items[key] for key in items if key.startswith(prefix)}
+        return dict(term.states)
 
     async def wait(self, seconds: float) -> None:
         """Wait at most this long for `wake`, or for a change of `states` or `requested` since the last wait."""
@@ -147,27 +212,28 @@ class JobGroup(Named):
             term.written_revision = await with_room(self._client, self._keys(job), lambda: _until_known(write))
         except (ConditionFailed, LockLost):
             # No copy of the write can succeed from now on, but an earlier one may have.
-            item = await _until_answered(lambda: self._client.get(key, serializable=False))
+            item = await until_answered(lambda: self._client.get(key, serializable=False))
             term.written_revision = item.mod_revision if item else 0
             return item is not None and state is not None and item.value == to_bytes(state, "state")
         return True
 
-    def publish(self, plans: Mapping[str, JobPlan]) -> None:
-        """Tell `Jobs` about all jobs of the group, in the background. Other jobs lose their histories and controls."""
+    def publish(self, plans: Mapping[str, JobPlan], *, complete: bool = False) -> None:
+        """Tell `Jobs` about this process's jobs, in the background.
+
+        A job that is left out loses its history and controls. But one that only an earlier leader has published may
+        belong to another version of the application, and is shown as retired for as long as it has a state.
+
+        Args:
+            complete: the plans come from `states`, so there are no jobs that only another version knows.
+        """
         if (term := self._term) is None:
             return
-        for job, plan in plans.items():
-            if job not in term.recorders:
-                keys = self._keys(job)
-                term.recorders[job] = keys, Recorder(self._client, keys, term.guard, candidate_value(self._owner))
-            if (recorder := term.recorders[job][1]).record.plan != plan:
-                recorder.record = Record(term.guard.token, plan=plan)
-                recorder.save_soon()
-        for job in term.recorders.keys() - plans.keys():
-            term.background.start(self._forget(term, *term.recorders.pop(job)))
-        if not term.is_published:
-            term.is_published = True
-            term.background.start(self._forget_earlier_jobs(term))
+        if term.plans is None:
+            term.background.start(self._find_earlier_jobs(term, complete=complete))
+        before, term.plans = term.plans or {}, dict(plans)
+        changed = [job for job, plan in plans.items() if (old := before.get(job)) is not plan and old != plan]
+        term.retired.difference_update(changed)
+        self._update_soon(term, [*changed, *(before.keys() - plans.keys())])
 
     async def is_paused(self, job: str) -> bool:
         """Ask the cluster whether `Jobs.pause` applies. The scheduler then claims the job's times and skips them."""
@@ -177,8 +243,14 @@ class JobGroup(Named):
         """Return the published jobs for which `Jobs.run_now` has requested a run."""
         if (term := self._term) is None:
             return ()
-        requests = ((job, term.seen.items.get(keys.requested)) for job, (keys, _) in term.recorders.items())
-        return tuple(job for job, item in requests if item and item.mod_revision != term.served.get(job))
+        published = term.plans or {}
+        return tuple(
+            job for job, item in term.requests.items() if job in published and item.mod_revision != term.served.get(job)
+        )
+
+    async def request(self, job: str) -> None:
+        """Request a run as `Jobs.run_now` does. This undoes `claim_request`."""
+        await self._client.put(self._keys(job).requested, datetime.now(UTC).isoformat())
 
     async def claim_request(self, job: str) -> bool:
         """Take a job's request away, and return whether this process must serve it.
@@ -187,7 +259,7 @@ class JobGroup(Named):
             Unavailable: the request is still there.
         """
         term = self._term
-        item = term.seen.items.get(self._keys(job).requested) if term else None
+        item = term.requests.get(job) if term else None
         if term is None or item is None or item.mod_revision == term.served.get(job):
             return False
         # Only the leader deletes a request, so it does not matter which copy of the transaction has done it.
@@ -204,81 +276,183 @@ class JobGroup(Named):
     def begin(self, job: str, scheduled: datetime, *, manual: bool = False) -> int:
         """Record in the background that a run of a published job starts. Return a number for `end`."""
         number = next(self._run_numbers)
-        if (term := self._term) is not None and job in term.recorders:
-            runner, recorder = job_records.runner_text(candidate_value(self._owner)), term.recorders[job][1]
-            run = JobRun("running", scheduled.astimezone(UTC), datetime.now(UTC), runner, manual=manual)
-            term.open_runs[number] = job, recorder, recorder.add(run), run, asyncio.get_running_loop().time()
+        if (term := self._term) is not None and job in (term.plans or ()):
+            runner, recorder = job_records.runner_text(candidate_value(self._owner)), self._recorder(term, job)
+            entry = JobRun("running", scheduled.astimezone(UTC), datetime.now(UTC), runner, manual=manual)
+            reservation = self._keys(job).reservations + b"%d.%d" % (term.guard.token, number)
+            started_at = asyncio.get_running_loop().time()
+            self._runs[number] = _Run(term, job, recorder, recorder.add(entry), entry, started_at, reservation)
             recorder.save_soon()
         return number
 
     def end(self, run: int, outcome: Ending = "succeeded", error: BaseException | str = "") -> None:
-        """Record in the background how a run has ended. A run that outlasts its leadership stays `interrupted`."""
-        if (term := self._term) is None or run not in term.open_runs:
-            return
-        job, recorder, position, entry, started_at = term.open_runs.pop(run)
-        if job not in term.recorders or term.recorders[job][1] is not recorder:
+        """Record in the background how a run has ended, even if this process no longer leads."""
+        if (begun := self._runs.pop(run, None)) is None:
             return
         text = job_records.shortened(error) if isinstance(error, str) else job_records.error_text(error)
-        entry = replace(entry, duration_s=round(asyncio.get_running_loop().time() - started_at, 3))
+        duration_s = round(asyncio.get_running_loop().time() - begun.started_at, 3)
+        entry = replace(begun.entry, outcome=outcome, error=text, duration_s=duration_s)
         if outcome == "missed":
             entry = replace(entry, started=None, duration_s=None)
-        recorder.amend(position, replace(entry, outcome=outcome, error=text))
-        recorder.save_soon()
+        if begun.term is not self._term:
+            self._late_ends.add(task := self._background.start(self._end_late(begun, entry)))
+            task.add_done_callback(self._late_ends.discard)
+        elif begun.term.recorders.get(begun.job) is begun.recorder:
+            begun.recorder.amend(begun.position, entry)
+            self._recorder(begun.term, begun.job).save_soon()
 
     def _keys(self, job: str) -> JobKeys:
         segment = to_bytes(job, "job").replace(b"%", b"%25").replace(b"/", b"%2F") or b"%"
         segment = b"%2E" + segment[1:] if segment.startswith(b".") else segment
         return JobKeys(self._folder + segment, "scheduled", grouped=True)
 
+    async def _leave(self, *, reserve: bool) -> None:
+        if self._is_campaigning:
+            self._is_campaigning, self._reserves = False, reserve
+            await self._task.__aexit__()
+
     async def _lead(self, leadership: Leadership) -> None:
-        term = None
+        term = _Term(leadership, leadership.guard())
         try:
-            async with contextlib.aclosing(follow(self._client, self._prefix)) as changes:
-                async for seen in changes:
-                    self._term = term = term or _Term(leadership, leadership.guard(), seen)
-                    term.seen = seen
-                    self._advanced.set()
-                    self.wake()
+            while True:  # a watch may end as the process exits, while claims still have to be undone
+                async with contextlib.aclosing(follow(self._client, self._prefix)) as changes:
+                    seen = await anext(changes)
+                    term.states, term.requests, term.reservations = {}, {}, {}
+                    self._take_in(term, seen)
+                    async for seen in changes:
+                        self._take_in(term, seen)
         finally:
             self._term = None
             self._advanced.set()
-            if term is not None:
-                recorders = [recorder for _, recorder in term.recorders.values()]
-                try:
-                    if leadership.held:
-                        await asyncio.gather(*(recorder.save() for recorder in recorders))
-                finally:
-                    await asyncio.gather(term.background.stop(), *(recorder.close() for recorder in recorders))
+            try:
+                if leadership.held:
+                    await asyncio.gather(self._save(term), self._reserve(term))
+            finally:
+                await term.background.stop()
+                await asyncio.gather(*(each.close() for each in term.recorders.values() if each.is_writing))
+                term.over.set()
 
-    async def _forget_earlier_jobs(self, term: _Term) -> None:
+    def _take_in(self, term: _Term, seen: FollowedKeys) -> None:
+        self._term, term.revision = term, seen.revision
+        self._advanced.set()
+        self.wake()
+        for key in (*seen.deleted, *(item.key for item in seen.changed)):
+            item = seen.items.get(key)
+            kind, _, rest = key[len(self._prefix) :].decode(errors="replace").partition("/")
+            if kind == "state":
+                _set(term.states, rest, item)
+                if item is None and rest in term.retired:
+                    term.retired.remove(rest)
+                    self._update_soon(term, [rest])
+            elif kind == "control":
+                segment, _, control = rest.partition("/")
+                job = _job_of(segment)
+                if control == "requested":
+                    _set(term.requests, job, item)
+                elif control.startswith("running/"):
+                    others = term.reservations.get(job, set()) - {key}
+                    _set(term.reservations, job, (others if item is None else others | {key}) or None)
+
+    def _recorder(self, term: _Term, job: str) -> Recorder:
+        """Return a job's recorder, with its latest plan."""
+        if job not in term.recorders:
+            runner = candidate_value(self._owner)
+            term.recorders[job] = Recorder(self._client, self._keys(job), term.guard, runner, turns=term.turns)
+        if term.plans and job in term.plans:
+            term.recorders[job].record = Record(term.guard.token, plan=term.plans[job])
+        return term.recorders[job]
+
+    def _update_soon(self, term: _Term, jobs: list[str]) -> None:
+        term.outdated.update(dict.fromkeys(jobs))
+        while term.outdated and term.writers < PLAN_WRITERS:
+            term.writers += 1
+            term.background.start(self._update_records(term))
+
+    async def _update_records(self, term: _Term) -> None:
+        try:
+            while term.outdated:
+                del term.outdated[job := next(iter(term.outdated))]
+                if job in (term.plans or ()):
+                    await self._recorder(term, job).save()
+                else:
+                    with contextlib.suppress(RaftkvError):  # the next leader tries again
+                        await self._retire_or_forget(term, job)
+        finally:
+            term.writers -= 1
+
+    async def _find_earlier_jobs(self, term: _Term, *, complete: bool) -> None:
         async def search() -> set[bytes]:
             pages = self._client.pages(self._folder, keys_only=True, serializable=False)
             return {job[0] async for page in pages for item in page if (job := job_records.job_of_key(item.key))}
 
         with contextlib.suppress(RaftkvError):  # the next leader tries again
-            for name in await _until_answered(search) - {keys.name for keys, _ in term.recorders.values()}:
-                if name.startswith(self._folder) and b"/" not in name[len(self._folder) :]:
-                    await self._forget(term, JobKeys(name, "scheduled", grouped=True))
+            segments = (name[len(self._folder) :].decode(errors="replace") for name in await until_answered(search))
+            jobs = {_job_of(segment) for segment in segments if segment and "/" not in segment}
+            jobs.difference_update(term.plans or ())
+            term.retired = set() if complete else jobs & term.states.keys()
+            self._update_soon(term, sorted(jobs))
 
-    async def _forget(self, term: _Term, keys: JobKeys, recorder: Recorder | None = None) -> None:
-        if recorder is not None:
-            await recorder.save()  # a write that is still on its way would bring the job back
-            await recorder.close()
-        with contextlib.suppress(RaftkvError):
-            item = await _until_answered(lambda: self._client.get(keys.record, serializable=False))
-            is_back = any(keys.name == other.name for other, _ in term.recorders.values())
-            if item is not None and job_records.plan_in(item) and not is_back:
-                deletes = Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)
-                forget = Branches((Key(keys.record).mod_revision == item.mod_revision,), deletes)
-                await _until_answered(lambda: self._client.commit(forget, guards=[term.guard]))
+    async def _retire_or_forget(self, term: _Term, job: str) -> None:
+        keys = self._keys(job)
+        if (recorder := term.recorders.pop(job, None)) is not None:
+            try:
+                await recorder.save()  # a write that is still on its way would bring the job back
+            finally:
+                await recorder.close()
+        item = await until_answered(lambda: self._client.get(keys.record, serializable=False))
+        if item is None or (plan := job_records.plan_in(item)) is None or job in (term.plans or ()):
+            return
+        change = Branches((Key(keys.record).mod_revision == item.mod_revision,))
+        if job in term.retired:
+            record = Record(term.guard.token, plan=replace(plan, next_time=None), retired=True)
+            change = replace(change, then=(Put(keys.record, job_records.encode(record)),))
+        else:
+            change = replace(change, then=(Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)))
+        await until_answered(lambda: self._client.commit(change, guards=[term.guard]))
 
+    async def _save(self, term: _Term) -> None:
+        """Finish the writes of a term that ends. A long backlog of plans is left to the next leader."""
+        for job in itertools.islice(term.outdated, BATCH):
+            if job in (term.plans or ()):
+                self._recorder(term, job).save_soon()
+        term.outdated.clear()
+        await asyncio.gather(*(recorder.save() for recorder in term.recorders.values() if recorder.is_writing))
 
-async def _until_answered(call: Callable[[], Awaitable[T]]) -> T:
-    while True:
+    async def _reserve(self, term: _Term) -> None:
+        keys = [run.reservation for run in self._runs.values() if run.term is term]
+        if self._is_campaigning or not self._reserves or not keys:
+            return
         try:
-            return await call()
-        except (Unavailable, OutcomeUnknown):
-            await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
+            if self._lease is None or not self._lease.remaining():
+                self._lease = await self._client.lease(self._ttl).grant()
+            for start in range(0, len(keys), BATCH):
+                puts = tuple(Put(key, lease=self._lease.id) for key in keys[start : start + BATCH])
+                await commit_with_retries(self._client, Branches(then=puts), [term.guard])
+        except RaftkvError as error:
+            LOG.warning("raftkv job group %r: its running jobs may overlap with their next runs: %s", self._name, error)
+
+    async def _end_late(self, run: _Run, entry: JobRun) -> None:
+        """Without a guard, replace the entry only if it is still the one that `begin` has written."""
+        await run.term.over.wait()
+        encode = partial(job_records.encode, fence=run.term.guard.token)
+        if (key := run.recorder.key_of(run.position)) is not None:
+            amend = Branches((Key(key).value == encode(run.entry),), (Put(key, encode(entry)),))
+            with contextlib.suppress(RaftkvError):  # such as a full quota, which must not keep the job reserved
+                await until_answered(lambda: self._client.commit(amend))
+        with contextlib.suppress(RaftkvError):
+            await until_answered(lambda: self._client.delete(run.reservation))
+
+
+def _job_of(segment: str) -> str:
+    """The inverse of the escapes in `JobGroup._keys`."""
+    return "" if segment == "%" else unquote(segment)
+
+
+def _set(mapping: dict[str, T], key: str, value: T | None) -> None:
+    if value is None:
+        mapping.pop(key, None)
+    else:
+        mapping[key] = value
 
 
 async def _until_known(write: Callable[[], Awaitable[T]]) -> T:
@@ -286,4 +460,4 @@ async def _until_known(write: Callable[[], Awaitable[T]]) -> T:
     try:
         return await write()
     except OutcomeUnknown:
-        return await _until_answered(write)
+        return await until_answered(write)

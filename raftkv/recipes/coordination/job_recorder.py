@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -59,6 +60,15 @@ async def make_room(client: AsyncClient, keys: JobKeys) -> bool:
     return True
 
 
+async def until_answered(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat `call` for as long as an outage lasts."""
+    while True:
+        try:
+            return await call()
+        except (Unavailable, OutcomeUnknown):
+            await asyncio.sleep(RETRY_AFTER_OUTAGE_S)
+
+
 async def with_room(client: AsyncClient, keys: JobKeys, write: Callable[[], Awaitable[T]]) -> T:
     """Call `write`, and repeat it for as long as a quota refuses it and `make_room` helps."""
     while True:
@@ -74,17 +84,26 @@ class Recorder:
 
     No method raises an error of the cluster. What cannot be written at once is written in the background.
 
+    Args:
+        turns: limits how many of the recorders that share it write at once.
     Attributes:
         record: change it with `update`.
     """
 
     def __init__(
-        self, client: AsyncClient, keys: JobKeys, guard: Guard, runner: bytes, record: Record | None = None
+        self,
+        client: AsyncClient,
+        keys: JobKeys,
+        guard: Guard,
+        runner: bytes,
+        record: Record | None = None,
+        turns: asyncio.Semaphore | None = None,
     ) -> None:
         self.record = record or Record(guard.token)
         self._client = client
         self._keys = keys
         self._guard = guard
+        self._turns = turns or contextlib.nullcontext()
         self._runner = job_records.runner_text(runner)
         self._written_record: Record | None = None
         self._unwritten: dict[int, JobRun] = {}  # by their position among the entries of this leadership
@@ -97,6 +116,15 @@ class Recorder:
         self._settled = asyncio.Event()  # set while there is no point in waiting for the writer
         self._writer: asyncio.Task[None] | None = None
         self._background = BackgroundTasks(f"raftkv job history {keys.name!r}")
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a `save` has yet to finish."""
+        return self._writer is not None and not self._writer.done()
+
+    def key_of(self, position: int) -> bytes | None:
+        """Return the key of an entry, or None if no entry has been written."""
+        return None if self._first_number is None else self._keys.run(self._first_number + position)
 
     def add(self, run: JobRun) -> int:
         """Append an entry, and return its position. The next `save` writes it."""
@@ -130,7 +158,7 @@ class Recorder:
 
     def save_soon(self) -> None:
         """Write what has changed in the background."""
-        if self._writer is None or self._writer.done():
+        if not self.is_writing:
             if not self._is_refused:
                 self._settled.clear()
             self._writer = self._background.start(self._write_until_done())
@@ -148,7 +176,8 @@ class Recorder:
     async def _write_until_done(self) -> None:
         while self._unwritten or self.record != self._written_record:
             try:
-                await self._write()
+                async with self._turns:
+                    await self._write()
                 self._is_refused = False
             except (LockLost, Closed):
                 break
@@ -167,16 +196,17 @@ class Recorder:
 
     async def _write(self) -> None:
         keys = self._keys
-        if self._first_number is None:
+        if self._first_number is None and (self._entries or self._is_refused):
             found = await self._client.range(keys.runs, prefix=True, keys_only=True, serializable=False)
             numbers = [number for item in found.items if (number := keys.number_of(item.key)) is not None]
             self._first_number, self._stored = max(numbers, default=-1) + 1, len(numbers)
         record, runs, oldest = self.record, dict(self._unwritten), self._entries - self._keep
+        first = self._first_number or 0
         ops: list[Op] = [] if record == self._written_record else [Put(keys.record, job_records.encode(record))]
-        if self._first_number + oldest > 0:
-            ops.append(Delete(keys.runs, keys.run(self._first_number + oldest)))
+        if first + oldest > 0:
+            ops.append(Delete(keys.runs, keys.run(first + oldest)))
         ops += [
-            Put(keys.run(self._first_number + position), job_records.encode(run, fence=self._guard.token))
+            Put(keys.run(first + position), job_records.encode(run, fence=self._guard.token))
             for position, run in runs.items()
             if position >= oldest
         ]
@@ -184,5 +214,5 @@ class Recorder:
         commit = partial(commit_with_retries, self._client, guards=[self._guard])
         await overwrite(self._client, [Key(keys.record), Key(keys.runs, prefix=True)], ops, commit)
         self._written_record = record
-        self._stored = min(self._keep, self._first_number + self._entries)
+        self._stored = min(self._keep, first + self._entries)
         self._unwritten = {position: run for position, run in self._unwritten.items() if runs.get(position) is not run}

@@ -15,14 +15,14 @@ The election of a leader-only job is `<name>/<lease>`. etcd's clients would take
 never resigns, so its `record` and `runs/` are next to it, below `<name>.raftkv-job/`.
 
 A job of a `JobGroup` is named `<group>/<job>`, and its `record` has a `plan`. It has only `record` and `runs/` of its
-own. Its election is `<group>/.group/leader`, and its `control/` is `<group>/.group/control/<job>/`.
+own. Its election is `<group>/.group/leader`, and its `control/` is `<group>/.group/control/<job>/`. There, the
+keys `running/<fence>.<number>` reserve the job for the runs that a former leader is still finishing.
 
 Readers ignore JSON members that they do not know.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
@@ -98,7 +98,9 @@ class Job:
     history: tuple[JobRun, ...] = ()
     """The latest entries, newest first, without `running`. In a `JobGroup`, earlier runs may be in progress too."""
     fault: str = ""
-    """What is wrong with the job's keys, if anything."""
+    """What is wrong with the job's keys, or what they cannot tell, if anything."""
+    retired: bool = False
+    """Whether the leader of its `JobGroup` lacks the job. Another version of the application may still have it."""
 
     @property
     def name_text(self) -> str:
@@ -118,13 +120,17 @@ class Job:
             recovered = since is not None and self.as_of - since > RECOVERED_AFTER
             went_wrong = last is not None and last.outcome == "failed" and not recovered
             needs_process = last is None or last.outcome != "succeeded"
-        if self.runner is None and needs_process:
+        if self.retired:
+            reasons.append("the active scheduler does not have this job")
+        elif self.runner is None and needs_process:
             reasons.append("no process is left to run it")
         if self.next_time is not None and self.as_of - self.next_time > OVERDUE_AFTER:
             reasons.append(f"overdue since {self.next_time:%Y-%m-%d %H:%M:%S} UTC")
         if last is not None and went_wrong:
             verb = "failed" if last.outcome == "failed" else f"was {last.outcome}"
             reasons.append(f"the last run {verb}: {last.error}" if last.error else f"the last run {verb}")
+        elif last is not None and last.outcome == "unknown":
+            reasons.append("the outcome of the last run is unknown")
         return "; ".join(reasons) or None
 
 
@@ -152,6 +158,8 @@ class Record:
     """The scheduled times up to this one need no further entry in the history."""
     plan: JobPlan | None = None
     """Only for a job of a `JobGroup`."""
+    retired: bool | None = None
+    """See `Job.retired`."""
 
 
 class JobKeys:
@@ -170,6 +178,7 @@ class JobKeys:
         self.control: Final = shared + b"control/" + (member + b"/" if grouped else b"")
         self.paused: Final = self.control + b"paused"
         self.requested: Final = self.control + b"requested"
+        self.reservations: Final = self.control + b"running/"
 
     def run(self, number: int) -> bytes:
         """Return the key of an entry in the history."""
@@ -235,7 +244,7 @@ def decode_record(value: bytes) -> Record:
     if (stored := members.get("plan")) is not None:
         types = {"schedule": str, "next_time": datetime, "paused": bool, "controllable": bool}
         plan = JobPlan(**_members(_checked(stored, dict), types))
-    return Record(schedule=schedule, plan=plan, **_members(members, {"fence": int, "done": datetime}))
+    return Record(schedule=schedule, plan=plan, **_members(members, {"fence": int, "done": datetime, "retired": bool}))
 
 
 def plan_in(record: KeyValue | None) -> JobPlan | None:
@@ -290,15 +299,17 @@ def grouped_job_from(
     keys: JobKeys, plan: JobPlan, items: Sequence[KeyValue], candidates: Sequence[KeyValue], now: datetime
 ) -> Job:
     """Like `job_from` for a job of a `JobGroup`, whose runs may overlap. `items` includes the keys of `control/`."""
-    leader_fence = candidates[0].create_revision if candidates else None
+    present = {item.key: item for item in items}
+    alive = {b"%d" % leader.create_revision for leader in candidates[:1]}
+    alive |= {key[len(keys.reservations) :].partition(b".")[0] for key in present if key.startswith(keys.reservations)}
     stored = [decode_run(item) for item in reversed(items) if keys.number_of(item.key) is not None]
     runs = [
-        replace(run, outcome="interrupted") if run.outcome == "running" and fence != leader_fence else run
+        replace(run, outcome="interrupted") if run.outcome == "running" and b"%d" % fence not in alive else run
         for run, fence in stored
     ]
     running = next((run for run in runs if run.outcome == "running"), None)
-    names = [runner_text(candidate.value) for candidate in candidates]
-    present = {item.key for item in items}
+    retired = bool(decode_record(present[keys.record].value).retired)
+    names = [] if retired else [runner_text(candidate.value) for candidate in candidates]
     paused = plan.paused or keys.paused in present
     return Job(
         keys.name,
@@ -312,6 +323,7 @@ def grouped_job_from(
         requested=keys.requested in present,
         running=running,
         history=tuple(run for run in runs if run is not running)[:RUNS_MAX],
+        retired=retired,
     )
 
 
@@ -344,10 +356,19 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
 
     next_time = None
     if record and record.schedule and done and not paused:
+        times = [run.scheduled for run in (*runs, running) if run and run.scheduled and not run.manual]
+        recorded = max([record.done or done, *times])
         if running and running.scheduled and not running.manual:
             done = max(done, running.scheduled)  # `at_least_once` marks it only afterwards
-        with contextlib.suppress(ConfigError, StopIteration, *DAMAGE):  # such as a time zone that this machine lacks
-            next_time = timetables.first_after(record.schedule.timetable(), done)
+        try:
+            times_around = record.schedule.timetable()
+            next_time = times_around(done).next
+            if recorded < done and now - times_around(recorded).next > OVERDUE_AFTER:
+                faults.append(f"its runs since {recorded:%Y-%m-%d %H:%M:%S} UTC were not recorded")
+        except (ConfigError, StopIteration, *DAMAGE) as error:  # such as a time zone that this machine lacks
+            faults.append(f"this machine cannot tell whether it is overdue: {error}")
+    elif keys.kind == "scheduled" and not (faults or paused or (record and record.schedule)):
+        faults.append("its schedule is not recorded, so it may be overdue")
     names = [runner_text(candidate.value) for candidate in candidates]
     return Job(
         keys.name,

@@ -122,6 +122,7 @@ class Jobs:
         keys = JobKeys(job.name, job.kind, grouped=await self._plan(job) is not None)
         # Without `done`, a process that has joined meanwhile could repeat a time.
         unused = (Key(keys.election + b"/", prefix=True).version == 0,) if job.kind == "scheduled" else ()
+        unused = () if job.retired else unused  # the group goes on, and keeps the job's state
         delete = Branches(unused, (Delete(keys.prefix, prefix=True), Delete(keys.control, prefix=True)))
         if job.runner is not None or not await self._delete(Key(keys.prefix, prefix=True), delete):
             raise ConditionFailed(f"the job {job.name_text!r} still has a process; stop it first", code="JOB_IN_USE")

@@ -17,9 +17,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import socket
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
@@ -42,7 +44,7 @@ from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
 from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task
-from raftkv.recipes.support.failures import is_outage
+from raftkv.recipes.support.failures import REPEAT_AFTER_S, is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
 
@@ -57,6 +59,32 @@ WORK_INTERRUPTED_LOG_FORMAT: Final = (
     "raftkv leader task %r: the work was interrupted, and this process campaigns again: %r"
 )
 WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
+
+
+class CampaignLog:
+    """Says why a process neither leads nor stands by. An outage that lasts is an error once a minute."""
+
+    def __init__(self, name: Text) -> None:
+        self._name = name
+        self._failed_at = self._reported_at = -math.inf
+
+    def failed(self, error: RaftkvError) -> None:
+        """Note that a campaign has failed."""
+        if not is_outage(error):
+            return
+        now, text = time.monotonic(), "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
+        if now - self._failed_at > REPEAT_AFTER_S:  # it may be only a failover
+            LOG.warning(text, self._name, error)
+        elif now - self._reported_at > REPEAT_AFTER_S:
+            self._reported_at = now
+            LOG.error(text, self._name, error)
+        self._failed_at = now
+
+    def lost(self, loss: LockLost) -> None:
+        """Note that leadership has ended against this process's will."""
+        LOG.warning(
+            "raftkv leader task %r: leadership has ended, and this process campaigns again: %s", self._name, loss
+        )
 
 
 def candidate_value(value: Text) -> bytes:
@@ -130,10 +158,15 @@ async def is_closed(client: AsyncClient, name: Text) -> bool:
     return False
 
 
+def lease_in(key: bytes) -> int:
+    """Return the id of the lease that a candidate's key names."""
+    return int(key.rpartition(b"/")[2], 16)
+
+
 def lease_of(candidate: Leadership | None) -> int:
     """Return the id of a candidate's lease, or 0."""
     try:
-        return 0 if candidate is None else int(candidate.key.rpartition(b"/")[2], 16)
+        return 0 if candidate is None else lease_in(candidate.key)
     except LockLost:
         return 0
 
@@ -264,6 +297,7 @@ class LeaderTask(Named, Generic[T]):
     async def _campaign_until_done(self) -> T:
         clock = asyncio.get_running_loop().time
         failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
+        log = CampaignLog(self._name)
         while True:
             leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
@@ -276,6 +310,8 @@ class LeaderTask(Named, Generic[T]):
                     await self._lead(leadership, results)
             except LockLost as loss:
                 log_hidden_failure(loss, self._name)
+                if leading_since is not None and not results:
+                    log.lost(loss)
                 if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
                     failures = 0
             except RaftkvError as error:
@@ -284,7 +320,9 @@ class LeaderTask(Named, Generic[T]):
                 # An error in the cleanup of `work` may have replaced a cancellation.
                 if not results and (being_cancelled() or not (has_room or is_outage(error))):
                     raise
-                if leading_since is not None and not results:
+                if leading_since is None:
+                    log.failed(error)
+                elif not results:
                     LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             except asyncio.CancelledError as error:
                 if being_cancelled():

@@ -38,6 +38,7 @@ from raftkv.client import (
     Branches,
     Closed,
     ConditionFailed,
+    ConfigError,
     Delete,
     Duration,
     Guard,
@@ -56,9 +57,9 @@ from raftkv.client import (
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
 from raftkv.recipes.coordination import job_records, timetables
-from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, with_room
-from raftkv.recipes.coordination.job_records import DAMAGE, JobKeys, JobRun, Record
-from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, log_failure, record_end
+from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
+from raftkv.recipes.coordination.job_records import DAMAGE, OVERDUE_AFTER, JobFailed, JobKeys, JobRun, Record
+from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, lease_in, log_failure, record_end
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import check_client, check_runs_when_called
@@ -68,6 +69,7 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule %r: the work for %s failed"
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
+OVERRUN_GRACE_S: Final = 5.0  # how long work may take to end after `max_runtime`, before its process resigns
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
 
 
@@ -127,6 +129,7 @@ class Schedule:
         *,
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
+        max_runtime: Duration | None = None,
     ) -> None:
         self.times_around: Final = timetables.timetable(every, offset, cron, timezone)
         self.settings: Final = timetables.Settings.of(every, offset, cron, timezone)
@@ -134,16 +137,30 @@ class Schedule:
         self.keys: Final = JobKeys(name, "scheduled")
         self.at_least_once: Final = at_least_once
         self.max_lateness_s: Final = None if max_lateness is None else check_seconds("max_lateness", max_lateness)
+        self.max_runtime_s: Final = None if max_runtime is None else check_seconds("max_runtime", max_runtime)
+        self.known_since: Final = now()
+
+    def is_owed(self, done: datetime, earlier: timetables.Settings | None) -> bool:
+        """Return whether a new leader makes up for the latest time. Its predecessor had the schedule `earlier`."""
+        times = self.times_around(moment := now())
+        if earlier is None:
+            return times.latest > self.known_since or timetables.is_far_from(times, done)
+        if earlier == self.settings or times.latest > max(self.known_since, moment - OVERDUE_AFTER):
+            return True
+        try:
+            return earlier.timetable()(times.latest).latest == times.latest
+        except (ConfigError, StopIteration, *DAMAGE):
+            return False
 
     def time_to_run(self, last_done_time: datetime) -> datetime | None:
         """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
         times = self.times_around(now())
-        return times.latest if timetables.is_open(times, last_done_time) else None
+        return times.latest if times.latest > last_done_time else None
 
     def seconds_until_next_check(self, last_done_time: datetime) -> float:
         """Return how long to sleep before the next call of `time_to_run`."""
         times = self.times_around(moment := now())
-        if timetables.is_open(times, last_done_time):
+        if times.latest > last_done_time:
             return 0.0
         return min(SLEEP_MAX_S, (times.next - moment).total_seconds())
 
@@ -151,8 +168,8 @@ class Schedule:
 class Shift:
     """Everything that a leader decides and writes, for both versions of `ScheduledTask`, which only call the work.
 
-    Call `begin`, then `next_run` and `end_run` in turns, and finally `close`, all in the client's event loop. The first
-    three raise LockLost if `leadership` is over.
+    Call `begin`, then `next_run`, `begin_run` and `end_run` in turns, and finally `close`, all in the client's event
+    loop. `begin`, `next_run` and `end_run` raise LockLost if `leadership` is over.
     """
 
     def __init__(
@@ -170,6 +187,9 @@ class Shift:
         self._controls: dict[bytes, KeyValue] = {}
         self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
         self._served_revision = 0  # of the last request
+        self._undo: Put | None = None  # gives back the current run, from its claim until the work begins
+        self._limit: asyncio.Task[None] | None = None  # enforces `max_runtime`
+        self._overrun: JobFailed | None = None  # set if the current run has exceeded it
         self._failure_count = 0  # of the call that `_until_response` is repeating
         self._woken = asyncio.Event()
         self._background = BackgroundTasks(f"raftkv schedule {schedule.name!r}")
@@ -202,14 +222,18 @@ class Shift:
                     "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked "
                     "that time as done; delete the key %r to resume immediately", name, self._done, key
                 )  # fmt: skip
+            earlier = None
             with contextlib.suppress(RaftkvError):
-                await self._continue_history()
+                earlier = await self._continue_history()
+            if (time := self._schedule.time_to_run(self._done)) and not self._schedule.is_owed(self._done, earlier):
+                await self._mark_done(time)  # it has passed under another schedule
         await self._recorder.update(self._done)
         self._background.start(self._watch_controls())
 
-    async def _continue_history(self) -> None:
-        item = await self._client.get(self._keys.record, serializable=False, timeout=WAIT_MAX_S)
-        found = await self._client.range(self._keys.runs, prefix=True, serializable=False, timeout=WAIT_MAX_S)
+    async def _continue_history(self) -> timetables.Settings | None:
+        """Return the previous leader's schedule, if it is known."""
+        item = await self._until_response(lambda: self._client.get(self._keys.record, serializable=False))
+        found = await self._until_response(lambda: self._client.range(self._keys.runs, prefix=True, serializable=False))
         record = None
         with contextlib.suppress(*DAMAGE):
             record = None if item is None else job_records.decode_record(item.value)
@@ -220,6 +244,7 @@ class Shift:
         self._recorded = min(now(), max(times, default=self._recorded))
         if unrecorded := job_records.unrecorded_run(self._done, record, runs):
             self._recorder.add(unrecorded)
+        return None if record is None else record.schedule
 
     async def next_run(self, lost: threading.Event | None = None) -> ScheduledRun:
         """Wait until a run is due, and claim it. `lost` becomes the run's event."""
@@ -242,6 +267,8 @@ class Shift:
             elif not await self._skip(time):
                 break
         if not self._schedule.at_least_once:
+            request = self._request
+            self._undo = Put(request.key, request.value) if request else Put(self._keys.done, self._done.isoformat())
             await self._claim(time)
         await self._recorder.start(time, manual=self._request is not None)
         if self._schedule.at_least_once:
@@ -251,8 +278,41 @@ class Shift:
         object.__setattr__(run, "_lost", lost or threading.Event())
         return run
 
+    def begin_run(self, run: ScheduledRun, stop: Callable[[], object]) -> None:
+        """Note that the work begins, so that the run cannot be given back. `stop` tells the work to end."""
+        self._undo = None
+        if (limit_s := self._schedule.max_runtime_s) is not None:
+            self._limit = self._background.start(self._enforce_limit(run, limit_s, stop))
+
+    async def _enforce_limit(self, run: ScheduledRun, limit_s: float, stop: Callable[[], object]) -> None:
+        await asyncio.sleep(limit_s)
+        self._overrun = JobFailed(f"it has exceeded its time limit of {limit_s:g} s")
+        log_failure(self._overrun, WORK_FAILED_LOG_FORMAT, self._schedule.name, run.time)
+        run.lost.set()
+        stop()
+        await asyncio.sleep(OVERRUN_GRACE_S)
+        LOG.error("raftkv schedule %r: this process resigns, because its work does not end", self._schedule.name)
+        with contextlib.suppress(RaftkvError):
+            await self._end_overrun(run, self._overrun)
+        with contextlib.suppress(RaftkvError):
+            await until_answered(lambda: self._client.revoke_lease(lease_in(self._guard.key)))
+
+    async def _end_overrun(self, run: ScheduledRun, overrun: JobFailed) -> None:
+        if self._schedule.at_least_once:  # or it would hang each process in turn
+            await self._claim(run.time)
+        self._recorder.end("failed", job_records.error_text(overrun))
+        await self._recorder.save()
+
     async def end_run(self, run: ScheduledRun, error: BaseException | None, *, was_told: bool, held: bool) -> bool:
         """Finish a run. Return False if the caller must raise `error`. The arguments are those of `record_end`."""
+        if (limit := self._limit) is not None:
+            self._limit = None
+            limit.cancel()
+        if (overrun := self._overrun) is not None:
+            self._overrun = None
+            if held:
+                await self._end_overrun(run, overrun)
+            return not was_told and (error is None or isinstance(error, Exception | asyncio.CancelledError))
         is_stray_cancellation = isinstance(error, asyncio.CancelledError) and not was_told
         is_failure = is_stray_cancellation or (isinstance(error, Exception) and not isinstance(error, LockLost))
         if error is not None and is_failure:
@@ -266,9 +326,21 @@ class Shift:
         return is_complete
 
     async def close(self) -> None:
-        """Stop what runs in the background."""
-        await self._background.stop()
-        await self._recorder.close()
+        """Give back a run that was claimed and has not begun, and stop what runs in the background."""
+        try:
+            await self._background.stop()
+            if (undo := self._undo) is not None:
+                await self._give_back(undo)
+        finally:
+            await self._recorder.close()
+
+    async def _give_back(self, undo: Put) -> None:
+        # The write also defeats a claim that is still on its way.
+        try:
+            async with asyncio.timeout(WAIT_MAX_S):
+                await overwrite(self._client, [Key(undo.key)], [undo], self._commit)
+        except (RaftkvError, TimeoutError) as error:
+            LOG.warning("raftkv schedule %r: a run that has not begun may be lost: %r", self._schedule.name, error)
 
     async def _skip(self, time: datetime) -> bool:
         """Record the times that were missed before `time`. If `time` must not run either, mark it and return True."""
@@ -361,6 +433,8 @@ class ScheduledTask(Named):
         at_least_once: applies if the leader dies, stops or loses leadership during a run. If False, the run stays
             incomplete. If True, the next leader repeats the whole run.
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
+        max_runtime: after this many seconds, the work is cancelled and the run has failed. If the work has not ended 5
+            seconds later, this process resigns, so that another runs the next times.
         owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
     """
@@ -377,12 +451,20 @@ class ScheduledTask(Named):
         timezone: str | tzinfo | None = None,
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
+        max_runtime: Duration | None = None,
         owner: Text = b"",
         ttl: Duration = 10.0,
     ) -> None:
         check_client(client, AsyncClient)
         self._schedule = Schedule(
-            name, every, offset, cron, timezone, at_least_once=at_least_once, max_lateness=max_lateness
+            name,
+            every,
+            offset,
+            cron,
+            timezone,
+            at_least_once=at_least_once,
+            max_lateness=max_lateness,
+            max_runtime=max_runtime,
         )
         self._name = name
         check_runs_when_called("work", work)
@@ -393,6 +475,7 @@ class ScheduledTask(Named):
             client, self._schedule.keys.election, self._run_as_leader, value=owner, ttl=ttl, record=False
         )
         self._leader_task._expendable = self._schedule.keys
+        self._after_run: Callable[[], object] = lambda: None  # lets `raftkv cron` stop between two runs
 
     async def __aenter__(self) -> Self:
         await self._leader_task.__aenter__()
@@ -423,7 +506,7 @@ class ScheduledTask(Named):
             while True:
                 run = await shift.next_run()
                 try:
-                    await call_in_own_task(partial(self._work, run))
+                    await call_in_own_task(partial(self._call_work, shift, run))
                 except GeneratorExit:
                     raise
                 except BaseException as error:
@@ -436,8 +519,16 @@ class ScheduledTask(Named):
                     was_told = being_cancelled()
                     if not await shift.end_run(run, None, was_told=was_told, held=leadership.held):
                         raise asyncio.CancelledError  # `work` has swallowed it
+                finally:
+                    self._after_run()
         finally:
             await shift.close()
+
+    async def _call_work(self, shift: Shift, run: ScheduledRun) -> None:
+        task = asyncio.current_task()
+        assert task is not None
+        shift.begin_run(run, task.cancel)
+        await self._work(run)
 
 
 def now() -> datetime:

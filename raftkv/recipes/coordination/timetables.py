@@ -67,22 +67,15 @@ class Settings:
         return f"every {self.every:.10g} s" + (f", offset {self.offset:.10g} s" if self.offset else "")
 
 
-def is_open(times: Times, done: datetime) -> bool:
-    """Return whether `times.latest` has yet to be done, if `done` was the last time to be done."""
-    # After a schedule has moved, the nearest scheduled time stands for the run that was done.
+def is_far_from(times: Times, done: datetime) -> bool:
+    """Return whether `done`, which may belong to an unknown schedule, is too early to stand for `times.latest`."""
     return times.latest - done > (times.latest - times.previous) / 2
 
 
-def first_after(times_around: Timetable, done: datetime) -> datetime:
-    """Return the first scheduled time that has yet to be done."""
-    times = times_around(times_around(done).next)
-    return times.latest if is_open(times, done) else times.next
-
-
 def count_missed(times_around: Timetable, done: datetime, time: datetime) -> int:
-    """Count the scheduled times before `time` that have yet to be done, up to `MISSED_COUNT_MAX`."""
+    """Count the scheduled times between `done` and `time`, up to `MISSED_COUNT_MAX`."""
     count, times = 0, times_around(time)
-    while count < MISSED_COUNT_MAX and is_open(times := times_around(times.previous), done):
+    while count < MISSED_COUNT_MAX and (times := times_around(times.previous)).latest > done:
         count += 1
     return count
 

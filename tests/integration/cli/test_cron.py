@@ -141,6 +141,32 @@ def test_lost_leadership_stops_the_command_even_if_nobody_reads_stderr(cron: Cro
     assert "leadership was lost; sending SIGTERM to the command" in stop(process, signal.SIGHUP)[1]
 
 
+def test_a_command_that_hangs_is_stopped_at_its_time_limit(cron: Cron) -> None:
+    cron.make_due()
+    process = cron.start(RARELY, f"test -e hung && exit; touch hung; {STUBBORN}", "--max-runtime=3s", "--grace=100ms")
+    wait_gone(cron.pids())
+    cron.jobs.run_now(cron.name)
+    hung, following = cron.runs(2)
+    assert (hung.outcome, hung.error) == ("failed", "it has exceeded its time limit of 3 s; exit code 143")
+    assert following.outcome == "succeeded"
+    assert "has exceeded its time limit" in stop(process)[1]
+
+
+def test_with_drain_a_signal_lets_the_command_finish(cron: Cron) -> None:
+    cron.make_due()
+    script = "echo > started; until test -e go; do sleep 0.05; done"
+    process = cron.start(RARELY, script, "--drain=10m", "--at-least-once", "--command-timeout=30s")
+    cron.take("started")
+    process.terminate()
+    said = "".join(process.stderr.readline() for _ in range(3))
+    assert "to limit COMMAND, use --max-runtime\nStopping: the command has 600 s to finish" in said
+    (cron.terminal.directory / "go").touch()
+    process.communicate(timeout=100)
+    job = cron.job()
+    assert (process.returncode, job.history[0].outcome, job.runner) == (0, "succeeded", None)
+    assert job.next_time > datetime.now(UTC)
+
+
 def test_a_late_run_is_skipped(cron: Cron) -> None:
     cron.make_due()
     process = cron.start(RARELY, "echo ran", "--max-lateness", "1m")

@@ -1,18 +1,20 @@
 """The job store, with real schedulers in this process."""
 
 import asyncio
+import base64
 import json
+import pickle
 import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from apscheduler import events
-from apscheduler.executors.pool import ProcessPoolExecutor
+from apscheduler.executors.pool import ProcessPoolExecutor, ThreadPoolExecutor
 from apscheduler.jobstores.base import ConflictingIdError, JobLookupError
 from apscheduler.schedulers.asyncio import AsyncIOScheduler
 from apscheduler.schedulers.background import BackgroundScheduler
 
-from raftkv import Client, ConditionFailed, OutcomeUnknown
+from raftkv import Client, ConditionFailed, Json, OutcomeUnknown, Put
 from raftkv.integrations.apscheduler import JobStore
 from raftkv.recipes.blocking import Jobs
 from tests.integration.integrations.scheduled_work import fail, note, notes, wait_for
@@ -36,8 +38,8 @@ def start(blocking_client):
     """Start a scheduler. `start.ran` has the job id and scheduled time of each run, in any of them."""
     started = []
 
-    def start(*, paused=False, kind=BackgroundScheduler, client=blocking_client, **options):
-        store = JobStore("app", client=client, ttl=30)
+    def start(*, paused=False, kind=BackgroundScheduler, client=blocking_client, ttl=30, **options):
+        store = JobStore("app", client=client, ttl=ttl)
         scheduler = kind(jobstores={"default": store}, job_defaults={"misfire_grace_time": None}, **options)
         scheduler.add_listener(lambda e: start.ran.append((e.job_id, e.scheduled_run_time)), events.EVENT_JOB_EXECUTED)
         scheduler.start(paused=paused)
@@ -161,6 +163,77 @@ def test_a_claim_that_the_scheduler_has_not_taken_is_given_back(start, blocking_
     assert settle(start, start(), 1) == [("once", PAST)]
 
 
+@pytest.mark.parametrize("wait", [True, False])
+def test_during_a_shutdown_only_the_running_job_stays_reserved(start, jobs, tmp_path, wait):
+    old = start()
+    old.add_job(wait_for, "cron", year="2020,2100", next_run_time=PAST, args=[tmp_path / "go"], id="long")
+    until(lambda: (job := jobs.get("app/long")) and job.running)
+    new, shutdown = start(), threading.Thread(target=old.shutdown, args=[wait])
+    shutdown.start()
+    try:
+        until(lambda: not old.running)
+        jobs.run_now("app/long")
+        assert settle(start, new) == []
+        job = jobs.get("app/long")
+        assert (job.requested, job.running.scheduled, job.history) == (True, PAST, ())
+    finally:
+        (tmp_path / "go").touch()
+        shutdown.join()
+    until(lambda: outcomes(jobs, "long") == [("succeeded", "")] * 2)
+
+
+@pytest.mark.parametrize("obstacle", ["no executor", "closed pool", "deaf scheduler"])
+def test_a_process_that_cannot_start_a_job_leaves_it_to_another(start, jobs, caplog, obstacle):
+    class Deaf(BackgroundScheduler):
+        def wakeup(self):
+            pass
+
+    executors = {} if obstacle == "no executor" else {"reports": ThreadPoolExecutor()}
+    old = start(executors=executors, **{"kind": Deaf, "ttl": 4} if obstacle == "deaf scheduler" else {})
+    old.add_job(int, "cron", year=2100, id="other")
+    until(lambda: jobs.get("app/other"))
+    if obstacle == "closed pool":
+        executors["reports"].shutdown()
+    new = start(executors={"reports": ThreadPoolExecutor()})
+    until(lambda: jobs.get("app/other").standby)
+    new.add_job(int, "date", run_date=PAST, id="report", executor="reports")
+    assert settle(start, new, 1) == [("report", PAST)]
+    assert "this process resigns" in caplog.text
+
+
+def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path):
+    adder = start(paused=True)
+    for number in range(3):
+        adder.add_job(wait_for, "date", run_date=PAST + timedelta(number), args=[tmp_path / "go"], id=str(number))
+    scheduler = start(executors={"default": ThreadPoolExecutor(1), "other": ThreadPoolExecutor()})
+    try:
+        scheduler.add_job(int, executor="other")
+        until(lambda: start.ran)
+        assert [job.id for job in scheduler.get_jobs()] == ["1", "2"]
+    finally:
+        (tmp_path / "go").touch()
+    until(lambda: len(start.ran) == 4)
+
+
+@pytest.mark.full
+@pytest.mark.timeout(900)
+def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
+    start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="model")
+    model = blocking_client.get("app/.group/state/model").decode(Json())
+    job = pickle.loads(base64.b64decode(model["job"]))
+    for hundred in range(100):
+        pickles = {id: pickle.dumps(job | {"id": id}) for id in (f"{hundred}-{each}" for each in range(100))}
+        states = {id: json.dumps(model | {"job": base64.b64encode(data).decode()}) for id, data in pickles.items()}
+        blocking_client.txn().then(*(Put(f"app/.group/state/{id}", state) for id, state in states.items())).commit()
+    old = start(ttl=10)
+    until(lambda: len(start.ran) > 3000, timeout_s=400)
+    start(ttl=10)
+    old.shutdown()
+    until(lambda: len(start.ran) >= 10_001, timeout_s=400)
+    assert len(start.ran) == len(set(start.ran)) == 10_001
+    assert "leadership has ended" not in caplog.text
+
+
 def test_outcomes_appear_in_jobs(start, jobs, tmp_path):
     scheduler = start()
     yearly = {"trigger": "cron", "year": "2020,2100", "timezone": "UTC", "next_run_time": PAST}
@@ -213,7 +286,7 @@ def test_bad_jobs_stop_no_other_and_an_unloadable_one_stays(start, jobs, blockin
     scheduler = start()
     assert settle(start, scheduler) == []
     until(lambda: any("cannot start 'newer'" in error for _, error in outcomes(jobs, "newer")))
-    until(lambda: not scheduler.get_jobs())
+    assert [job.id for job in scheduler.get_jobs()] == ["homeless"]
     assert json.loads(blocking_client.get(key).value)["job"] == "AAAA"
 
 

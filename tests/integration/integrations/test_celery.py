@@ -1,14 +1,16 @@
 """The scheduler for Celery beat, ticking in this process with a broker in memory."""
 
 import json
+import threading
 import uuid
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
-from celery.beat import BeatLazyFunc, Service
+from celery.beat import BeatLazyFunc, Scheduler, Service
 from celery.schedules import crontab, schedule
+from kombu.exceptions import OperationalError
 
 from raftkv import ConfigError
 from raftkv.integrations import celery as adapter
@@ -77,12 +79,80 @@ def test_a_successor_continues_from_the_last_run_time(beats, endpoints):
     beats.start(entries)
     beats.until(lambda: beats.jobs.get("app/a").standby)
     first.close()
-    beats.until(lambda: not beats.state("retired") and not beats.jobs.get("app/retired"))
+    beats.until(lambda: beats.client.get("app/.group/state/retired").lease and beats.jobs.get("app/retired").retired)
+    assert ask_raftkv(endpoints[0], "jobs", "check", f"{beats.name}/retired")[0] == 1
+    assert "retired" not in ask_raftkv(endpoints[0], "jobs", "check", "--prefix", beats.name)[1]
     assert (beats.sent(), beats.state("a")["total_run_count"]) == (["work"], 8)
     beats.until(lambda: (beats.jobs.get("app/a").next_time or hours_ago(1)) > hours_ago(-0.9))
     assert ask_raftkv(endpoints[0], "jobs", "check", f"{beats.name}/a")[0] == 0
     assert "every 3600 s" in ask_raftkv(endpoints[0], "jobs", "list", beats.name)[1]
     assert "succeeded" in ask_raftkv(endpoints[0], "jobs", "show", f"{beats.name}/a")[1]
+
+
+def test_an_entry_outlives_a_version_that_lacks_it(beats):
+    beats.set_last_run("a", hours_ago(0.5))
+    new = beats.start({"a": HOURLY})
+    beats.until(lambda: beats.jobs.get("app/a"))
+    beats.jobs.pause("app/a")
+    old = beats.start({})
+    new.close()
+    beats.until(lambda: beats.jobs.get("app/a").retired and beats.client.get("app/.group/state/a").lease)
+    beats.start({"a": HOURLY})
+    old.close()
+    beats.until(lambda: not beats.jobs.get("app/a").retired and not beats.client.get("app/.group/state/a").lease)
+    assert (beats.jobs.get("app/a").paused, beats.state("a")["total_run_count"]) == (True, 7)
+
+
+def test_a_crontab_that_has_moved_waits_for_its_next_time(beats):
+    beats.set_last_run("a", hours_ago(100))
+    old = beats.start({"a": {"task": "work", "schedule": crontab(0, hours_ago(5).hour)}})
+    beats.until(lambda: beats.history("a"))
+    old.close()
+    beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(5).isoformat()})
+    beats.start({"a": {"task": "work", "schedule": crontab(0, moved_to := hours_ago(3).hour)}})
+    beats.until(lambda: (time := beats.jobs.get("app/a").next_time) and time.hour == moved_to)
+    assert (beats.sent(), beats.state("a")["total_run_count"]) == (["work"], 8)
+
+
+def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
+    apply_entry, seen = Scheduler.apply_entry, []
+
+    def monitored(scheduler, entry, **options):
+        seen.append(entry.name)
+        apply_entry(scheduler, entry, **options)
+
+    monkeypatch.setattr(Scheduler, "apply_entry", monitored)
+    beats.set_last_run("a", hours_ago(2))
+    beats.start({"a": HOURLY})
+    beats.until(lambda: beats.history("a"))
+    assert (seen, beats.sent()) == (["a"], ["work"])
+
+
+@pytest.mark.parametrize("fault", ["refuses", "is silent", "hangs in a send"])
+def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats, caplog, monkeypatch, fault):
+    def broken(*_, **__):
+        if fault != "refuses":
+            repaired.wait()
+        raise OperationalError("no route")
+
+    repaired = threading.Event()
+    monkeypatch.setattr(adapter, "PROBE_AFTER_S", 0)
+    first = beats.start({"a": HOURLY})
+    first._ttl_s = 1  # its lease stays long, so only a resignation explains a takeover
+    beats.until(lambda: beats.state("a") and beats.jobs.get("app/a"))
+    beats.start({"a": HOURLY})
+    beats.until(lambda: beats.jobs.get("app/a").standby)
+    setattr(first.app, "connection_for_write" if fault == "is silent" else "send_task", broken)
+    try:
+        beats.set_last_run("a", hours_ago(2))
+        if fault == "hangs in a send":  # that message is in doubt, so only the next one is sent
+            beats.until(lambda: beats.history("a") and not beats.jobs.get("app/a").standby)
+            assert "may still arrive" in beats.history("a")[0].error
+            beats.set_last_run("a", hours_ago(2))
+        assert beats.until(beats.sent) == ["work"]
+        assert "resigns, because its broker" in caplog.text
+    finally:
+        repaired.set()
 
 
 def test_a_crontab_is_read_in_the_applications_time_zone(beats):

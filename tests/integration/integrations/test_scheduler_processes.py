@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+import urllib.request
 
 import psutil
 import pytest
@@ -17,6 +18,7 @@ from tests.support import ROOT
 from tests.support.clusters import running_cluster
 from tests.support.commands import environment
 from tests.support.kinds import ETCD_3_5
+from tests.support.ports import own_port
 from tests.support.users import PASSWORD, QUICK_HASHES
 from tests.support.waiting import until
 
@@ -231,6 +233,110 @@ def test_a_forked_child_adds_a_job_for_its_parent(raftkv_cluster, tmp_path):
     with Client(raftkv_cluster.endpoints) as client, Site("apscheduler", tmp_path, client) as site:
         parent = site.run(sys.executable, "-c", FORKING, scheduled_work.__name__)
         assert until(site.firings) == [(parent.pid, "")]
+
+
+EXITING = """
+import atexit, sys
+from apscheduler.schedulers.background import BackgroundScheduler
+from tests.integration.integrations.scheduled_work import wait_for
+
+scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv", "ttl": 600}})
+scheduler.start()
+scheduler.add_job(wait_for, "cron", second="*", args=["finish"], id="tick", misfire_grace_time=None)
+if sys.argv[1] == "atexit":
+    atexit.register(scheduler.shutdown)
+wait_for("leave")
+"""
+
+
+@pytest.mark.parametrize("shutdown", ["atexit", "never"])
+def test_an_exiting_process_leaves_the_due_jobs_to_another(raftkv_fresh_cluster, tmp_path, shutdown):
+    with (
+        Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
+        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+    ):
+        old = site.run(sys.executable, "-c", EXITING, shutdown)
+        until(lambda: (job := site.jobs.get(site.name)) and job.running)
+        (tmp_path / "leave").touch()
+        until(lambda: site.jobs.get(site.name).runner is None)
+        assert site.jobs.get(site.name).running
+        (tmp_path / "finish").touch()
+        assert old.wait(60) == 0
+        assert site.jobs.get(site.name).history[-1].outcome == "succeeded"
+
+
+EXITING_AFTER_A_CLAIM = """
+import threading, weakref
+from apscheduler.schedulers.background import BackgroundScheduler
+from raftkv.recipes.blocking import JobGroup
+
+claim, claimed, exiting = JobGroup.claim, threading.Event(), threading.Event()
+
+def claim_and_wait(*arguments, **options):
+    result = claim(*arguments, **options)
+    claimed.set()
+    exiting.wait()
+    return result
+
+JobGroup.claim = claim_and_wait
+scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv", "ttl": 600}})
+scheduler.start(paused=True)
+weakref.finalize(claim, exiting.set)  # at the exit, it is called after the finalizers of later watches
+scheduler.resume()
+scheduler.add_job(int, id="once")
+claimed.wait()
+"""
+
+
+def test_a_firing_that_was_claimed_as_the_process_exits_is_given_back(raftkv_fresh_cluster, tmp_path):
+    with (
+        Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
+        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+    ):
+        assert site.run(sys.executable, "-c", EXITING_AFTER_A_CLAIM).wait(60) == 0
+        state = json.loads(client.get("apscheduler/.group/state/once").value)
+        assert {"job", "next", "claim"} <= state.keys()
+
+
+PRELOADED = """
+import os
+if os.environ["PATCH"] == "early":
+    from gevent import monkey
+    monkey.patch_all()
+from apscheduler.schedulers.background import BackgroundScheduler
+
+NOTE = "tests.integration.integrations.scheduled_work:note"
+scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv"}}, job_defaults={"misfire_grace_time": None})
+scheduler.add_job(NOTE, "interval", seconds=0.3, args=["notes", "tick"], id="tick", replace_existing=True)
+scheduler.start()
+
+def app(environ, start_response):
+    scheduler.add_job(NOTE, args=["notes", "request"])
+    start_response("204 No Content", [])
+    return []
+"""
+
+
+@pytest.mark.parametrize("patch", ["early", "in the worker"])
+def test_gunicorn_with_preload_and_gevent(raftkv_fresh_cluster, tmp_path, patch):
+    (tmp_path / "shop.py").write_text(PRELOADED)
+    address = f"127.0.0.1:{own_port()}"
+    with (
+        Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
+        Site("apscheduler", tmp_path, client, PATCH=patch, AS_CELERY_APP="", HOME=str(tmp_path)) as site,
+    ):
+        server = site.run(sys.executable, "-m", "gunicorn", "--preload", "-kgevent", "-w2", "-b", address, "shop:app")
+        until(lambda: site.log().count("Booting worker") == 2)
+        for number in (1, 2):
+            site.goes_on()
+            urllib.request.urlopen(f"http://{address}", timeout=60).close()
+            until(lambda number=number: [text for _, text in site.firings()].count("request") == number)
+            server.send_signal(signal.SIGHUP)
+            until(lambda number=number: site.log().count("Worker exiting") == 2 * number)
+        site.goes_on()
+        server.terminate()
+        assert server.wait(60) == 0
+        assert patch == "early" or "Traceback" not in site.log()  # gevent reports the greenlets that a fork has copied
 
 
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])

@@ -5,13 +5,14 @@ from __future__ import annotations
 import signal
 import subprocess
 import sys
+import threading
 from datetime import datetime
 from pathlib import Path
 
 import pytest
 
 from raftkv.client import ConditionFailed
-from raftkv.recipes.blocking import Jobs
+from raftkv.recipes.blocking import Jobs, ScheduledTask
 from tests.support import ROOT
 from tests.support.commands import environment
 from tests.support.released import unpack_once
@@ -119,7 +120,8 @@ def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path
     first = workers.start("async run", "tick", old)
     until(workers.events)
     job = workers.jobs.get("job")
-    assert (job.runner, job.attention, [run.outcome for run in job.history]) == ("", None, ["unknown"])
+    assert (job.runner, [run.outcome for run in job.history]) == ("", ["unknown"])
+    assert "the outcome of the last run is unknown" in job.attention
     with pytest.raises(ConditionFailed, match="earlier release"):
         workers.jobs.pause("job")
 
@@ -152,3 +154,25 @@ def test_old_and_new_processes_never_run_a_time_twice(workers, version, tmp_path
     assert succeeded
     assert succeeded.items() <= ran.items()
     assert not {run.scheduled for run in history if run.outcome == "missed"} & ran.keys()
+
+
+@pytest.mark.parametrize("checks", [True, False])
+def test_blocking_work_that_exceeds_its_time_limit_blocks_no_other_run(blocking_client, checks):
+    jobs, released, calls = Jobs(blocking_client), threading.Event(), []
+
+    def hang_once(run):
+        calls.append(run)
+        if len(calls) == 1:
+            (run.lost if checks else released).wait()
+
+    options = {"every": 1, "max_runtime": 1, "at_least_once": True, "ttl": 600}
+    with ScheduledTask(blocking_client, "job", hang_once, **options):
+        try:
+            until(lambda: calls)
+            with ScheduledTask(blocking_client, "job", hang_once, **options):
+                until(lambda: len(calls) > 1)
+        finally:
+            released.set()
+    first = jobs.get("job").history[-1]
+    assert (first.outcome, first.error) == ("failed", "it has exceeded its time limit of 1 s")
+    assert calls[1].time > calls[0].time

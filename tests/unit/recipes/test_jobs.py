@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import random
 import time
@@ -257,13 +258,82 @@ async def test_a_run_that_would_start_too_late_is_missed(world):
     assert world.ran == [10, 30]
 
 
-@pytest.mark.full
-async def test_a_new_schedule_has_missed_nothing(world):
-    world.start("a", every=3600)
-    await world.at(55)
-    world.stop("a")
+@pytest.mark.parametrize(
+    ("old", "stop", "new", "start", "expected"),
+    [
+        ({"every": 3600}, 15, {"every": 10}, 16, [20, 30]),  # 10 was never on its schedule
+        ({"every": 10}, 15, {"every": 3600, "offset": 25}, 16, [10, 25]),  # soon after the last run, but announced
+        ({"every": 10}, 15, {"every": 5}, 22, [10, 20, 25, 30]),  # 20 is on both
+        ({"every": 3600}, 22, {"every": 10}, 16, [20, 30]),  # 20 was announced, and fell into the handover
+    ],
+)
+async def test_a_changed_schedule_runs_at_the_announced_times(world, old, stop, new, start, expected):
+    world.start("a", **old)
+    for second in sorted((start, stop)):
+        await world.at(second)
+        world.start("b", **new) if second == start else world.stop("a")
+    job = await world.at(33)
+    assert (world.ran, history(job)) == (expected, [(second, "succeeded") for second in expected])
+
+
+@pytest.mark.parametrize("at_least_once", first_in_gate(True, False))
+@pytest.mark.parametrize("is_deaf", [False, True])
+async def test_a_run_that_exceeds_its_time_limit_blocks_no_other(world, is_deaf, at_least_once):
+    async def hang_once(_):
+        while len(world.ran) == 1:
+            with contextlib.suppress(*[asyncio.CancelledError] * is_deaf):
+                await asyncio.sleep(1)
+
+    world.start("a", hang_once, max_runtime=2, at_least_once=at_least_once)
+    await world.at(5)
+    world.start("b", at_least_once=at_least_once)
+    job = await world.at(19)
+    assert job.attention == "the last run failed: it has exceeded its time limit of 2 s"
+    assert job.runner == ("b" if is_deaf else "a")
+    assert history(await world.at(23)) == [(10, "failed"), (20, "succeeded")]
+    assert world.ran == [10, 20]
+
+
+@pytest.mark.parametrize("step", ["_claim", "next_run"])
+async def test_a_run_that_has_not_begun_is_given_back(world, monkeypatch, step):
+    original = getattr(scheduled_task.Shift, step)
+
+    async def stop_afterwards(*arguments):
+        result = await original(*arguments)
+        monkeypatch.setattr(scheduled_task.Shift, step, original)
+        world.processes["a"].cancel()
+        await asyncio.sleep(0)
+        return result
+
+    monkeypatch.setattr(scheduled_task.Shift, step, stop_afterwards)
+    world.start("a", fail)
+    await world.at(5)
     world.start("b")
-    assert history(await world.at(65)) == [(50, "succeeded"), (60, "succeeded")]
+    job = await world.at(15)
+    assert (world.ran, job.history[0].runner, job.attention) == ([10], "b", None)
+
+
+async def test_a_process_that_cannot_reach_the_cluster_says_so(world, caplog):
+    world.cut_off("a", 25)
+    world.start("a")
+    await world.at(24)
+    assert [each.levelname for each in caplog.records if "cannot reach the cluster" in each.message] == [
+        "WARNING",
+        "ERROR",
+    ]
+
+
+async def test_what_cannot_be_seen_is_not_ok(world):
+    world.start("a", every=3600)
+    assert (await world.at(3)).attention is None
+    record = json.loads((await world.client.get(PREFIX + "record")).value)
+    await world.client.put_json(PREFIX + "record", record | {"schedule": {"cron": "@daily", "timezone": "Mars/Base"}})
+    assert "cannot tell whether it is overdue" in (await world.at(4)).attention
+    await world.client.put_json(PREFIX + "record", record | {"done": "2020-01-01T00:00:00+00:00"})
+    assert (await world.at(5)).attention == "its runs since 2020-01-01 00:00:00 UTC were not recorded"
+    await world.client.delete(PREFIX + "record")
+    expected = "its schedule is not recorded, so it may be overdue; the outcome of the last run is unknown"
+    assert (await world.at(6)).attention == expected
 
 
 @pytest.mark.parametrize("at_least_once", first_in_gate(False, True))

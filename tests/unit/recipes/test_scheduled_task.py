@@ -216,10 +216,6 @@ def test_cron_runs_once_a_day_when_the_clocks_change():
     assert times_run("0 * * * *", datetime(2026, 10, 24, 23, tzinfo=UTC), 4) == ["25 00:00", "25 01:00", "25 02:00"]
 
 
-def test_a_cron_schedule_that_moves_does_not_run_twice():
-    assert times_run("0 4 * * *", datetime(2026, 1, 5, 1, 30, tzinfo=UTC), 30) == ["06 03:00"]
-
-
 @pytest.mark.parametrize(
     ("arguments", "field"),
     [

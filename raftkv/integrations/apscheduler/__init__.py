@@ -1,0 +1,199 @@
+"""A job store with which several APScheduler 3 processes run each firing once. See docs/build/apscheduler.md."""
+
+from __future__ import annotations
+
+import _thread
+import base64
+import contextlib
+import copy
+import logging
+import pickle
+import sys
+import uuid
+from collections.abc import Callable
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+try:
+    from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
+    from apscheduler.triggers.date import DateTrigger
+except ImportError as error:
+    raise ImportError(
+        "raftkv.integrations.apscheduler needs APScheduler 3: install raftkv with the extra `apscheduler`"
+    ) from error
+
+from raftkv import Client, ConditionFailed, Duration, OutcomeUnknown, Unavailable, host_process
+from raftkv.integrations.apscheduler.dispatcher import Dispatcher
+from raftkv.integrations.apscheduler.states import REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
+from raftkv.recipes.blocking import JobGroup
+
+__all__ = ["JobStore"]
+
+LOG: Final = logging.getLogger("apscheduler.jobstores.raftkv")
+
+
+class JobStore(BaseJobStore):
+    """Keeps jobs in the cluster. Of all running schedulers with this store, one runs them and the others stand by.
+
+    Jobs are stored as pickles: whoever may write below `<name>/` can run code in all of these processes.
+
+    Args:
+        name: schedulers that use the same name share the jobs. All keys begin with `<name>/`.
+        client: by default, the store has its own, which connects by the `RAFTKV_` variables.
+        ttl: seconds after which another process takes over from an unresponsive one.
+        pickle_protocol: all processes must be able to read it.
+    """
+
+    def __init__(
+        self,
+        name: str = "apscheduler",
+        *,
+        client: Client | None = None,
+        ttl: Duration | str = 10.0,
+        pickle_protocol: int | str = 5,
+    ) -> None:
+        self._name, self._protocol = name, int(pickle_protocol)  # options from a configuration file are text
+        self._ttl = float(ttl) if isinstance(ttl, str) else ttl
+        self._client, self._owns_client = client or Client(), client is None
+        self._key = JobGroup(self._client, name, ttl=self._ttl).key
+        self._dispatcher: Dispatcher | None = None
+        self._offered: dict[str, Any] = {}  # from `get_due_jobs` to `get_next_run_time`, under the scheduler's lock
+        host_process.register_for_fork(self)
+
+    def __repr__(self) -> str:
+        return f"<raftkv JobStore {self._name!r}>"
+
+    def start(self, scheduler: Any, alias: str) -> None:
+        """Campaign whenever the scheduler is running and not paused."""
+        self.shutdown()  # the scheduler's last start may have failed halfway
+        super().start(scheduler, alias)
+        self._dispatch()
+
+    def shutdown(self) -> None:
+        """Hand over to another process. Jobs that are still running stay reserved."""
+        dispatcher, self._dispatcher = self._dispatcher, None
+        if dispatcher is not None:
+            dispatcher.stop(close_client=self._owns_client)
+            if self._owns_client:
+                self._client = copy.copy(self._client)  # for another start
+
+    def get_due_jobs(self, now: datetime) -> list[Any]:
+        """Return the firings that this process has claimed, and that have not begun."""
+        self._offered = self._dispatcher.offer(now) if self._dispatcher else {}
+        return list(self._offered.values())
+
+    def get_next_run_time(self) -> datetime | None:
+        """Return when to ask for claimed firings again. Usually None, because each claim wakes the scheduler."""
+        offered, self._offered = self._offered, {}
+        return self._dispatcher.next_time(has_offered=bool(offered)) if self._dispatcher else None
+
+    def lookup_job(self, job_id: str) -> Any:
+        """Read a job from the cluster."""
+        state = State.of(self._connection().get(self._key(job_id), serializable=False))
+        return state.load(self._scheduler, self._alias) if state.job else None
+
+    def get_all_jobs(self) -> list[Any]:
+        """Read all jobs from the cluster. A job that this process cannot load is logged, and stays in the store."""
+        jobs = []
+        for job_id, state in self._read_all().items():
+            try:
+                jobs.append(state.load(self._scheduler, self._alias))
+            except Exception:
+                LOG.exception("Unable to restore job %r", job_id)
+        return sorted(jobs, key=lambda job: job.next_run_time.timestamp() if job.next_run_time else float("inf"))
+
+    def add_job(self, job: Any) -> None:
+        """Store a new job."""
+
+        def add(old: State) -> State:
+            if old.job:
+                raise ConflictingIdError(job.id)
+            return self._with_job(old, job)
+
+        self._change(job.id, add)
+
+    def update_job(self, job: Any) -> None:
+        """Replace a stored job."""
+        if self._offered.get(job.id) is job:
+            return  # the claim has stored the next time
+        is_replacement = job._jobstore_alias is None  # `add_job(replace_existing=True)`
+
+        def update(old: State) -> State:
+            if not old.job and not is_replacement:
+                raise JobLookupError(job.id)
+            new = self._with_job(old, job)
+            is_same = is_replacement and new.next and new.schedule and new.schedule == old.schedule
+            # A worker that starts during a failover must not erase the firing that is waiting.
+            return replace(new, next=old.next) if is_same and old.next and old.next <= datetime.now(UTC) else new
+
+        self._change(job.id, update)
+
+    def remove_job(self, job_id: str) -> None:
+        """Remove a stored job."""
+
+        def remove(old: State) -> State:
+            if not old.job:
+                raise JobLookupError(job_id)
+            return State(done=old.done)
+
+        if job_id not in self._offered:  # the claim has removed an offered job that has no next time
+            self._change(job_id, remove)
+
+    def remove_all_jobs(self) -> None:
+        """Remove the stored jobs, one by one."""
+        for job_id in self._read_all():
+            with contextlib.suppress(JobLookupError):
+                self.remove_job(job_id)
+
+    def _dispatch(self) -> None:
+        self._dispatcher = Dispatcher(self._connection(), self._name, self._ttl, self._scheduler, self._alias)
+
+    def _after_fork(self) -> None:
+        dispatcher, self._dispatcher = self._dispatcher, None
+        if dispatcher is not None:
+            dispatcher.disown()
+            monkey = sys.modules.get("gevent.monkey")
+            if monkey and monkey.is_module_patched("threading"):  # the scheduler's greenlet lives on in the child
+                _thread.start_new_thread(self._dispatch, ())  # unlike `Thread.start`, it does not switch greenlets
+
+    def _connection(self) -> Client:
+        if self._client.loop_thread.is_inherited:  # as in a worker of `gunicorn --preload`
+            self._client, self._owns_client = copy.copy(self._client), True
+        return self._client
+
+    def _read_all(self) -> dict[str, State]:
+        prefix = self._key("")
+        items = self._connection().range(prefix, prefix=True, serializable=False)
+        states = {item.key[len(prefix) :].decode(errors="replace"): State.of(item) for item in items}
+        return {job_id: state for job_id, state in states.items() if state.job}
+
+    def _with_job(self, old: State, job: Any) -> State:
+        data = base64.b64encode(pickle.dumps(job.__getstate__(), self._protocol)).decode()
+        schedule = "" if isinstance(job.trigger, DateTrigger) else str(job.trigger)
+        return State(data, schedule, job.next_run_time and job.next_run_time.astimezone(UTC), old.done)
+
+    def _change(self, job_id: str, change: Callable[[State], State]) -> None:
+        """Read, change and write a state. The write is conditional, so that a late copy of it does nothing."""
+        client, key, token = self._connection(), self._key(job_id), uuid.uuid4().hex
+        unknown: list[OutcomeUnknown] = []
+        while len(unknown) < UNKNOWN_OUTCOMES_MAX:
+            try:
+                item = client.get(key, serializable=False)
+                if (old := State.of(item)).write == token:
+                    return
+                new = replace(change(old), write=token)
+                ttl, revision = None if new.job else REMEMBER_S, item.mod_revision if item else 0
+                client.put(key, msgspec.json.encode(new), ttl=ttl, if_revision=revision)
+                return
+            except ConditionFailed:
+                continue
+            except OutcomeUnknown as error:
+                unknown.append(error)
+            except Unavailable:
+                if not unknown:
+                    raise
+                break
+        raise unknown[-1]

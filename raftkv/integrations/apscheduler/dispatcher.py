@@ -1,0 +1,461 @@
+"""Starts the due jobs of a store, while this process leads its `JobGroup` and can run them.
+
+APScheduler submits a job first and stores its next time afterwards, and any error of that write ends its thread. So the
+store has a thread of its own. In the leader of a `JobGroup`, it claims each due firing by storing the next time, and
+only then offers it to the scheduler, whose own loop never waits for the cluster. A firing has begun once an executor
+has accepted it. Until then it can be given back.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import threading
+import time
+import uuid
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Any, Final
+
+import msgspec
+from apscheduler import events
+from apscheduler.executors.base import BaseExecutor, MaxInstancesReachedError
+from apscheduler.executors.pool import BasePoolExecutor
+from apscheduler.schedulers.base import STATE_PAUSED, STATE_RUNNING
+from apscheduler.triggers.base import BaseTrigger
+from msgspec.structs import replace
+
+from raftkv import (
+    Client,
+    Closed,
+    Duration,
+    KeyValue,
+    RaftkvError,
+    Unavailable,
+    host_process,
+)
+from raftkv.integrations.apscheduler.states import LOG, REMEMBER_S, UNKNOWN_OUTCOMES_MAX, State
+from raftkv.recipes.blocking import JobGroup, JobPlan
+
+ONE_OFF: Final = "(one-off)"  # the name under which jobs with a date trigger share a history
+WAIT_MAX_S: Final = 1.0
+REST_FACTOR, REST_MAX_S = 10, 0.25  # a burst of changes shares one look at all jobs, which takes the application's GIL
+SHUTDOWN_WAIT_S: Final = 5.0
+CLAIMED_MAX: Final = 16  # firings that wait for the scheduler; they are lost if the process dies
+
+
+class _Claimed(BaseTrigger):
+    """Replaces the trigger of an offered job, so that even a late scheduler finds only the claimed times."""
+
+    def __init__(self, text: str, times: list[datetime], following: datetime | None) -> None:
+        self._text, self._following = text, following
+        self._after = {before.timestamp(): after for before, after in itertools.pairwise(times)}
+
+    def get_next_fire_time(self, previous_fire_time: datetime, now: datetime) -> datetime | None:
+        later = self._following and max(self._following.astimezone(UTC), now.astimezone(UTC) + timedelta(seconds=1e-6))
+        return self._after.get(previous_fire_time.timestamp(), later)
+
+    def __str__(self) -> str:
+        return self._text
+
+
+@dataclass(eq=False)
+class _Firing:
+    job: Any
+    executor: str
+    times: list[datetime]
+    history: str
+    undo: tuple[State, State] | None  # the states before and after the claim; None for a run on request
+    runs: dict[float, int] = field(default_factory=dict)  # the open entries of the history, by scheduled timestamp
+    claimed_at: float = field(default_factory=time.monotonic)
+    error: str = ""  # why its executor has refused it
+    is_kept: bool = False  # whether it could not be given back, and waits for this scheduler however long it takes
+
+
+class _Gate(BaseExecutor):
+    """Stands in for the executors of offered jobs. The scheduler would drop a firing that an executor refuses."""
+
+    def __init__(self, submit: Callable[[Any, list[datetime]], None]) -> None:
+        super().__init__()
+        self.submit_job = submit
+
+    def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
+        raise NotImplementedError
+
+
+class Dispatcher:
+    """The thread that campaigns and claims, from a store's start to its shutdown. It also records the outcomes."""
+
+    def __init__(self, client: Client, name: str, ttl: Duration, scheduler: Any, alias: str) -> None:
+        self._client, self._scheduler, self._alias = client, scheduler, alias
+        self._group = JobGroup(client, name, ttl=ttl)
+        self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
+        self._states: dict[str, tuple[int, State, JobPlan]] = {}  # with their revisions
+        self._executors: dict[tuple[str, int], str] = {}  # of the jobs that wait for one, by job and revision
+        self._retry_at: dict[tuple[str, str], float] = {}  # of the jobs that it could not start, by `State.write`
+        self._unstartable: set[str] = set()  # those of them for which it has stepped aside
+        self._step_aside_at = 0.0  # the earliest time to do that again
+        self._hindrance = ""  # why it steps aside now
+        self._lock = threading.RLock()  # for the next two; an executor may report an outcome while it accepts a job
+        self._claimed: dict[str, _Firing] = {}  # until an executor accepts them
+        self._started: dict[str, list[_Firing]] = {}  # until their outcomes are known
+        self._progress = threading.Event()  # set when a firing leaves either
+        self._is_deaf = False  # whether the scheduler has ignored a wakeup
+        self._is_stopping = self._closes_client = False
+        self._has_left = threading.Event()
+        self._gate = f"raftkv job store {alias}"
+        scheduler._executors[self._gate] = _Gate(self._submit)
+        scheduler.add_listener(self._on_event)
+        self._thread = threading.Thread(target=self._run, name="raftkv-apscheduler", daemon=True)
+        self._cancel_stop_at_exit = host_process.at_exit(self.stop)  # to give back before the client is closed
+        self._thread.start()
+
+    def stop(self, *, close_client: bool = False) -> None:
+        self._closes_client |= close_client
+        self._is_stopping = True
+        self._wake()
+        self._has_left.wait(SHUTDOWN_WAIT_S)
+        if not self._is_running_jobs():
+            self._wake()
+            self._thread.join(SHUTDOWN_WAIT_S)
+        if close_client and not self._thread.is_alive():
+            self._client.close()
+
+    def disown(self) -> None:
+        """In a forked child, leave the parent's firings alone. Takes no lock."""
+        self._claimed, self._started, self._is_stopping = {}, {}, True
+        self._cancel_stop_at_exit()
+        self._scheduler._listeners[:] = [each for each in self._scheduler._listeners if each[0] != self._on_event]
+
+    def offer(self, now: datetime) -> dict[str, Any]:
+        if self._is_deaf:
+            self._is_deaf = False
+            self._wake()
+        with self._lock:
+            claimed = [each for each in self._claimed.values() if not each.error]
+        return {each.job.id: each.job for each in claimed if each.times[-1].timestamp() <= now.timestamp()}
+
+    def next_time(self, *, has_offered: bool) -> datetime | None:
+        if has_offered:
+            self._wake()
+        with self._lock:
+            return min((firing.times[-1] for firing in self._claimed.values() if not firing.error), default=None)
+
+    def _submit(self, job: Any, run_times: list[datetime]) -> None:
+        """Called by the scheduler. The history begins first, because the outcome may come at once."""
+        with self._lock:
+            if (firing := self._claimed.get(job.id)) is None or firing.job is not job:
+                return  # it was given back
+            job.executor = firing.executor
+            with contextlib.suppress(Closed):
+                for moment in firing.times:
+                    firing.runs[moment.timestamp()] = self._group.begin(firing.history, moment, manual=not firing.undo)
+            self._started.setdefault(job.id, []).append(firing)
+            try:
+                self._scheduler._lookup_executor(firing.executor).submit_job(job, run_times)
+            except MaxInstancesReachedError:
+                raise
+            except BaseException as error:
+                firing.error = f"{type(error).__name__}: {error}"
+                self._started[job.id].remove(firing)
+                raise
+            finally:
+                if not firing.error:
+                    del self._claimed[job.id]
+
+    def _wake(self) -> None:
+        self._progress.set()
+        with contextlib.suppress(Closed):
+            if self._thread.is_alive():
+                self._group.wake()
+
+    def _run(self) -> None:
+        try:
+            while self._obstacle() and not self._is_stopping:
+                self._group.wait(WAIT_MAX_S)
+            if not self._is_stopping:
+                with self._group:
+                    self._campaign()
+        except Closed:
+            if not self._is_stopping and not _is_exiting():
+                LOG.error("The job store %r runs no more jobs, because its client is closed", self._alias)
+        finally:
+            self._has_left.set()
+            if not _is_exiting():
+                self._cancel_stop_at_exit()
+            self._scheduler.remove_listener(self._on_event)
+            if self._closes_client:
+                self._client.close()
+
+    def _campaign(self) -> None:
+        while True:
+            is_last = self._is_stopping
+            if obstacle := self._obstacle() or self._hindrance:
+                self._give_back(refused_only=False)
+                self._group.resign(obstacle)
+                if is_last:
+                    break
+                if not (self._hindrance or self._is_stopping):
+                    self._group.wait(WAIT_MAX_S)
+                self._hindrance = ""
+            else:
+                self._group.campaign()
+                self._give_back(refused_only=True)
+                self._group.wait(self._claim_all())
+        self._has_left.set()
+        is_overdue = False  # an executor reports an outcome just after it has counted the run as ended, or never
+        while any(self._started.values()) and not is_overdue:
+            is_overdue = not self._is_running_jobs()
+            self._progress.wait(WAIT_MAX_S)
+            self._progress.clear()
+
+    def _obstacle(self) -> str:
+        """Return why this process cannot start jobs now, if so."""
+        executors = list(self._scheduler._executors.values())
+        if _is_exiting() and any(isinstance(each, BasePoolExecutor) for each in executors):
+            self._is_stopping = True
+            return "it is exiting"
+        if self._is_stopping or self._scheduler.state != STATE_RUNNING:
+            return "its scheduler is paused" if self._scheduler.state == STATE_PAUSED else "its scheduler has stopped"
+        with self._lock:
+            oldest = min((each.claimed_at for each in self._claimed.values()), default=math.inf)
+            self._is_deaf |= time.monotonic() - oldest > self._ttl_s
+        if self._is_deaf:
+            self._wake_scheduler()
+            return f"its scheduler has not started a due job within {self._ttl_s:g} s"
+        return ""
+
+    def _is_running_jobs(self) -> bool:
+        with self._lock:
+            started = [firing for firings in self._started.values() for firing in firings]
+        return any(self._instances(firing.executor).get(firing.job.id) for firing in started)
+
+    def _instances(self, executor: str) -> dict[str, int]:
+        return dict(getattr(self._scheduler._executors.get(executor), "_instances", {}))
+
+    def _claim_all(self) -> float:
+        """Claim what is due. Return the seconds until there may be more."""
+        if (items := self._group.states()) is None:
+            return WAIT_MAX_S
+        began, known = time.monotonic(), self._states
+        self._states = {
+            id: known[id] if id in known and known[id][0] == item.mod_revision else _read(item)
+            for id, item in items.items()
+        }
+        self._group.publish(self._plans(), complete=True)
+        self._retry_at = {job: at for job, at in self._retry_at.items() if at > began}
+        self._executors = {
+            key: alias for key, alias in self._executors.items() if self._states.get(key[0], (0,))[0] == key[1]
+        }
+        self._unstartable &= self._states.keys()
+        now = datetime.now(UTC)
+        times = [(state.next, id) for id, (_, state, _) in self._states.items() if state.job and state.next]
+        work = [(id, True) for id in self._group.requested() if id in self._states and self._states[id][1].job]
+        work += [(id, False) for _, id in sorted(each for each in times if each[0] <= now)]
+        rest_s = min(REST_FACTOR * (time.monotonic() - began), REST_MAX_S)
+        if not self._claim_each(work):
+            return 0.0
+        time.sleep(rest_s)
+        following = min((moment for moment, _ in times if moment > now), default=None)
+        return min(WAIT_MAX_S, (following - datetime.now(UTC)).total_seconds()) if following else WAIT_MAX_S
+
+    def _claim_each(self, work: list[tuple[str, bool]]) -> bool:
+        """Return False if it is time for a new look at the jobs, before the end of `work`."""
+        busy: set[str] = set()  # executors
+        deadline, has_claimed = time.monotonic() + 2 * WAIT_MAX_S, False
+        for job_id, is_manual in work:
+            revision, state, _ = self._states[job_id]
+            if job_id in self._claimed or (job_id, state.write) in self._retry_at:
+                continue
+            if self._executors.get((job_id, revision)) in busy:
+                continue
+            if self._obstacle() or (has_claimed and time.monotonic() > deadline):
+                return False
+            try:
+                job = state.load(self._scheduler, self._alias)
+                if self._is_reserved(job):
+                    continue
+                if job.executor in busy or not self._await_room(job):
+                    busy.add(job.executor)
+                    self._executors[job_id, revision] = job.executor
+                    continue
+                self._claim(job, revision, state, is_manual=is_manual)
+                has_claimed = True
+            except Closed:
+                raise
+            except Unavailable as error:
+                LOG.warning("Job %r waits for the cluster: %s", job_id, error)
+                break
+            except BaseException as error:  # noqa: BLE001 - loading a job runs the application's code
+                LOG.exception("Unable to start job %r; it stays in the store", job_id)
+                run = self._group.begin(_history(job_id, state), state.next or datetime.now(UTC), manual=is_manual)
+                self._cannot_start(job_id, [run], f"{type(error).__name__}: {error}")
+        return True
+
+    def _cannot_start(self, job_id: str, runs: Iterable[int], error: str) -> None:
+        """Record the failure, and step aside once for this job: another version of the application may know it."""
+        for run in runs:
+            self._group.end(run, "failed", f"cannot start {job_id!r}: {error}")
+        retry_at = time.monotonic() + self._scheduler.jobstore_retry_interval
+        if job_id in self._states:
+            self._retry_at[job_id, self._states[job_id][1].write] = retry_at
+        if job_id not in self._unstartable and time.monotonic() >= self._step_aside_at:
+            self._unstartable.add(job_id)
+            self._hindrance, self._step_aside_at = f"it cannot start the job {job_id!r}", retry_at
+
+    def _is_reserved(self, job: Any) -> bool:
+        reserved = self._group.reserved(job.id)
+        return bool(reserved and reserved + self._instances(job.executor).get(job.id, 0) >= job.max_instances)
+
+    def _await_room(self, job: Any) -> bool:
+        """Wait a moment until `job` could begin. A firing in a pool's queue could not be given back."""
+        if (executor := self._scheduler._executors.get(job.executor)) is None:
+            raise LookupError(f"this process has no executor {job.executor!r}")
+        workers = getattr(getattr(executor, "_pool", None), "_max_workers", math.inf)
+        deadline = time.monotonic() + REST_MAX_S
+        while True:
+            self._progress.clear()
+            with self._lock:
+                instances = self._instances(job.executor)
+                load = sum(instances.values()) + sum(each.executor == job.executor for each in self._claimed.values())
+                is_misfire = instances.get(job.id, 0) >= job.max_instances  # it needs no worker
+                if len(self._claimed) < CLAIMED_MAX and (load < workers or is_misfire):
+                    return True
+            if time.monotonic() >= deadline or not self._progress.wait(deadline - time.monotonic()):
+                return False
+
+    def _plans(self) -> dict[str, JobPlan]:
+        plans = {id: plan for id, (_, state, plan) in self._states.items() if state.schedule}
+        states = (state for _, state, _ in self._states.values())
+        if one_off := [state for state in states if not state.schedule and (state.job or state.claim)]:
+            first = min((state.next for state in one_off if state.next), default=None)
+            plans[ONE_OFF] = JobPlan("jobs with a date trigger", first, controllable=False)
+        return plans
+
+    def _claim(self, job: Any, revision: int, state: State, *, is_manual: bool) -> None:
+        now = datetime.now(self._scheduler.timezone)
+        following, undo = job.next_run_time or now, None
+        if is_manual:
+            times = [now] if self._group.claim_request(job.id) else []
+        else:
+            if not (due := job._get_run_times(now)):
+                return  # the clock was set back
+            following = job.trigger.get_next_fire_time(due[-1], now)
+            times = [moment for moment in due if not state.done or moment.astimezone(UTC) > state.done]
+            times = times[-1:] if job.coalesce else times
+            done = times[-1].astimezone(UTC) if times else state.done
+            new = replace(state, next=following and following.astimezone(UTC), done=done, claim=uuid.uuid4().hex)
+            new = new if following else replace(new, job="")
+            is_paused = bool(state.schedule) and self._group.is_paused(job.id)
+            ttl, undo = None if following else REMEMBER_S, (state, new)
+            if not self._group.claim(job.id, revision, msgspec.json.encode(new), ttl=ttl) or is_paused:
+                return
+        if times:
+            firing = _Firing(job, job.executor, times, _history(job.id, state), undo)
+            job.trigger, job.next_run_time = _Claimed(str(job.trigger), times, following), times[0]
+            job.executor = self._gate
+            with self._lock:
+                self._claimed[job.id] = firing
+            self._wake_scheduler()
+
+    def _wake_scheduler(self) -> None:
+        try:
+            self._scheduler.wakeup()
+        except (RuntimeError, AttributeError):  # its event loop is gone
+            self._is_stopping = True
+
+    def _give_back(self, *, refused_only: bool) -> None:
+        """Undo the claims of firings that have not begun."""
+        with self._lock:
+            firings = [each for each in self._claimed.values() if each.error or not refused_only]
+            firings = [each for each in firings if each.error or self._is_stopping or not each.is_kept]
+            for firing in firings:
+                del self._claimed[firing.job.id]
+        for firing in firings:
+            if firing.error:
+                self._cannot_start(firing.job.id, firing.runs.values(), firing.error)
+            try:
+                self._undo(firing)
+            except RaftkvError as error:
+                if firing.error or self._is_stopping:
+                    LOG.error("Job %r loses its run for %s: %s", firing.job.id, firing.times[-1], error)
+                    continue
+                with self._lock:
+                    firing.is_kept, self._claimed[firing.job.id] = True, firing
+                self._wake_scheduler()
+
+    def _undo(self, firing: _Firing) -> None:
+        if firing.undo is None:
+            self._group.request(firing.job.id)
+            return
+        (before, after), key = firing.undo, self._group.key(firing.job.id)
+        for _ in range(UNKNOWN_OUTCOMES_MAX):
+            item = self._client.get(key, serializable=False)
+            if (state := State.of(item)) == after:
+                state = before
+            elif state.job and state.schedule == after.schedule and state.next and state.done == after.done:
+                state = replace(state, next=before.next, done=before.done)  # a starting worker has added it again
+            else:
+                raise RaftkvError("the job has changed since its claim")
+            value = msgspec.json.encode(replace(state, claim=uuid.uuid4().hex))
+            if item and self._group.claim(firing.job.id, item.mod_revision, value):
+                return
+        raise RaftkvError("this process no longer leads")
+
+    def _on_event(self, event: Any) -> None:
+        if event.code & (
+            events.EVENT_SCHEDULER_STARTED | events.EVENT_SCHEDULER_PAUSED | events.EVENT_SCHEDULER_RESUMED
+        ):
+            self._wake()
+        elif event.code == events.EVENT_JOBSTORE_REMOVED and event.alias == self._alias and not self._is_stopping:
+            self.stop()
+        elif isinstance(event, events.JobExecutionEvent | events.JobSubmissionEvent) and event.jobstore == self._alias:
+            with self._lock, contextlib.suppress(Closed):
+                firings = self._started.pop(event.job_id, [])
+                self._record(event, firings)
+                if firings := [firing for firing in firings if firing.runs]:
+                    self._started[event.job_id] = firings
+            self._progress.set()
+            if self._executors:
+                self._wake()
+            if self._has_left.is_set() and not any(self._started.values()):
+                self._thread.join(WAIT_MAX_S)  # the process may exit now, and the outcome is not written yet
+
+    def _record(self, event: Any, firings: list[_Firing]) -> None:
+        def end(firing: _Firing, stamps: list[float], outcome: Any, error: str = "") -> None:
+            text = f"{event.job_id}: {error}" if error and firing.history == ONE_OFF else error
+            for stamp in firing.runs.keys() & stamps:
+                self._group.end(firing.runs.pop(stamp), outcome, text)
+
+        times = getattr(event, "scheduled_run_times", None) or [event.scheduled_run_time]
+        stamps = [moment.timestamp() for moment in times]
+        for firing in firings:
+            if event.code == events.EVENT_JOB_EXECUTED:
+                end(firing, stamps, "succeeded")
+            elif event.code == events.EVENT_JOB_ERROR:
+                end(firing, stamps, "failed", f"{type(event.exception).__name__}: {event.exception}")
+            elif event.code == events.EVENT_JOB_MISSED:
+                end(firing, stamps, "missed", "it would have started later than its misfire_grace_time allows")
+            elif event.code == events.EVENT_JOB_MAX_INSTANCES:
+                end(firing, stamps, "missed", "max_instances runs were still in progress")
+        # An executor that breaks sends no event. Its runs must not pile up as running.
+        if event.code == events.EVENT_JOB_SUBMITTED and firings:
+            for firing in firings[: -firings[-1].job.max_instances - 1]:
+                end(firing, list(firing.runs), "failed", "its executor has reported no outcome")
+
+
+def _read(item: KeyValue) -> tuple[int, State, JobPlan]:
+    state = State.of(item)
+    plan = JobPlan(state.schedule, state.next, bool(state.job) and not state.next, controllable=bool(state.job))
+    return item.mod_revision, state, plan
+
+
+def _history(job_id: str, state: State) -> str:
+    return job_id if state.schedule else ONE_OFF
+
+
+def _is_exiting() -> bool:
+    """Python then closes the pools and waits for their jobs. Only after that does it call the `atexit` functions."""
+    return bool(getattr(threading, "_SHUTTING_DOWN", False))

@@ -1,0 +1,103 @@
+"""What a `JobGroup` keeps across a change of leader, with a real node in virtual time."""
+
+import asyncio
+from datetime import UTC, datetime
+
+from raftkv.recipes import JobGroup, JobPlan, Jobs
+from raftkv.recipes.coordination.job_group import WRITES_AT_ONCE
+from tests.support.waiting import eventually
+
+DAILY = JobPlan("daily")
+
+
+async def leading(group):
+    async def has_states():
+        return await group.states() is not None
+
+    await eventually(has_states)
+
+
+async def job_where(client, name, condition):
+    async def check():
+        return condition(await Jobs(client).get(name))
+
+    await eventually(check)
+    return await Jobs(client).get(name)
+
+
+async def test_only_running_jobs_stay_reserved(virtual, caplog):
+    await virtual.start()
+    async with virtual.client() as client, JobGroup(client, "g", owner="old") as old:
+        await leading(old)
+        old.publish({"long/job": DAILY, "short": DAILY, "endless": DAILY})
+        long, short, _ = (old.begin(job, datetime.now(UTC)) for job in ("long/job", "short", "endless"))
+        old.end(short)
+        async with JobGroup(client, "g", owner="new") as new:
+            await old.resign("it is exiting")
+            await leading(new)
+            await asyncio.sleep(25)  # longer than the lease
+            assert (new.reserved("long/job"), new.reserved("short")) == (1, 0)
+            job = await Jobs(client).get("g/long%2Fjob")
+            assert (job.runner, job.standby, job.running.runner, job.attention) == ("new", (), "old", None)
+            assert "resigns, because it is exiting" in caplog.text
+
+            old.end(long)
+            await eventually(lambda: not new.reserved("long/job"))
+            assert [run.outcome for run in (await Jobs(client).get("g/long%2Fjob")).history] == ["succeeded"]
+            await old.campaign()
+            await job_where(client, "g/short", lambda job: job.standby == ("old",))
+            assert new.reserved("endless") == 1
+            await old.__aexit__()
+            await eventually(lambda: not new.reserved("endless"))
+            assert (await Jobs(client).get("g/endless")).history[0].outcome == "interrupted"
+
+
+async def test_an_old_version_keeps_what_only_the_new_one_knows(virtual):
+    await virtual.start()
+    async with virtual.client() as client:
+        async with JobGroup(client, "g") as new:
+            await leading(new)
+            new.publish(dict.fromkeys(("charge", "gone", "expired"), DAILY))
+            for job in ("charge", "gone", "expired"):
+                assert await new.claim(job, 0, "state")
+            new.end(new.begin("charge", datetime.now(UTC)))
+            await job_where(client, "g/charge", bool)
+            await Jobs(client).pause("g/charge")
+        async with JobGroup(client, "g") as old:
+            await leading(old)
+            old.publish({})
+            for name in ("g/charge", "g/expired", "g/gone"):
+                job = await job_where(client, name, lambda job: job.retired)
+            assert job.attention == "the active scheduler does not have this job"
+            await Jobs(client).remove("g/gone")
+            await client.delete(old.key("expired"))
+            await job_where(client, "g/expired", lambda job: job is None)
+        async with JobGroup(client, "g") as new:
+            await leading(new)
+            new.publish({"charge": DAILY})
+            job = await job_where(client, "g/charge", lambda job: not job.retired)
+            assert (job.paused, len(job.history), job.attention) == (True, 1, None)
+        assert [job.name for job in await Jobs(client).list()] == [b"g/charge"]
+
+
+async def test_the_writes_of_a_takeover_are_paced(virtual):
+    await virtual.start()
+    async with virtual.client() as client, JobGroup(client, "g") as group:
+        commit, under_way, counts = client.commit, set(), []
+
+        async def counted(*arguments, **options):
+            under_way.add(call := object())
+            counts.append(len(under_way))
+            try:
+                return await commit(*arguments, **options)
+            finally:
+                under_way.remove(call)
+
+        await leading(group)
+        client.commit = counted
+        group.publish({str(number): DAILY for number in range(100)})
+        for number in range(30):
+            group.begin(str(number), datetime.now(UTC))
+        await eventually(lambda: len(counts) >= 100 and not under_way)
+        assert max(counts) <= WRITES_AT_ONCE
+        await job_where(client, "g/99", bool)
