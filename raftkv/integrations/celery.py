@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 try:
     from celery import beat, schedules
-    from kombu.exceptions import OperationalError
+    from kombu.exceptions import ChannelError, OperationalError
 except ImportError as error:
     raise ImportError("raftkv.integrations.celery needs Celery: install raftkv with the extra `celery`") from error
 
@@ -312,13 +312,14 @@ class Scheduler(beat.Scheduler):
             self._group.end(run)
             return
         self._group.end(run, "failed", error)
-        if isinstance(error.__context__, OperationalError):
+        if isinstance(cause := error.__context__, OperationalError | ChannelError):
             # If the broker has taken the message after all, this repeats it, just as Celery's own retries would.
-            if entry.options.get("retry", self.app.conf.task_publish_retry):
+            is_retried = entry.options.get("retry", self.app.conf.task_publish_retry)
+            if is_retried and isinstance(cause, OperationalError):
                 self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S  # the other entries go first
                 with contextlib.suppress(RaftkvError):
                     give_back()
-            raise _BrokerLost(f"its broker has failed: {error.__context__}")
+            raise _BrokerLost(f"its broker has failed: {cause}")
 
     def _give_back(self, name: str, claimed: str, before: bytes) -> None:
         if (state := self._client.get(self._group.key(name), serializable=False)) and state.value == claimed.encode():

@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 from celery.beat import BeatLazyFunc, Scheduler, Service
 from celery.schedules import crontab, schedule
-from kombu.exceptions import OperationalError
+from kombu.exceptions import ChannelError, OperationalError
 
 from raftkv import ConfigError
 from raftkv.integrations import celery as adapter
@@ -128,9 +128,11 @@ def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
     assert (seen, beats.sent()) == (["a"], ["work"])
 
 
-@pytest.mark.parametrize("fault", ["refuses", "is silent", "hangs in a send"])
+@pytest.mark.parametrize("fault", ["refuses", "rejects", "is silent", "hangs in a send"])
 def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats, caplog, monkeypatch, fault):
     def broken(*_, **__):
+        if fault == "rejects":
+            raise ChannelError("disk full")
         if fault != "refuses":
             repaired.wait()
         raise OperationalError("no route")
@@ -145,9 +147,9 @@ def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats,
     setattr(first.app, "connection_for_write" if fault == "is silent" else "send_task", broken)
     try:
         beats.set_last_run("a", hours_ago(2))
-        if fault == "hangs in a send":  # that message is in doubt, so only the next one is sent
-            beats.until(lambda: beats.history("a") and not beats.jobs.get("app/a").standby)
-            assert "may still arrive" in beats.history("a")[0].error
+        if fault in ("rejects", "hangs in a send"):  # that message is not repeated
+            beats.until(lambda: beats.history("a") and "resigns" in caplog.text)
+            assert ("disk full" if fault == "rejects" else "may still arrive") in beats.history("a")[0].error
             beats.set_last_run("a", hours_ago(2))
         assert beats.until(beats.sent) == ["work"]
         assert "resigns, because its broker" in caplog.text
