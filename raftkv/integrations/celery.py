@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 try:
     from celery import beat, schedules
-    from kombu.exceptions import ChannelError, OperationalError
+    from kombu.exceptions import OperationalError
 except ImportError as error:
     raise ImportError("raftkv.integrations.celery needs Celery: install raftkv with the extra `celery`") from error
 
@@ -36,6 +36,7 @@ RETRY_AFTER_REFUSAL_S: Final = 5.0
 CLOSE_WAIT_S: Final = 5.0
 PROBE_AFTER_S: Final = 2.0  # a broker that has not been heard from for this long must answer before the next claim
 ABANDON_AFTER_S: Final = 60.0  # when a call that hangs is left behind for a new connection
+STEP_ASIDE_EVERY_S: Final = 30.0  # at most, after sends that have failed for an unclear reason
 RETIRED_S: Final = 7 * 86400  # how long the state of an entry stays that the leaders lack
 FAILOVER: Final = timedelta(seconds=60)  # a changed crontab begins this much earlier, so that a handover loses no time
 
@@ -96,6 +97,7 @@ class Scheduler(beat.Scheduler):
         self._forecasts: dict[str, _Forecast] = {}
         self._retry_at: dict[str, float] = {}
         self._sender: _Sender | None = None
+        self._step_aside_at = -math.inf
         self._heard_at = -math.inf  # when the broker last answered
         self._probe_at: float | None = -math.inf  # None while this instance campaigns
         super().__init__(app, *args, **kwargs)
@@ -312,14 +314,16 @@ class Scheduler(beat.Scheduler):
             self._group.end(run)
             return
         self._group.end(run, "failed", error)
-        if isinstance(cause := error.__context__, OperationalError | ChannelError):
+        if isinstance(cause := error.__context__, OperationalError):
             # If the broker has taken the message after all, this repeats it, just as Celery's own retries would.
-            is_retried = entry.options.get("retry", self.app.conf.task_publish_retry)
-            if is_retried and isinstance(cause, OperationalError):
+            if entry.options.get("retry", self.app.conf.task_publish_retry):
                 self._retry_at[name] = time.monotonic() + RETRY_AFTER_REFUSAL_S  # the other entries go first
                 with contextlib.suppress(RaftkvError):
                     give_back()
             raise _BrokerLost(f"its broker has failed: {cause}")
+        if time.monotonic() >= self._step_aside_at:  # the cause may be the entry, or this instance's transport
+            self._step_aside_at = time.monotonic() + STEP_ASIDE_EVERY_S
+            raise _BrokerLost(f"it cannot send {name}: {cause}")
 
     def _give_back(self, name: str, claimed: str, before: bytes) -> None:
         if (state := self._client.get(self._group.key(name), serializable=False)) and state.value == claimed.encode():

@@ -10,7 +10,7 @@ import pytest
 from celery import Celery
 from celery.beat import BeatLazyFunc, Scheduler, Service
 from celery.schedules import crontab, schedule
-from kombu.exceptions import ChannelError, OperationalError
+from kombu.exceptions import OperationalError
 
 from raftkv import ConfigError
 from raftkv.integrations import celery as adapter
@@ -132,7 +132,7 @@ def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
 def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats, caplog, monkeypatch, fault):
     def broken(*_, **__):
         if fault == "rejects":
-            raise ChannelError("disk full")
+            raise OSError("disk full")
         if fault != "refuses":
             repaired.wait()
         raise OperationalError("no route")
@@ -152,7 +152,7 @@ def test_the_standby_takes_over_from_an_instance_that_has_lost_its_broker(beats,
             assert ("disk full" if fault == "rejects" else "may still arrive") in beats.history("a")[0].error
             beats.set_last_run("a", hours_ago(2))
         assert beats.until(beats.sent) == ["work"]
-        assert "resigns, because its broker" in caplog.text
+        assert "resigns, because it" in caplog.text
     finally:
         repaired.set()
 
