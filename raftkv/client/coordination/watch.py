@@ -147,7 +147,7 @@ class Watch:
                 if not loop.is_closed():
                     loop.call_soon_threadsafe(queue.end, Closed(WATCH_CLOSED_MESSAGE))
 
-            weakref.finalize(self, on_garbage_collected)
+            weakref.finalize(self, on_garbage_collected).atexit = False  # exit handlers may still need the watch
 
     @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block, if any
     async def __aenter__(self) -> Self:
