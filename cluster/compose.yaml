@@ -22,6 +22,7 @@ x-node: &node
     timeout: 10s
     start_period: 1m
     start_interval: 1s
+  # Each node gets a volume on /tmp, where `lost-writes` and `snapshot status -` make copies that may not fit in memory.
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -30,17 +31,17 @@ services:
   n1:
     <<: *node
     command: [node, --name, n1, --advertise-client, "n1:2379", --advertise-peer, "n1:2380"]
-    volumes: ["n1:/var/lib/raftkv"]
+    volumes: ["n1:/var/lib/raftkv", /tmp]
     ports: ["127.0.0.1:2379:2379"]
   n2:
     <<: *node
     command: [node, --name, n2, --advertise-client, "n2:2379", --advertise-peer, "n2:2380"]
-    volumes: ["n2:/var/lib/raftkv"]
+    volumes: ["n2:/var/lib/raftkv", /tmp]
     ports: ["127.0.0.1:2381:2379"]
   n3:
     <<: *node
     command: [node, --name, n3, --advertise-client, "n3:2379", --advertise-peer, "n3:2380"]
-    volumes: ["n3:/var/lib/raftkv"]
+    volumes: ["n3:/var/lib/raftkv", /tmp]
     ports: ["127.0.0.1:2383:2379"]
 
 volumes:

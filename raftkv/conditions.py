@@ -191,6 +191,12 @@ _ROWS: Final = (
         "Raise the hard limit with `ulimit -Hn` or systemd's LimitNOFILE=, and restart the node.",
         "clients-cannot-connect", 60,
     ),
+    Condition(
+        "backup_overdue", "warning", "No backup has been taken from the node within --backup-max-age.",
+        "Mend the backup job, as with `systemctl status raftkv-backup`. "
+        "Meanwhile, run `raftkv snapshot save FILE --endpoints ADDRESS` with the node's address.",
+        "backups-have-stopped", 600,
+    ),
 )
 # fmt: on
 

@@ -271,3 +271,11 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The node has as many clients as its open-file limit allows, and refuses more."
           runbook: docs/operate/troubleshooting.md#clients-cannot-connect
+
+      - alert: RaftkvBackupOverdue
+        expr: raftkv_condition{job=~"raftkv.*", condition="backup_overdue"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: No backup has been taken from the node within --backup-max-age."
+          runbook: docs/operate/troubleshooting.md#backups-have-stopped

@@ -199,12 +199,15 @@ class NodeFacts(_message.Message):
     SHARED_SETTINGS_FIELD_NUMBER: _builtins.int
     LOG_SYNCS_FIELD_NUMBER: _builtins.int
     MAY_BOOTSTRAP_FIELD_NUMBER: _builtins.int
+    LAST_BACKUP_TIME_FIELD_NUMBER: _builtins.int
     resident_bytes: _builtins.int
     election_ms: _builtins.int
     wall_clock: _builtins.float
     """Seconds since 1970 on the node's wall clock."""
     may_bootstrap: _builtins.bool
     """Whether the node's settings would let it form a new cluster if it lost its data."""
+    last_backup_time: _builtins.int
+    """When the last backup was taken from this node, in seconds since 1970; 0 if it knows of none."""
     @_builtins.property
     def certificate_expiries(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """When each certificate expires, in seconds since 1970, by the name of the setting that names its file."""
@@ -227,12 +230,15 @@ class NodeFacts(_message.Message):
         shared_settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         log_syncs: _abc.Iterable[Global___LatencyBucket] | None = ...,
         may_bootstrap: _builtins.bool = ...,
+        last_backup_time: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "last_backup_time", b"last_backup_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "last_backup_time", b"last_backup_time", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__last_backup_time: _TypeAlias = _typing.Literal["last_backup_time"]  # noqa: Y015
+    _WhichOneofArgType__last_backup_time: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_backup_time) -> _WhichOneofReturnType__last_backup_time | None: ...
 
 Global___NodeFacts: _TypeAlias = NodeFacts  # noqa: Y015
 

@@ -457,6 +457,26 @@ Global___HashKVResponse: _TypeAlias = HashKVResponse  # noqa: Y015
 class SnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    WILL_CONFIRM_FIELD_NUMBER: _builtins.int
+    will_confirm: _builtins.bool
+    """The backup counts as the node's last only after ConfirmSnapshot, instead of once it is sent; not of etcd."""
+    def __init__(
+        self,
+        *,
+        will_confirm: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["will_confirm", b"will_confirm"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmSnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
     def __init__(
         self,
     ) -> None: ...
@@ -466,7 +486,27 @@ class SnapshotRequest(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
+Global___ConfirmSnapshotRequest: _TypeAlias = ConfirmSnapshotRequest  # noqa: Y015
+
+@_typing.final
+class ConfirmSnapshotResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _common_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _common_pb2.ResponseHeader | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ConfirmSnapshotResponse: _TypeAlias = ConfirmSnapshotResponse  # noqa: Y015
 
 @_typing.final
 class SnapshotResponse(_message.Message):

@@ -151,13 +151,14 @@ class Maintenance:
                 yield part.blob
 
     async def _snapshot_parts(
-        self, endpoint: str | None, timeout: TimeoutArg
+        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
         target = None if endpoint is None else self._select_endpoints(endpoint)[0]
         stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
         check = SnapshotCheck()
-        async with contextlib.aclosing(stream.responses(SNAPSHOT, maintenance_pb2.SnapshotRequest())) as parts:
+        request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm)
+        async with contextlib.aclosing(stream.responses(SNAPSHOT, request)) as parts:
             async for part in parts:
                 if part.blob:
                     yield part

@@ -144,6 +144,11 @@ SNAPSHOT: Final = Method(
     maintenance_pb2.SnapshotRequest.SerializeToString,
     maintenance_pb2.SnapshotResponse.FromString,
 )
+CONFIRM_SNAPSHOT: Final = Method(
+    "/raftkv.v1.Maintenance/ConfirmSnapshot",
+    maintenance_pb2.ConfirmSnapshotRequest.SerializeToString,
+    maintenance_pb2.ConfirmSnapshotResponse.FromString,
+)
 LEASE_GRANT: Final = Method(
     _lease("LeaseGrant"), lease_pb2.LeaseGrantRequest.SerializeToString, lease_pb2.LeaseGrantResponse.FromString
 )

@@ -140,7 +140,7 @@ class NodeFeed:
         once, purpose = client.with_options(retry=None), RoutingPurpose.STALE_READ
         try:
             status, self.is_leader_hidden = await once.call(STATUS, StatusRequest(), purpose), False
-        except PermissionDenied:  # strict authentication shows the status only to root
+        except PermissionDenied:  # etcd 3.5.30 shows the status only to root
             members = await once.call(MEMBER_LIST, MemberListRequest(), purpose)
             status, self.is_leader_hidden = status_from_members(members), not (members.history or members.header.leader)
         return status

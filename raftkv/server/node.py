@@ -39,12 +39,13 @@ from raftkv.server.logs import writer as log_writer
 from raftkv.server.members.join import JoinRefused, join
 from raftkv.server.process import hangup, listeners, open_files
 from raftkv.server.process import tuning as process_tuning
+from raftkv.server.process.certificate_policy import split_names_warning
 from raftkv.server.process.systemd import Systemd
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.recovery.lost_writes import report_lost_writes
 from raftkv.server.settings.config import NodeConfig
 from raftkv.state.store import StateDamaged
-from raftkv.storage.data_dir import remove_node, umask_for
+from raftkv.storage.data_dir import check_usable, remove_node, umask_for
 from raftkv.storage.errors import NodeFatal, StoreUnusable
 from raftkv.storage.etcd.etcd_dir import import_advice, refuse_etcd_dir
 from raftkv.storage.set_aside import set_aside
@@ -70,7 +71,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
     """
     hangup.catch()
     log_path = log_file.path_of_stderr()
-    systemd = Systemd()
+    systemd = Systemd(config.ready_timeout)
     tls = NodeTls(config)
     log_writer.setup(config)  # the diagnostic log, not the Raft log
     process_tuning.tune()
@@ -87,7 +88,10 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
             detail="google-crc32c lacks its C extension, so this node is about ten times slower; "
             "use a Python with glibc, or install the crc32c library and rebuild the package",
         )
+    if warning := split_names_warning(config):
+        structlog.get_logger().warning("peer_names_split", detail=warning)
     try:
+        check_usable(config.data_dir)
         if etcd_dir := refuse_etcd_dir(config.data_dir):
             structlog.get_logger().warning(
                 "etcd_data_unused",

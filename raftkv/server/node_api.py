@@ -25,6 +25,7 @@ from raftkv.server.environment import Environment
 from raftkv.server.freshness import Freshness
 from raftkv.server.health.read_probe import ReadProbe
 from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.observe.last_backup import LastBackup
 from raftkv.server.observe.measures import Measures
 from raftkv.server.peers.commit_notices import LocalReaders
 from raftkv.server.pending_requests import PendingRequests
@@ -134,6 +135,7 @@ class NodeApi:
         self.machine: StateMachine = storage.machine
         """Installing a snapshot replaces the state machine, so do not keep a reference across an `await`."""
         self.members, self.space, self.measures, self.freshness = members, space, measures, freshness
+        self.last_backup = LastBackup(config.data_dir, config.backup_max_age, self.clock, environment.wall_clock)
         self.local_readers = local_readers
         """Services report here that clients read or watch. The leader then announces each commit without delay."""
         self.on_applied: Callable[[], None] = lambda: None

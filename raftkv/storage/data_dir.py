@@ -16,8 +16,11 @@ from pathlib import Path
 from raftkv.file_sync import sync_directory
 from raftkv.private_files import GROUP_MAY_READ_UMASK, OWNER_ONLY_UMASK, restrict_permissions
 from raftkv.storage import log_marker
-from raftkv.storage.errors import StoreMissing
+from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreUnusable
 from raftkv.storage.watermark import Watermark
+
+LAST_BACKUP_NAME = "last-backup"
+UNFINISHED_RESTORE_NAME = "restore-unfinished"
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -55,6 +58,22 @@ def check_reachable(data_dir: Path) -> None:
         if os.path.islink(path) and not os.path.exists(path):  # noqa: PTH110, PTH114 - these never raise
             advice = "mount its disk; if that is mounted, create the directory"
             raise StoreMissing(path, f"is a link to {os.path.realpath(path)}, which cannot be found", advice)
+
+
+def check_usable(data_dir: Path) -> None:
+    """Raise `StoreUnusable` if a restore into `data_dir` was interrupted, or a sandbox or a mount forbids writes."""
+    if os.path.lexists(data_dir / UNFINISHED_RESTORE_NAME):
+        advice = "run it again with --replace; the earlier data is in this directory and its replaced-… directories"
+        raise StoreUnusable(data_dir, "a restore or recovery was interrupted", advice)
+    path = Path(os.path.realpath(data_dir))
+    nearest = next(each for each in (path, *path.parents) if os.path.lexists(each))
+    if os.access(nearest, os.W_OK):
+        return
+    if "INVOCATION_ID" in os.environ and nearest.name in ("home", "root") and not nearest.stat().st_mode & 0o777:
+        advice = "choose a directory outside /home and /root, and name it in the unit's ReadWritePaths="
+        raise StoreUnusable(data_dir, "systemd's ProtectHome= hides this directory", advice)
+    if os.statvfs(nearest).f_flag & os.ST_RDONLY:
+        raise StoreUnusable(data_dir, "Read-only file system", READ_ONLY_ADVICE)
 
 
 def make_private(data_dir: Path) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from pathlib import Path
 
 REPLACE_NODE_ADVICE = (
-    "check the disk, move the data directory aside, restart the node with an empty one, and run "
+    "check the disk, move the contents of the data directory aside, restart the node, and run "
     "`raftkv member replace NAME`"
 )
 """Advice for replacing one node in a running cluster. The code that prints it fills in the node's name for NAME."""
@@ -23,6 +23,11 @@ DAMAGED_STORE_ADVICE = (
     "if a majority of the nodes are lost, rebuild the cluster with `raftkv recover`"
 )
 """The advice shown to the operator for a damaged store."""
+
+READ_ONLY_ADVICE = (
+    "under systemd, add the data directory to ReadWritePaths= with `systemctl edit raftkv`; "
+    "in a container, put it on a volume; otherwise check how its disk is mounted"
+)
 
 
 class StoreUnusable(Exception):

@@ -9,12 +9,15 @@ The files are first assembled in a *staging directory*, DIR.restoring-…:
 
 DIR is therefore either complete and durable, or still absent or empty. A complete DIR looks as if a node had installed
 a snapshot and then stopped, so the node needs no special handling to open it.
+
+A DIR that is a mount point, or whose data is to be replaced, cannot be renamed over; see `restoring_in_place`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
@@ -23,6 +26,7 @@ from pathlib import Path
 
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import ConfState, HardState, Index, SnapshotMeta, Term
+from raftkv.storage import restoring_in_place
 from raftkv.storage.data_dir import check_reachable
 from raftkv.storage.errors import StoreOccupied
 from raftkv.storage.log.keys import Identity
@@ -32,6 +36,8 @@ from raftkv.storage.state_store import StateStore
 
 ConvertState = Callable[[StateStore], tuple[Index, Term]]
 """Converts the old cluster's state in place. The new log begins after the returned (index, term)."""
+OnReplaced = Callable[[Path], None]
+"""Giving one allows a node's data to be replaced. It is called with the directory to which that data was moved."""
 
 
 def restore_data_dir(
@@ -40,11 +46,12 @@ def restore_data_dir(
     identity: Identity,
     conf: ConfState,
     convert_state: ConvertState,
+    on_replaced: OnReplaced | None = None,
 ) -> None:
     """Create the data directory for one node of a new cluster. On failure, no files are left behind.
 
     Args:
-        data_dir: the directory to create. It must be empty, or not exist.
+        data_dir: the directory to create. Without `on_replaced`, it must be empty or not exist.
         backup: the blocks of a backup of any cluster.
         identity: the name, node id and cluster id of the node that will open the directory.
         conf: the members of the new cluster.
@@ -54,7 +61,7 @@ def restore_data_dir(
         SnapshotFailed: the backup is damaged.
         OSError, NodeFatal: the disk is full or fails.
     """
-    with new_data_dir(data_dir) as staging_dir:
+    with new_data_dir(data_dir, on_replaced) as staging_dir:
         with closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
             for key_value_pairs in backup:  # one block of the backup at a time
                 state.write(key_value_pairs, deletes=())
@@ -101,18 +108,22 @@ def _take_after(staging_dir: Path, prepared: Path) -> None:
 
 
 @contextlib.contextmanager
-def new_data_dir(target: Path) -> Iterator[Path]:
-    """Create a staging directory beside `target` for the caller to fill.
+def new_data_dir(target: Path, on_replaced: OnReplaced | None = None) -> Iterator[Path]:
+    """Create a staging directory for the caller to fill.
 
-    If the `with` block succeeds, sync the directory and rename it to `target`. Otherwise remove the directory.
+    If the `with` block succeeds, sync the files and move them to `target`. Otherwise remove them.
 
     Raises:
+        StoreLocked: the node whose data is to be replaced is running.
         StoreOccupied: `target` is not empty, or cannot be replaced.
         StoreMissing: `target` is a link that leads nowhere.
     """
     check_reachable(target)
     target = target.resolve()
-    _check_vacant(target)
+    _check_vacant(target, may_replace=on_replaced is not None)
+    if target.exists() and (_is_mount(target) or any(target.iterdir())):
+        yield from _in_place(target, on_replaced)
+        return
     missing_parents = [parent for parent in target.parents if not parent.exists()]  # the deepest first
     staging_dir = None
     try:
@@ -139,17 +150,38 @@ def new_data_dir(target: Path) -> Iterator[Path]:
         raise
 
 
-def _check_vacant(target: Path) -> None:
+def _in_place(target: Path, on_replaced: OnReplaced | None) -> Iterator[Path]:
+    with restoring_in_place.staging_inside(target) as staging_dir:
+        yield staging_dir
+        _take_after(staging_dir, target)
+        _sync_all(staging_dir)
+        _check_vacant(target, may_replace=on_replaced is not None)  # a node may have run there meanwhile
+        if (replaced := restoring_in_place.move_into(target, staging_dir)) and on_replaced:
+            on_replaced(replaced)
+
+
+def _check_vacant(target: Path, *, may_replace: bool) -> None:
     advice = "specify a directory that is empty or does not exist yet"
     if not target.exists():
         return
     if not target.is_dir():
         raise StoreOccupied(target, "is not a directory", advice)
-    if names := sorted(path.name for path in target.iterdir()):
+    if restoring_in_place.has_node_data(target):
+        if may_replace:
+            return
+        advice += ", or add --replace to move its node's data aside"
+    if names := sorted(path.name for path in target.iterdir() if not restoring_in_place.is_ignored(path)):
         preview = ", ".join(names[:3]) + (", …" if len(names) > 3 else "")
         raise StoreOccupied(target, f"is not empty ({preview}); nothing was changed", advice)
-    if target.is_mount():  # the staging directory cannot be renamed across file systems
-        raise StoreOccupied(target, "is a mount point", "specify a directory inside it that does not exist yet")
+
+
+def _is_mount(directory: Path) -> bool:
+    """Unlike `Path.is_mount`, also recognize a bind mount within one file system, such as a container's volume."""
+    with contextlib.suppress(OSError):  # only Linux has the file
+        escaped = re.sub(rb"[ \t\n\\]", lambda found: b"\\%03o" % found[0][0], bytes(directory))
+        if any(line.split(b" ")[4] == escaped for line in Path("/proc/self/mountinfo").read_bytes().splitlines()):
+            return True
+    return directory.is_mount()
 
 
 def _sync_all(directory: Path) -> None:

@@ -33,7 +33,7 @@ METHODS = {
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }  # fmt: skip
-OURS_ONLY = {"QuotaSet", "QuotaDelete", "QuotaList", "Stream", "MemberReplace"}
+OURS_ONLY = {"QuotaSet", "QuotaDelete", "QuotaList", "Stream", "MemberReplace", "ConfirmSnapshot"}
 _PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 TIMEOUT_S = 30.0
 

@@ -179,6 +179,11 @@ def test_the_majority_is_lost(virtual, fires):
     fires(cause())
 
 
+@tries("backup_overdue")
+def test_backups_stop(virtual, fires):
+    fires(start(virtual, backup_max_age=5.0))
+
+
 @tries("no_quorum")
 def test_only_heartbeats_reach_the_followers_of_a_new_leader(virtual, fires):
     async def cause():

@@ -158,13 +158,14 @@ NOT_IN_3_4 = [
     Row("Lock", {"name": b"app/l", "lease": 7, "fence": 2}, BOTH, "mutex: session is expired"),
     Row("MemberReplace", {"ID": 7}, ROOT, NO_SUCH_MEMBER),
     Row("Downgrade", {}, ROOT, "raftkv: Downgrade: there is no earlier version of raftkv to go back to"),
+    Row("ConfirmSnapshot", {}, ROOT),
     Row("AuthStatus", {}, ANYONE),
     Row("QuotaSet", {"prefix": b"q/", "max_keys": 1}, ROOT),
     Row("QuotaDelete", {"prefix": b"q/"}, ROOT),
     Row("QuotaList", {}, USERS),
 ]
-STRICT = {"MemberList": USERS, "Status": ROOT, "AuthStatus": ROOT, "LeaseLeases": ROOT}
-"""Who is allowed with --strict-auth, which follows etcd 3.5.30."""
+STRICT = {"MemberList": USERS, "Status": USERS, "AuthStatus": ROOT, "LeaseLeases": ROOT}
+"""Who is allowed with --strict-auth, which follows etcd 3.5.30, except for that version's bug in Status."""
 SESSION_METHODS = {
     name.removeprefix("SESSION_METHOD_").title().replace("_", ""): number
     for name, number in session_pb2.SessionMethod.items()
@@ -191,7 +192,8 @@ def table_of(kind: str) -> list[Row]:
     if kind.startswith("etcd"):
         rows = [row for row in NOT_IN_3_4 if (kind, row.method) == ("etcd-3.5", "AuthStatus")] + TABLE
     if kind in ("etcd-3.5", "raftkv-strict"):
-        rows = [dataclasses.replace(row, allowed=STRICT.get(row.method, row.allowed)) for row in rows]
+        strict = STRICT | ({"Status": ROOT} if kind == "etcd-3.5" else {})
+        rows = [dataclasses.replace(row, allowed=strict.get(row.method, row.allowed)) for row in rows]
     return rows
 
 

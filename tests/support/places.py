@@ -76,7 +76,7 @@ def production_commands() -> dict[str, list[str]]:
     """The blocks of commands on the production page, by heading and without their prompts."""
     sections = (section.partition("\n") for section in PRODUCTION.read_text().split("\n## ")[1:])
     return {
-        heading: [re.sub(r"(?m)^\$ ", "", block) for block in re.findall(r"(?s)```\w*\n(.*?)```", text)]
+        heading: [re.sub(r"(?m)^\$ ", "", block) for block in re.findall(r"(?s)```console\n(.*?)```", text)]
         for heading, _, text in sections
     }
 
@@ -86,7 +86,7 @@ def machine(number: int, *, first_start: bool = False) -> Start:
     page = PRODUCTION.read_text()
     lines = [line.partition("=")[::2] for line in UNIT.read_text().splitlines()]
     environment = dict(value.replace("%S", "/var/lib").split("=", 1) for key, value in lines if key == "Environment")
-    [appended] = re.findall(r"(?s)raftkv\.env <<END\n(.*?)END", page)
+    [appended] = re.findall(r"(?s)raftkv\.env <<END &&\n(.*?)END", page)
     hosts = {f"N{each}": f"n{each}.example.net" for each in (1, 2, 3)}
     own = UNIT_SETTINGS.read_text()
     own += Template(appended).substitute(hosts, NAME=f"n{number}", ADDRESS=f"n{number}.example.net")

@@ -31,6 +31,7 @@ def doctor(settings: Settings) -> int:
     One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
     user root. The exit code is 1 if anything but a note was found.
     """
+    from raftkv.cli.admin.doctor_backups import backup_line, last_backup
     from raftkv.cli.admin.doctor_findings import diagnose
     from raftkv.cli.admin.doctor_survey import survey_cluster
 
@@ -52,10 +53,11 @@ def doctor(settings: Settings) -> int:
     )
     print_answer(
         settings.output,
-        simple=_lines(members, findings, problem_count),
+        simple=_lines(members, backup_line(survey), findings, problem_count),
         json={
             "healthy": not problem_count,
             "members": [dict(zip(_MEMBER_COLUMNS, row, strict=True)) for row in members],
+            "last_backup": dataclasses.asdict(backup) if (backup := last_backup(survey)) else None,
             "findings": [dataclasses.asdict(finding) for finding in findings],
         },
         table=(("SEVERITY", "FINDING", "MEMBERS", "SUMMARY", "REMEDY"), rows),
@@ -77,13 +79,15 @@ def _member_rows(survey: Survey) -> list[list[str]]:
     return sorted(rows)
 
 
-def _lines(members: list[list[str]], findings: Sequence[Finding], problem_count: int) -> Iterator[str]:
+def _lines(members: list[list[str]], backup: str, findings: Sequence[Finding], problem_count: int) -> Iterator[str]:
     from raftkv.cli.admin.node_tables import role_table
 
     if members:
         titles = [column.upper() for column in _MEMBER_COLUMNS]
         yield from role_table(titles, [[cell or "-" for cell in row] for row in members])
         yield ""
+    if backup:
+        yield from (_printable(backup), "")
     for finding in findings:
         severity = output.style(finding.severity.upper().ljust(8), fg=_COLOURS[finding.severity], bold=True)
         where = _printable(f" on {', '.join(finding.members)}") if finding.members else ""

@@ -6,12 +6,9 @@ A command may return its exit code. Slow imports are inside the functions, to ke
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from pathlib import Path
-
 import click
 
-from raftkv.cli.admin import restore
+from raftkv.cli.admin import backup, restore
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import print_answer
@@ -86,54 +83,7 @@ def snapshot() -> None:
     """Save, inspect, restore and export backups of the cluster's state."""
 
 
+snapshot.add_command(backup.save)
 snapshot.add_command(restore.status)  # `snapshot status`, which inspects a backup file
 snapshot.add_command(restore.restore)
 snapshot.add_command(restore.export)
-
-
-@snapshot.command("save")
-@click.argument(
-    "file", type=click.Path(path_type=Path, dir_okay=False, allow_dash=True), callback=restore.check_file_name
-)
-@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
-@client_command
-def snapshot_save(settings: Settings, file: Path, overwrite: bool) -> None:
-    """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
-
-    If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
-    FILE`. A streamed backup is complete only if the exit code is 0.
-    """
-    from raftkv.cli.printing.file_output import file_writer, is_stream
-    from raftkv.cli.signals import exit_on_signals
-
-    # Turn SIGTERM and SIGHUP into exceptions, so that `file_writer` can remove the partial file.
-    with exit_on_signals(), file_writer(file, overwrite=overwrite) as write:
-        _receive_snapshot(settings, write)
-    if not is_stream(file):
-        click.echo(f"Snapshot saved at {file}")
-
-
-def _receive_snapshot(settings: Settings, write: Callable[[bytes], None]) -> None:
-    """Receive the snapshot from the first endpoint, and call `write` with each chunk.
-
-    Raises:
-        RaftkvError: the node did not respond, or closed the stream.
-        click.ClickException: the snapshot is incomplete, damaged or empty.
-    """
-    from raftkv.cli.printing.progress import progress
-    from raftkv.client import Client, SnapshotDamaged
-
-    # Use the blocking `Client`, so that `write` runs in the main thread, where a signal can interrupt it.
-    with (
-        Client(settings.endpoints[:1], **settings.tls_and_login_arguments) as client,
-        progress("saving", shown=settings.output != "json") as show_progress,
-    ):
-        (endpoint,) = client.endpoints
-        received_bytes = 0
-        try:
-            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None):
-                write(chunk.blob)
-                received_bytes += len(chunk.blob)
-                show_progress(received_bytes, received_bytes + chunk.remaining_bytes)
-        except SnapshotDamaged as error:
-            raise click.ClickException(f"{endpoint}: {error.message}; nothing was saved") from None

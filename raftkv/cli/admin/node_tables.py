@@ -17,7 +17,7 @@ from raftkv.client.errors import AuthError, ConfigError, RaftkvError
 from raftkv.client.methods import MEMBER_LIST, STATUS
 
 NO_ANSWER = "no answer"
-NEEDS_ROOT = "needs root"  # with --strict-auth, or on etcd 3.5.30
+NEEDS_ROOT = "needs root"  # on etcd 3.5.30
 
 
 def status_lines(settings: Settings, addresses: Sequence[str], responses: dict[str, StatusResponse]) -> list[str]:

@@ -33,6 +33,7 @@ def report(recovered: Recovered) -> str:
             *_indented(_describe_possible_loss(survivor)),
             "",
             f"Created {config.data_dir}: node {config.name}, {membership}, at revision {recovered.restored.revision}.",
+            *([f"  old data   moved to {recovered.restored.replaced}"] if recovered.restored.replaced else []),
             *_indented(_effects_on_clients(recovered)),
             "",
             "Next:",

@@ -32,7 +32,13 @@ _data_dir_option = click.option(
     required=True,
     type=click.Path(path_type=Path),
     envvar="RAFTKV_DATA_DIR",
-    help="The new node's data directory, which must be empty or not exist yet.",
+    help="The new node's data directory, which must be empty or not exist yet, unless you give --replace.",
+)
+_replace_option = click.option(
+    "--replace",
+    is_flag=True,
+    help="Replace the data of the stopped node in --data-dir, once the new data is complete. The old data is kept in "
+    "a subdirectory replaced-….",
 )
 _token_option = click.option(
     "--initial-cluster-token",
@@ -89,6 +95,7 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
 @_file_argument
 @click.option("--name", required=True, envvar="RAFTKV_NAME", help="The node's name in --initial-cluster.")
 @_data_dir_option
+@_replace_option
 @click.option(
     "--initial-cluster",
     required=True,
@@ -130,7 +137,7 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
     with (
         exit_on_signals(),  # cleanup code must also run on SIGTERM and SIGHUP
         temporary_umask(),  # its default mask lets only the owner access the new files
-        seekable_backup(file, data_dir.absolute().parent) as backup,  # a piped backup is copied next to `data_dir`
+        seekable_backup(file, data_dir.absolute()) as backup,  # a piped backup is copied to the data's disk
         progress("restoring") as show_progress,
     ):
         restored = restore_node(backup, config, show_progress)
@@ -138,6 +145,8 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
         f"revision {restored.revision} (of the backup: {restored.backup_revision})"
     )
+    if restored.replaced:
+        click.echo(f"The previous data is in {restored.replaced}. Delete it once you no longer need it.")
     if imported := restored.from_etcd:
         click.echo(f"Imported from etcd: {_contents(imported)}")
         if not config.bump_revision:
@@ -201,6 +210,7 @@ def _print_notes(converted: Converted) -> None:
     type=click.Path(path_type=Path, exists=True, file_okay=False),
 )
 @_data_dir_option
+@_replace_option
 @click.option(
     "--name", default="", envvar="RAFTKV_NAME", help="The node's name. Defaults to the name stored in OLD_DIR."
 )
@@ -229,11 +239,13 @@ def recover(
     initial_cluster_token: str,
     bump_revision: int,
     salvage: bool,
+    replace: bool,
 ) -> None:
     """Form a new cluster from OLD_DIR when a majority of the nodes is permanently lost.
 
     OLD_DIR is the data directory of a surviving node, which must be stopped. OLD_DIR is not modified; the recovered
     data is written to --data-dir. If you pass several directories, the directory with the most up-to-date log is used.
+    With --replace, --data-dir may be OLD_DIR itself, as on a dedicated data disk.
 
     Writes that never reached the surviving node are lost. If a majority of the nodes can still be started, start them
     instead, which loses nothing.
@@ -257,6 +269,7 @@ def recover(
             initial_cluster_token=initial_cluster_token,
             bump_revision=bump_revision,
             salvage=salvage,
+            replace=replace,
         )
         if sys.stderr.isatty():  # reading a large data directory can take a minute
             click.echo(f"Reading {', '.join(map(str, directories))} (read-only) …", err=True)

@@ -57,7 +57,7 @@ def _option_for_field(field: Field[Any]) -> click.Option:
         value_type = bool
     elif "duration" in metadata:
         # metadata["duration"] is the default value as text, such as "10m".
-        value_type, default = Duration(), metadata["duration"]
+        value_type, default = Duration(allow_zero=not metadata["least"]), metadata["duration"]
     elif "choices" in metadata:
         value_type = click.Choice(metadata["choices"])
     elif "least" in metadata:  # numeric fields declare their minimum value as "least"

@@ -148,9 +148,11 @@ class BlockingMaintenance(Wrapper, twin=Maintenance):
         """See `Maintenance.snapshot`."""
         return self._loop_thread.iterate(self._wrapped.snapshot(endpoint=endpoint, timeout=timeout))
 
-    def _snapshot_parts(self, endpoint: str | None, timeout: TimeoutArg) -> Iterator[maintenance_pb2.SnapshotResponse]:
+    def _snapshot_parts(
+        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False
+    ) -> Iterator[maintenance_pb2.SnapshotResponse]:
         """See `Maintenance._snapshot_parts`."""
-        return self._loop_thread.iterate(self._wrapped._snapshot_parts(endpoint, timeout))
+        return self._loop_thread.iterate(self._wrapped._snapshot_parts(endpoint, timeout, will_confirm=will_confirm))
 
     def save_snapshot(
         self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: TimeoutArg = None

@@ -324,6 +324,11 @@ class Metrics:
         yield _histogram(
             "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", node.measures.loop_lag
         )
+        yield _gauge(
+            "raftkv_last_backup_timestamp_seconds",
+            "When the last backup was taken from this node; 0 if it knows of none.",
+            node.last_backup.time,
+        )
         # `setting` is the name of the setting that specifies the certificate's file.
         expiry_timestamps = {
             setting: expiry.timestamp() for port in self._tls.ports for setting, expiry in port.expiries.items()

@@ -33,6 +33,7 @@ from typing import Any
 
 import structlog
 
+from raftkv import journal
 from raftkv.server.logs import exceptions
 from raftkv.server.observe.tracing import add_trace_id
 from raftkv.server.settings.config import NodeConfig
@@ -171,7 +172,9 @@ def setup(config: NodeConfig) -> LogWriter:
     """Send this process's logs to stderr, as configured. Call this once, before anything else."""
     global _writer
     console = config.log_format == "console" or (config.log_format == "auto" and sys.stderr.isatty())
-    writer = LogWriter(sys.stderr.fileno(), console_renderer(sys.stderr.isatty()) if console else render_json)
+    render = console_renderer(sys.stderr.isatty()) if console else render_json
+    descriptor = sys.stderr.fileno()
+    writer = LogWriter(descriptor, _with_priority(render) if journal.is_connected(descriptor) else render)
     _writer = writer
     shared_processors: list[structlog.typing.Processor] = [
         structlog.processors.TimeStamper(fmt="iso", utc=True, key="ts"),
@@ -259,6 +262,16 @@ def console_renderer(colors: bool) -> Renderer:
         return str(renderer(None, "", dict(_ordered(event))))
 
     return render
+
+
+def _with_priority(render: Renderer) -> Renderer:
+    """Return a renderer for systemd's journal. Each line of a traceback is an entry of its own there."""
+
+    def render_with_priority(event: EventDict) -> str:
+        prefix = journal.PREFIXES.get(str(event.get("level")), "")
+        return prefix + render(event).replace("\n", f"\n{prefix}")
+
+    return render_with_priority
 
 
 def _ordered(event: Mapping[str, Any]) -> dict[str, Any]:

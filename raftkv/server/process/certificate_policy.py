@@ -28,7 +28,9 @@ class CertificatePolicy:
         Raises:
             ConfigError: the revocation list cannot be used.
         """
-        self._common_names = _common_names(getattr(config, f"{side}_cert_allowed_cn"), side)
+        self._common_names = _common_names(getattr(config, f"{side}_cert_allowed_cn"))
+        if side == "peer":
+            self._common_names |= _extra_peer_names(config)
         self._hosts = split_list(getattr(config, f"{side}_cert_allowed_hostname"))
         self._crl_setting = f"{side}_crl_file"
         self.crl_file: str = getattr(config, self._crl_setting)
@@ -85,11 +87,26 @@ class CertificatePolicy:
         return ""
 
 
-def _common_names(text: str, side: str) -> set[str]:
+def split_names_warning(config: NodeConfig) -> str:
+    """Return a warning if --peer-cert-allowed-cn admits names that it does not list between commas, or else ""."""
+    if not (names := _extra_peer_names(config)):
+        return ""
+    listed = ", ".join(map(repr, sorted(names)))
+    return (
+        f"--peer-cert-allowed-cn is also split at spaces and semicolons, so it admits {listed}; "
+        "separate the names with commas, and set --peer-cert-exact-cn"
+    )
+
+
+def _common_names(text: str) -> set[str]:
     """Split a list of common names at its commas. As in etcd, a name may contain spaces."""
-    names = {name for part in unquoted(text).split(",") if (name := unquoted(part))}
-    # Released versions split the peers' list at spaces too, and an upgrade must not lock a node out.
-    return names | set(split_list(text)) if side == "peer" else names
+    return {name for part in unquoted(text).split(",") if (name := unquoted(part))}
+
+
+def _extra_peer_names(config: NodeConfig) -> set[str]:
+    """Released versions split the peers' list at spaces too, and an upgrade must not lock a node out."""
+    text = config.peer_cert_allowed_cn
+    return set() if config.peer_cert_exact_cn else set(split_list(text)) - _common_names(text)
 
 
 def _serials_in(crl: bytes) -> frozenset[int]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 
 import structlog
 
@@ -11,11 +12,20 @@ import structlog
 class Systemd:
     """The service manager that started this process. Without one, the methods do nothing."""
 
-    def __init__(self) -> None:
-        """Take `NOTIFY_SOCKET` out of the environment, so that no child process can report in the node's name."""
+    def __init__(self, ready_timeout_s: float = 0.0) -> None:
+        """Take `NOTIFY_SOCKET` out of the environment, so that no child process can report in the node's name.
+
+        Args:
+            ready_timeout_s: when to report readiness even if the node does not serve; 0 is never.
+        """
         self._address = os.environ.pop("NOTIFY_SOCKET", "")
         self._has_warned = False
         self._has_published = self._is_serving = self._is_ready = False
+        if self._address and ready_timeout_s:
+            # A thread, because a node has no event loop while it starts, and a new one after each internal restart.
+            timer = threading.Timer(ready_timeout_s, self._stop_waiting)
+            timer.daemon = True
+            timer.start()
 
     def on_published(self) -> None:
         """Note that the cluster has this node's name and addresses."""
@@ -36,6 +46,15 @@ class Systemd:
         # As in etcd, a node is ready once it is part of a cluster with a quorum. Alarms make no difference.
         if self._has_published and self._is_serving and not self._is_ready:
             self._is_ready = True
+            self._send("READY=1")
+
+    def _stop_waiting(self) -> None:
+        # While a unit is starting, the boot does not end, and `systemctl reload` blocks.
+        if not self._is_ready:
+            self._is_ready = True
+            structlog.get_logger().warning(
+                "ready_timeout", detail="the node does not serve yet, but systemd no longer waits for it"
+            )
             self._send("READY=1")
 
     def _send(self, message: str) -> None:

@@ -14,6 +14,7 @@ its last applied entry.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -68,6 +69,8 @@ class RestoreConfig:
     """
     skip_hash_check: bool = False
     """Whether to accept etcd's own database file, which has no checksum."""
+    replace: bool = False
+    """Whether to move the data of a stopped node in `data_dir` aside, instead of failing."""
 
     def __post_init__(self) -> None:
         members = self.initial_cluster
@@ -115,6 +118,8 @@ class RecoverConfig:
     bump_revision: int = BUMP_MIN
     salvage: bool = False
     """Whether to continue with the readable part of a damaged directory instead of failing."""
+    replace: bool = False
+    """As in `RestoreConfig`. `data_dir` may then be a surviving directory."""
 
     def __post_init__(self) -> None:
         members = self.initial_cluster or {self.name: ""}
@@ -163,6 +168,8 @@ class Restored:
     """The revision of the backup, or of the surviving directory."""
     from_etcd: Converted | None = None
     """What was imported, if the file was a snapshot of etcd."""
+    replaced: Path | None = None
+    """Where the data is now that the data directory had before."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -198,6 +205,7 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
     headers: list[StateHeader] = []  # `convert_state` stores the old and the new header here
+    replaced: list[Path] = []
 
     def convert_state(state: StateStore) -> tuple[Index, Term]:
         """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
@@ -218,13 +226,28 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
         if isinstance(backup, BoltReader):
             return _restore_from_etcd(backup, config)
         index = backup.meta.index
-        restore_data_dir(config.data_dir, backup, config.identity, config.conf, convert_state)
+        restore_data_dir(
+            config.data_dir,
+            backup,
+            config.identity,
+            config.conf,
+            convert_state,
+            replaced.append if config.replace else None,
+        )
     old_header, new_header = headers
-    return Restored(config.identity.cluster_id, config.identity.node_id, new_header.revision, old_header.revision)
+    return _restored(config, new_header.revision, old_header.revision, replaced)
+
+
+def _restored(
+    config: RestoreConfig, revision: int, old_revision: int, replaced: Sequence[Path], imported: Converted | None = None
+) -> Restored:
+    identity = config.identity
+    return Restored(identity.cluster_id, identity.node_id, revision, old_revision, imported, next(iter(replaced), None))
 
 
 def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
-    with new_data_dir(config.data_dir) as staging_dir:
+    replaced: list[Path] = []
+    with new_data_dir(config.data_dir, replaced.append if config.replace else None) as staging_dir:
         with contextlib.closing(StateStore.open(staging_dir / FIRST_STATE_NAME, create=True)) as state:
             imported = import_etcd(snapshot.entries, state, snapshot.digest)
             bump = config.bump_revision
@@ -232,7 +255,7 @@ def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
         create_log(staging_dir, config.identity, config.conf, lambda _: (header.applied_index, header.applied_term))
     if not snapshot.has_hash:
         imported.notes.append("If etcd was killed, or this member was behind, its file lacks the latest writes.")
-    return Restored(config.identity.cluster_id, config.identity.node_id, header.revision, imported.revision, imported)
+    return _restored(config, header.revision, imported.revision, replaced, imported)
 
 
 def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
@@ -240,7 +263,7 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
 
     Args:
         directories: the data directories of stopped nodes of one cluster. The one with the most up-to-date log is used.
-            None of them is modified.
+            None of them is modified, unless `config.replace` moves its files aside.
         config: describes the node that will use the new directory.
     Raises:
         ConfigError: a setting is missing, and the directories do not contain its value.
@@ -249,11 +272,16 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
     """
     new_dir = config.data_dir.resolve()
     for path in directories:
-        if path.resolve() in (new_dir, *new_dir.parents):
+        if path.resolve() in new_dir.parents or (path.resolve() == new_dir and not config.replace):
             raise RestoreFailed(
-                f"{config.data_dir}: must be outside the surviving directories, which must remain unchanged"
+                f"{config.data_dir}: must be outside the surviving directories, which must remain unchanged, "
+                "or be one of them with --replace"
             )
-    with _as_restore_failed(directories[0], config.data_dir), new_data_dir(config.data_dir) as staging_dir:
+    replaced: list[Path] = []
+    with (
+        _as_restore_failed(directories[0], config.data_dir),
+        new_data_dir(config.data_dir, replaced.append if config.replace else None) as staging_dir,
+    ):
         # `new_data_dir` renames `staging_dir` to the data directory if this block succeeds.
         # `recover_state` rebuilds the old state in `staging_dir / FIRST_STATE_NAME`.
         old_cluster = recover_state(directories, staging_dir, FIRST_STATE_NAME)
@@ -274,9 +302,15 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
         create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.
         copy_owner(staging_dir, old_cluster.path)
-    restored = Restored(
-        restore_config.identity.cluster_id, restore_config.identity.node_id, headers[0].revision, old_cluster.revision
-    )
+    restored = _restored(restore_config, headers[0].revision, old_cluster.revision, replaced)
+    if replaced:  # the report must name the places where the old data is now
+        old_cluster = dataclasses.replace(
+            old_cluster,
+            path=replaced[0] if old_cluster.path.resolve() == new_dir else old_cluster.path,
+            preserved=[
+                replaced[0] / path.name if path.parent.resolve() == new_dir else path for path in old_cluster.preserved
+            ],
+        )
     return Recovered(old_cluster, restore_config, restored)
 
 

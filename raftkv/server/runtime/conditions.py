@@ -68,6 +68,8 @@ class NodeConditions:
             yield ActiveCondition(name, f"{space.disk_free_bytes >> 20} MiB are free")
         if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
             yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")
+        if overdue := self._node.last_backup.overdue():
+            yield ActiveCondition("backup_overdue", overdue)
         if server.connection_count >= server.connections_max:
             yield ActiveCondition("connections_full", f"the limit is {server.connections_max} connections")
 

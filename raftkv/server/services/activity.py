@@ -132,6 +132,7 @@ class ActivityService:
             shared_settings=settings,
             log_syncs=_latency_buckets(self._measures.fsyncs.buckets),
             may_bootstrap=config.initial_cluster_state == "new" and not config.join,
+            last_backup_time=self._node.last_backup.time,
         )
 
     def _report(self, subscription: Subscription) -> ActivityReport:

@@ -21,6 +21,8 @@ from raftkv._pb.maintenance_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AlarmType,
+    ConfirmSnapshotRequest,
+    ConfirmSnapshotResponse,
     DefragmentRequest,
     DefragmentResponse,
     HashKVRequest,
@@ -79,13 +81,14 @@ class MaintenanceService:
                     self.status,
                     inflight_limited=False,
                     login=RequiredLogin.NONE,
-                    strict_login=RequiredLogin.ROOT,
+                    strict_login=RequiredLogin.ANY_USER,
                     serves_data=False,
                 ),
                 ServiceMethod("Defragment", self.defragment, inflight_limited=False),
                 ServiceMethod("Hash", self.hash, inflight_limited=False),
                 ServiceMethod("HashKV", self.hash_kv, inflight_limited=False),
                 ServiceMethod("Snapshot", stream=self.snapshot, inflight_limited=False),
+                ServiceMethod("ConfirmSnapshot", self.confirm_snapshot, inflight_limited=False),
                 ServiceMethod("MoveLeader", self.move_leader, mutates=True, inflight_limited=False),
                 ServiceMethod("Downgrade", self.downgrade, inflight_limited=False),
             ),
@@ -203,7 +206,7 @@ class MaintenanceService:
 
     async def snapshot(self, raw: bytes, context: Context) -> AsyncGenerator[bytes, None]:
         """Stream a backup of the state in blobs. The final blob is the SHA-256 of all preceding ones."""
-        SnapshotRequest.FromString(raw)
+        request = SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
         snapshot_file = await node.spool_snapshot(portable=_expects_etcd_format(context))  # writes a file
@@ -220,6 +223,17 @@ class MaintenanceService:
             yield self._blob_response(digest.digest(), remaining_bytes=0)
         finally:
             snapshot_file.close()
+        if not request.will_confirm:
+            await node.last_backup.record()
+
+    async def confirm_snapshot(self, raw: bytes, context: Context) -> bytes:
+        """Record that a backup is saved. Having sent it proves less, because the client's disk may be full."""
+        ConfirmSnapshotRequest.FromString(raw)
+        await self._node.last_backup.record()
+        response = ConfirmSnapshotResponse()
+        response.header.revision = self._node.machine.revision
+        fill_header(self._node, response.header)
+        return response.SerializeToString()
 
     def _blob_response(self, blob: bytes, remaining_bytes: int) -> bytes:
         response = SnapshotResponse(remaining_bytes=remaining_bytes, blob=blob, version=ETCD_VERSION)

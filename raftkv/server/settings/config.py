@@ -63,6 +63,7 @@ _TLS_DEPENDENCIES: Final = (
     ("peer_trusted_ca_file", "peer_cert_file"),
     ("peer_client_cert_auth", "peer_cert_file"),
     ("peer_cert_allowed_cn", "peer_cert_file"),
+    ("peer_cert_exact_cn", "peer_cert_allowed_cn"),
     ("peer_cert_allowed_hostname", "peer_cert_file"),
     ("peer_crl_file", "peer_cert_file"),
     ("client_cert_allowed_cn", "trusted_ca_file"),
@@ -173,6 +174,9 @@ class NodeConfig:
     )
     peer_cert_allowed_cn: str = _option(
         "", "Accept a connection from another node only if its certificate has one of these common names."
+    )
+    peer_cert_exact_cn: bool = _option(
+        False, "Split --peer-cert-allowed-cn only at commas, so that a name with a space does not admit its words."
     )
     peer_cert_allowed_hostname: str = _option("", "Like --client-cert-allowed-hostname, for other nodes.")
     peer_crl_file: str = _option("", "Like --client-crl-file, for other nodes.")
@@ -300,8 +304,8 @@ class NodeConfig:
     )
     strict_auth: bool = _option(
         False,
-        "While authentication is enabled, require a user for the member list, and root for the status, the auth status "
-        "and the list of leases.",
+        "While authentication is enabled, require a user for the member list and the status, and root for the auth "
+        "status and the list of leases.",
     )
     bcrypt_cost: int = _option(
         10, "The bcrypt cost of new password hashes. Adding 1 doubles the hashing time.", least=4, most=16
@@ -312,6 +316,21 @@ class NodeConfig:
         "to be applied.",
         least=1,
         most=1 << 40,
+    )
+    ready_timeout: float = _option(
+        0.0,
+        "Under systemd, report readiness after this long even without a quorum, so that the machine finishes booting. "
+        "0 means never.",
+        duration="0",
+        least=0.0,
+        most=86_400.0,
+    )
+    backup_max_age: float = _option(
+        0.0,
+        "Report `backup_overdue` if no backup has been taken from this node for this long. 0 means never.",
+        duration="0",
+        least=0.0,
+        most=31_536_000.0,
     )
     snapshot_entries: int = _option(
         10_000,

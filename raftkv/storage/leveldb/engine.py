@@ -25,6 +25,7 @@ from pathlib import Path
 from raftkv.file_sync import sync_directory
 from raftkv.storage.errors import (
     DAMAGED_STORE_ADVICE,
+    READ_ONLY_ADVICE,
     NodeFatal,
     StoreDamaged,
     StoreForeign,
@@ -331,7 +332,9 @@ def explain_open_failure(path: Path, error: Exception) -> Exception:
         return StoreForeign(path, text, "point --data-dir at the node's own directory")
     if "No space left" in text:
         return StoreDamaged(path, text, "free some space on this disk and start the node again")
-    if "Permission denied" in text or "Read-only" in text:
+    if "Read-only" in text:
+        return StoreDamaged(path, text, READ_ONLY_ADVICE)
+    if "Permission denied" in text:
         return StoreDamaged(path, text, "give the node's user read and write access to this directory")
     return StoreDamaged(_file_named_in(path, text), text, DAMAGED_STORE_ADVICE)
 

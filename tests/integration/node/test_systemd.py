@@ -1,6 +1,8 @@
 """What a node reports through NOTIFY_SOCKET. The tests stand in for systemd with a socket of their own."""
 
+import json
 import os
+import re
 import secrets
 import socket
 import subprocess
@@ -48,6 +50,28 @@ def test_a_node_is_ready_only_when_its_cluster_is(manager, tmp_path, monkeypatch
         messages = received_until(manager, "STATUS=not serving: no leader")
         nodes.stop("n1")
         assert "READY=1" not in messages + received_until(manager, "STOPPING=1")
+
+
+def test_without_a_quorum_the_boot_waits_only_until_the_timeout(manager, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    manager.bind("notify")
+    monkeypatch.setenv("NOTIFY_SOCKET", "notify")
+    with Nodes(tmp_path, 2) as nodes:
+        nodes.start("n1", "--ready-timeout=1s")
+        assert "STATUS=serving" not in received_until(manager, "READY=1")
+        nodes.wait_logged("n1", "ready_timeout")
+
+
+@pytest.mark.parametrize("is_journal", [True, False])
+def test_log_lines_have_priorities_only_in_the_journal(tmp_path, monkeypatch, is_journal):
+    (tmp_path / "n1.log").touch()
+    stream = (tmp_path / "n1.log" if is_journal else tmp_path).stat()
+    monkeypatch.setenv("JOURNAL_STREAM", f"{stream.st_dev}:{stream.st_ino}")
+    monkeypatch.setenv("RAFTKV_NO_SUCH_THING", "1")
+    with Nodes(tmp_path, 1) as nodes, nodes.running("n1"):
+        pass
+    found = {(prefix, json.loads(line)["level"]) for prefix, line in re.findall(r"(?m)^(.*?)({.*)", nodes.log("n1"))}
+    assert found == {("<4>" * is_journal, "warning"), ("<6>" * is_journal, "info")}
 
 
 def run(address, then=""):

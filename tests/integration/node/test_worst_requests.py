@@ -273,6 +273,7 @@ WORST: dict[str, list[Callable[[Site, str], None]]] = {
     "Maintenance/Alarm": [padded()],
     "Maintenance/Status": [padded()],
     "Maintenance/Hash": [padded()],
+    "Maintenance/ConfirmSnapshot": [padded()],
     "Maintenance/HashKV": [as_root()],
     "Maintenance/Snapshot": [as_root()],
     "Maintenance/Defragment": [padded()],

@@ -11,7 +11,6 @@ import signal
 import subprocess
 from pathlib import Path
 
-from tests.support import places
 from tests.support.waiting import until
 
 USER = pwd.getpwnam("nobody") if os.getuid() == 0 else pwd.getpwuid(os.getuid())
@@ -44,10 +43,12 @@ class Machine:
         self.root, self.versions, self.ports = root, versions, ports
         self.address = root.name
         self.home = root / "home"
-        for folder in ("bin", "etc/systemd/system", "home/cluster", "opt/raftkv", "run", "var/lib", "var/tmp"):
+        for folder in ("bin", "etc/systemd/system", "home", "opt/raftkv", "run", "var/lib", "var/tmp"):
             (root / folder).mkdir(parents=True)
-        for path in places.FOLDER.glob("raftkv*"):
-            (self.home / "cluster" / path.name).write_text(self.localized(path.read_text()))
+        for path in versions.glob("*/cluster/raftkv*"):
+            copy = root / "opt/raftkv" / path.relative_to(versions)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            copy.write_text(self.localized(path.read_text()))
         shutil.copy(Path(__file__).with_name("systemctl.py"), root / "bin/systemctl")
         (root / "bin/systemctl").chmod(0o755)
         hand_over(root)
@@ -74,7 +75,7 @@ class Machine:
     def localized(self, text: str) -> str:
         """Replace the paths, addresses, ports and the group of a real machine."""
         text = re.sub(r"(?<![\w/])/(?=(etc|opt|run|var)/)", f"{self.root}/", text)
-        text = text.replace(f"{self.root}/opt/raftkv/$VERSION", f"{self.versions}/$VERSION")
+        text = re.sub(re.escape(f"{self.root}/opt/raftkv/$VERSION") + "(?!/cluster)", f"{self.versions}/$VERSION", text)
         for old, new in {**ADDRESSES, "0.0.0.0": self.address, "-g raftkv": f"-g {USER.pw_gid}"}.items():
             text = text.replace(old, new)
         return re.sub(f"(?<=:)({'|'.join(self.ports)})\\b", lambda found: str(self.ports[found[0]]), text)

@@ -67,6 +67,7 @@ class Site:
     def __init__(self, workstation, machines):
         self.workstation, self.machines, self.first = workstation, machines, machines[0]
         self.unused = {block for blocks in PAGE.values() for block in blocks} - set(PAGE["Install a version"])
+        self.unused -= set(PAGE["Mount the data disk"])  # it needs root; see tests/guest
 
     def follow(self, heading, number, *machines):
         """Run one block of a section on these machines, or on all three. Return the last output."""
@@ -171,6 +172,11 @@ def check_restore(site):
     site.first.run("if systemctl start raftkv-backup; then false; fi")
     assert site.first.backups == before
     site.follow("Restore the cluster", 0, site.first)
+    # A restore that fails does not start the old data.
+    damaged = PAGE["Restore the cluster"][1].replace("~/restore.backup", "/etc/raftkv/ca.pem")
+    old_pid = site.first.pid
+    site.first.run(f"if {damaged} then false; fi")
+    assert site.first.pid == old_pid
     site.follow("Restore the cluster", 1)
     assert site.values("shop/greeting") == {"hello"}
     assert "permission denied" in site.refusal("put other 1")
@@ -199,7 +205,10 @@ def test_from_empty_machines_to_a_restored_cluster(site):
 def check_workers_keep_their_version(machine, running, other):
     machine.run(f"raftkv put shop/running {running}")  # or the node reuses its last snapshot, and starts no worker
     logged = len(machine.log())
-    machine.run(f"VERSION={other}; ln -sfn /opt/raftkv/$VERSION /opt/raftkv/current; systemctl start raftkv-backup")
+    machine.run(
+        f"VERSION={other}; ln -sfn /opt/raftkv/$VERSION /opt/raftkv/current; raftkv snapshot save ~/{other}.backup"
+    )
+    machine.run(f"VERSION={running}; ln -sfn /opt/raftkv/$VERSION /opt/raftkv/current")
     workers = [line for line in machine.log()[logged:].splitlines() if line.startswith("worker of ")]
     assert workers
     for line in workers:
@@ -216,6 +225,7 @@ def test_an_upgrade_from_the_previous_release_and_the_way_back(site):
             machine.run(f"VERSION={target}")
             site.follow("Upgrade and roll back", 0, machine)
             assert Path(psutil.Process(machine.pid).cmdline()[0]).is_relative_to(machine.versions / target)
+            machine.run("cmp /opt/raftkv/$VERSION/cluster/raftkv.service /etc/systemd/system/raftkv.service")
             site.workstation.run(f"raftkv put shop/{machine.address} {target} {AS_SHOP}")
         assert site.values("shop/greeting") == {"hello"}
         assert site.values(f"shop/{site.first.address}") == {target}

@@ -1,4 +1,4 @@
-"""Clusters that show their status only to root: raftkv with --strict-auth, and etcd 3.5.30."""
+"""raftkv with --strict-auth shows its status only to users, and etcd 3.5.30 only to root."""
 
 import json
 import urllib.request
@@ -66,7 +66,7 @@ def test_each_request_needs_its_user(node):
                 call()
         assert len(web.cluster.members()) == 1
         assert "user name is empty" in anyone.cluster.status()[0].error
-        assert "permission denied" in web.cluster.status()[0].error
+        assert web.cluster.status()[0].status.leader
         assert root.cluster.status()[0].status.leader
         assert root.auth.status().enabled
         root.leases()
@@ -83,12 +83,12 @@ def test_the_gateway_is_as_strict_but_health_stays_open(node):
         assert json.load(response)["health"] == "true"
 
 
-def test_commands_say_what_the_user_may_not_see(node):
+def test_any_user_may_run_the_commands_that_show_the_status(node):
     [endpoint] = node.endpoints
-    assert ask_raftkv(endpoint, "endpoint", "status", "--user", "root:secret")[0] == 0
-    assert ask_raftkv(endpoint, "endpoint", "health", "--user", "web:secret")[0] == 0
-    assert "needs root" in run_on_terminal("member", "list", "--user", "web:secret", RAFTKV_ENDPOINTS=endpoint)
-    assert "permission denied" in ask_raftkv(endpoint, "endpoint", "status", "--user", "web:secret")[2]
+    for command in ("endpoint status", "endpoint health", "doctor"):
+        assert ask_raftkv(endpoint, *command.split(), "--user", "web:secret")[0] == 0
+    assert "leader" in run_on_terminal("member", "list", "--user", "web:secret", RAFTKV_ENDPOINTS=endpoint)
+    assert "user name is empty" in ask_raftkv(endpoint, "endpoint", "status")[2]
 
 
 def test_a_node_that_joins_is_sent_to_the_peer_port(node, tmp_path):
@@ -113,9 +113,11 @@ def test_the_dashboard_shows_any_user_the_leader_but_not_the_leases(node):
 
 @pytest.mark.full
 @pytest.mark.system
-def test_the_dashboard_says_that_etcd_hides_its_leader():
+def test_the_commands_and_the_dashboard_say_that_etcd_hides_its_leader():
     with strict_cluster(1, "etcd-3.5") as etcd:
         secure(etcd)
+        [endpoint] = etcd.endpoints
+        assert "needs root" in run_on_terminal("member", "list", "--user", "web:secret", RAFTKV_ENDPOINTS=endpoint)
         with dashboard_of_web(etcd) as url, request(url, "cluster") as stream:
             read_until(stream, lambda frame: "only to root" in frame["problem"])
 
@@ -138,4 +140,5 @@ def test_an_ordinary_user_fails_over_and_root_sees_a_node_without_a_quorum(kind)
             cluster.kill(cluster.names[first - 1])
             last = first - 2
             until(lambda: (status := root.cluster.status()[last].status) and not status.leader)
-            assert "permission denied" in web.cluster.status()[last].error
+            seen = web.cluster.status()[last]
+            assert seen.status if kind == "raftkv" else "permission denied" in seen.error

@@ -32,7 +32,7 @@ PATH = re.compile(r"`((?:raftkv|tests|bench|docs|examples|cluster|proto|scripts|
 MODULE = re.compile(r"`(raftkv(?:\.[a-z_][a-z0-9_]*)+)`")
 NO_MODULES = {"raftkv.v1", "raftkv.service", "raftkv.env"}
 LINK = re.compile(r"\]\(([^)\s]+)\)")
-COMMAND = re.compile(r"(?:^ *\$ |^ {4}|`)raftkv ([a-z][^`#|;\n]*)", re.MULTILINE)
+COMMAND = re.compile(r"(?:^ *\$ |^ {2}|^ {4}|`)raftkv ([a-z][^`#|;&\n]*)", re.MULTILINE)
 
 
 def settings() -> str:

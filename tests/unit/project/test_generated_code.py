@@ -108,6 +108,7 @@ def test_fields_of_our_own_start_at_100() -> None:
             "DeleteRangeRequest.guards",
             "TxnRequest.guards",
             "Event.expired",
+            "SnapshotRequest.will_confirm",
             "LeaseGrantRequest.ttl_ms",
             "LeaseGrantResponse.ttl_ms",
             "LeaseKeepAliveResponse.ttl_ms",
@@ -155,6 +156,7 @@ def test_services_have_etcds_methods() -> None:
         "Hash",
         "HashKV",
         "Snapshot",
+        "ConfirmSnapshot",  # not of etcd
         "MoveLeader",
         "Downgrade",
     }
@@ -163,7 +165,7 @@ def test_services_have_etcds_methods() -> None:
         "Watch": 1,
         "Lease": 5,
         "Cluster": 6,  # and MemberReplace
-        "Maintenance": 8,
+        "Maintenance": 9,
         "Auth": 17,
         "Lock": 2,
         "Election": 5,

@@ -147,7 +147,7 @@ def test_names_ports_and_labels_of_the_manifests_agree(settings_of: Any) -> None
 
 def test_every_place_keeps_data_on_a_volume_that_outlives_the_node(settings_of: Any) -> None:
     [claim] = places.kubernetes()["StatefulSet/raftkv"]["spec"]["volumeClaimTemplates"]
-    [mount] = places.container()["volumeMounts"]
+    mount, _ = places.container()["volumeMounts"]
     assert mount["name"] == claim["metadata"]["name"]
     assert settings_of(places.pod(0)).data_dir.is_relative_to(mount["mountPath"])
 
@@ -158,3 +158,10 @@ def test_every_place_keeps_data_on_a_volume_that_outlives_the_node(settings_of: 
         assert settings_of(start).data_dir.is_relative_to(folder)
 
     assert f"StateDirectory={settings_of(places.machine(1)).data_dir.name}\n" in places.UNIT.read_text()
+
+
+def test_the_read_only_containers_have_a_temporary_directory() -> None:
+    pod = places.kubernetes()["StatefulSet/raftkv"]["spec"]["template"]["spec"]
+    [name] = [mount["name"] for mount in places.container()["volumeMounts"] if mount["mountPath"] == "/tmp"]
+    assert {"name": name, "emptyDir": {}} in pod["volumes"]
+    assert all("/tmp" in each["volumes"] for each in yaml.safe_load(places.COMPOSE.read_text())["services"].values())

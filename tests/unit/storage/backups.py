@@ -6,6 +6,8 @@ import hashlib
 from pathlib import Path
 
 from raftkv.raft.types import ConfState, SnapshotMeta
+from raftkv.state.keys import STATE_KEY, StateHeader
+from raftkv.state.store import MemoryStore
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.restoring import restore_data_dir
 from raftkv.storage.snapshots.backup import open_backup
@@ -41,3 +43,10 @@ def renew(state: StateStore) -> tuple[int, int]:
 def restore(file: Path, data_dir: Path, identity: Identity = NODE) -> None:
     with open_backup(file) as backup:
         restore_data_dir(data_dir, backup, identity, CONF, renew)
+
+
+def small_backup(path: Path) -> Path:
+    """A backup of a state without keys, at revision 42."""
+    store = MemoryStore()
+    store.write([(STATE_KEY, StateHeader(9, 2, 42, -1, 0).encode())], ())
+    return write_backup(path, store.view(), SnapshotMeta(9, 2, ConfState((7,))))

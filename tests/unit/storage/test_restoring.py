@@ -208,13 +208,6 @@ def test_an_occupied_directory_is_never_changed(tmp_path: Path, file: Path) -> N
     assert "is not empty (log, log.watermark, state-1)" in str(occupied(tmp_path, file, data_dir))
 
 
-def test_a_mount_point_is_refused(tmp_path: Path, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    data_dir = tmp_path / "data"
-    data_dir.mkdir()
-    monkeypatch.setattr(Path, "is_mount", lambda path: path == data_dir)
-    assert "specify a directory inside it" in str(occupied(tmp_path, file, data_dir))
-
-
 def test_the_faster_command_keeps_the_directory(tmp_path: Path, file: Path, content: dict[bytes, bytes]) -> None:
     data_dir = tmp_path / "data"
 

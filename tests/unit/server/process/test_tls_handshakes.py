@@ -5,6 +5,7 @@ import contextlib
 import ipaddress
 import ssl
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -18,6 +19,7 @@ from raftkv.server.errors import ConfigError
 from raftkv.server.http import probes
 from raftkv.server.http.router import HttpRouter
 from raftkv.server.process import tls as tls_module
+from raftkv.server.process.certificate_policy import split_names_warning
 from raftkv.server.process.tls import NodeTls
 from raftkv.server.settings import cipher_suites
 from raftkv.server.settings.config import NodeConfig
@@ -147,6 +149,23 @@ async def test_an_allowed_common_name_may_contain_spaces(ports, side):
     assert await ports.session(ports.issue("etcd user"))
     assert not await ports.session(ports.issue("stranger"))
     assert bool(await ports.session(ports.user)) == (side == "peer")  # as released, spaces separate the peers' names
+
+
+async def test_an_exact_common_name_does_not_admit_its_words(ports):
+    await ports.serve("peer", peer_cert_allowed_cn="other, etcd user", peer_cert_exact_cn=True)
+    assert await ports.session(ports.issue("etcd user"))
+    assert await ports.session(ports.issue("other"))
+    assert not await ports.session(ports.user)
+
+
+@pytest.mark.parametrize(
+    ("names", "is_exact", "admitted"),
+    [("a, b c", False, "admits 'b', 'c';"), ("a, b c", True, ""), ("a, b", False, "")],
+)
+def test_the_warning_names_the_words_that_are_admitted(names, is_exact, admitted):
+    warning = split_names_warning(SimpleNamespace(peer_cert_allowed_cn=names, peer_cert_exact_cn=is_exact))
+    assert admitted in warning
+    assert bool(admitted) == bool(warning)
 
 
 async def test_a_damaged_certificate_in_the_chain_is_rejected_with_a_reason(ports, caplog):

@@ -1,0 +1,127 @@
+"""The command `snapshot save`. Slow imports are inside the functions, to keep `--help` fast."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from raftkv import journal
+from raftkv.cli.admin.quota import Size
+from raftkv.cli.admin.restore import check_file_name
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+
+if TYPE_CHECKING:
+    from raftkv.client.errors import RaftkvError
+    from raftkv.client.methods import Method, RequestT, ResponseT
+
+
+def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Path:
+    is_directory = ctx.params["keep"] is not None
+    kind = click.Path(exists=True, file_okay=False) if is_directory else click.Path(dir_okay=False, allow_dash=True)
+    kind.convert(value, param, ctx)
+    return Path(value) if is_directory else check_file_name(ctx, param, Path(value))
+
+
+@click.command("save", cls=ClientCommand)
+@click.argument("file", type=click.Path(allow_dash=True, readable=False), callback=_check_target)
+@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
+@click.option(
+    "--keep",
+    type=click.IntRange(min=1),
+    metavar="N",
+    is_eager=True,
+    help="FILE is a directory. Name the backup after the time, and then delete all but the newest N.",
+)
+@click.option(
+    "--min-free",
+    type=Size(),
+    help="With --keep, leave this much of the disk free.  [default: 1G, or a third of a small disk]",
+)
+@client_command
+def save(settings: Settings, file: Path, overwrite: bool, keep: int | None, min_free: int | None) -> None:
+    """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
+
+    If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
+    FILE`. A streamed backup is complete only if the exit code is 0.
+
+    With --keep, the node needs a quorum. If the disk is short of space, the oldest backups are deleted early, but never
+    the newest one that is intact.
+    """
+    from raftkv._pb.maintenance_pb2 import ConfirmSnapshotRequest
+    from raftkv.cli.printing.file_output import file_writer, is_stream
+    from raftkv.cli.signals import exit_on_signals
+    from raftkv.client.methods import CONFIRM_SNAPSHOT
+
+    if keep is None and min_free is not None:
+        raise click.UsageError("--min-free needs --keep")
+    # Turn SIGTERM and SIGHUP into exceptions, so that `file_writer` can remove the partial file.
+    with exit_on_signals():
+        if keep is None:
+            with file_writer(file, overwrite=overwrite) as write:
+                _receive(settings, write)
+        else:
+            file = _save_in_directory(settings, file, keep, min_free)
+    # etcd and older nodes do not know this call. If it fails otherwise, the backup is still good.
+    _call_node(settings, CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
+    if not is_stream(file):
+        click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")
+
+
+def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int | None) -> Path:
+    from raftkv._pb.kv_pb2 import RangeRequest
+    from raftkv.cli.admin.backup_directory import BackupDirectory
+    from raftkv.cli.printing.file_output import file_writer
+    from raftkv.client.methods import RANGE
+
+    directory = BackupDirectory(path, min_free)
+    with directory.locked():
+        # A node that is cut off still gives backups, and those stale ones would displace the good ones.
+        if error := _call_node(settings, RANGE, RangeRequest(key=b"health", count_only=True)):
+            raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; nothing was saved")
+        with file_writer(directory.new_file, overwrite=True) as write:
+            _receive(settings, write, directory.make_room)
+        directory.keep(keep)
+    return directory.new_file
+
+
+def _call_node(settings: Settings, method: Method[RequestT, ResponseT], request: RequestT) -> RaftkvError | None:
+    """Make a call to the first endpoint alone, and return its error."""
+    from raftkv.cli.common.calls import endpoint_addresses, query_endpoints
+    from raftkv.client.errors import RaftkvError
+
+    [(_, result)] = query_endpoints(settings, endpoint_addresses(settings)[:1], lambda node: node.call(method, request))
+    return result if isinstance(result, RaftkvError) else None
+
+
+def _receive(
+    settings: Settings, write: Callable[[bytes], None], make_room: Callable[[int], None] = lambda size: None
+) -> None:
+    """Receive the snapshot from the first endpoint.
+
+    For each chunk, call `make_room` with the bytes that remain to be written, and then `write`.
+
+    Raises:
+        RaftkvError: the node did not respond, or closed the stream.
+        click.ClickException: the snapshot is incomplete, damaged or empty.
+    """
+    from raftkv.cli.printing.progress import progress
+    from raftkv.client import Client, SnapshotDamaged
+
+    # Use the blocking `Client`, so that `write` runs in the main thread, where a signal can interrupt it.
+    with (
+        Client(settings.endpoints[:1], **settings.tls_and_login_arguments) as client,
+        progress("saving", shown=settings.output != "json") as show_progress,
+    ):
+        (endpoint,) = client.endpoints
+        received_bytes = 0
+        try:
+            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None, will_confirm=True):
+                make_room(len(chunk.blob) + chunk.remaining_bytes)
+                write(chunk.blob)
+                received_bytes += len(chunk.blob)
+                show_progress(received_bytes, received_bytes + chunk.remaining_bytes)
+        except SnapshotDamaged as error:
+            raise click.ClickException(f"{endpoint}: {error.message}; nothing was saved") from None

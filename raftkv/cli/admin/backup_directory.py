@@ -1,0 +1,104 @@
+"""A directory of backups that are named after their time, for `snapshot save --keep`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+import click
+
+from raftkv import journal
+from raftkv.cli.printing.output import format_size
+from raftkv.client.snapshot_check import SnapshotCheck
+
+FREE_BYTES: Final = 1 << 30
+"""By default, backups leave this much free, or a third of a small disk. A node calls a disk with less `disk_low`."""
+_NAME: Final = re.compile(r"\d{8}T\d{6}Z\.backup")
+
+
+class BackupDirectory:
+    """Files with other names are never touched."""
+
+    def __init__(self, path: Path, free_bytes_min: int | None) -> None:
+        self._path = path
+        self._free_bytes_min = free_bytes_min or min(FREE_BYTES, shutil.disk_usage(path).total // 3)
+        self._last_good: Path | None = None
+        self.new_file = path / _name_for_now()
+        """Where to save the next backup."""
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other runs out, and delete what interrupted ones have left."""
+        import fcntl  # not on Windows
+
+        descriptor = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise click.ClickException(f"{self._path}: another backup is being saved there") from None
+            except OSError:
+                pass  # NFS cannot lock a directory
+            for path in self._path.glob("*.part"):
+                if _NAME.fullmatch(path.stem):
+                    path.unlink()
+            yield
+        finally:
+            os.close(descriptor)
+
+    def make_room(self, size_bytes: int) -> None:
+        """Delete the oldest backups until `size_bytes` more fit, but never the newest one that is intact.
+
+        Raises:
+            click.ClickException: they would not fit even then, so no more backups were deleted.
+        """
+        if (missing_bytes := self._missing_bytes(size_bytes)) <= 0:
+            return
+        backups = self._backups()
+        self._last_good = self._last_good or next(filter(_is_intact, reversed(backups)), None)
+        sizes = {path: path.stat().st_size for path in backups if path != self._last_good}
+        if sum(sizes.values()) < missing_bytes:
+            raise click.ClickException(
+                f"{self._path}: the backup needs {size_bytes} more bytes, and {self._free_bytes_min} must stay free "
+                f"(--min-free), but {shutil.disk_usage(self._path).free} are free; free "
+                f"{format_size(missing_bytes - sum(sizes.values()))} or use a larger disk. Nothing was saved"
+            )
+        for path, freed_bytes in sizes.items():
+            path.unlink()
+            text = f"Warning: deleted {path} early, because the disk has no room for as many backups as --keep says."
+            click.echo(journal.prefix(2, "warning") + text, err=True)
+            if (missing_bytes := missing_bytes - freed_bytes) <= 0:
+                return
+
+    def keep(self, count: int) -> None:
+        """Once `new_file` is complete, delete all but the newest `count` backups."""
+        others = [path for path in self._backups() if path != self.new_file]
+        for path in others[: max(0, len(others) - (count - 1))]:
+            path.unlink()
+
+    def _missing_bytes(self, size_bytes: int) -> int:
+        return size_bytes + self._free_bytes_min - shutil.disk_usage(self._path).free
+
+    def _backups(self) -> list[Path]:
+        """Return the oldest first. Those from the future, which a wrong clock has named, come before all others."""
+        now = _name_for_now()
+        paths = (path for path in self._path.iterdir() if _NAME.fullmatch(path.name) and path.is_file())
+        return sorted(paths, key=lambda path: (path.name <= now, path.name))
+
+
+def _name_for_now() -> str:
+    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}.backup"
+
+
+def _is_intact(path: Path) -> bool:
+    check = SnapshotCheck()
+    with path.open("rb") as file:
+        while block := file.read(1 << 20):
+            check.add(block)
+    return not check.fault()

@@ -1,0 +1,36 @@
+"""Finds the newest backup that any member knows of, for `doctor`. This module does no I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from raftkv.cli.admin.doctor_findings import Survey
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Backup:
+    """The last backup of one member."""
+
+    member: str
+    age_seconds: int  # by that member's clock; negative if the clock has been set back since
+
+
+def last_backup(survey: Survey) -> Backup | None:
+    """Return the newest backup, or None if no member has reported one."""
+    backups = (
+        Backup(name, int(facts.wall_clock - facts.last_backup_time))
+        for name, _, answer in survey.nodes
+        if (facts := answer.facts) and facts.last_backup_time
+    )
+    return min(backups, key=lambda backup: abs(backup.age_seconds), default=None)
+
+
+def backup_line(survey: Survey) -> str:
+    """Describe the newest backup. Return "" if the members do not tell, as etcd and older nodes do not."""
+    if (backup := last_backup(survey)) is None:
+        knows = any(answer.facts and answer.facts.HasField("last_backup_time") for _, _, answer in survey.nodes)
+        return "Last backup: none on record." if knows else ""
+    seconds = abs(backup.age_seconds)
+    units = ((86400, "days"), (3600, "h"), (60, "min"))
+    age = next((f"{seconds // size} {unit}" for size, unit in units if seconds >= 2 * size), f"{seconds} s")
+    return f"Last backup: {age} {'ago' if backup.age_seconds >= 0 else 'in the future'}, from {backup.member}."

@@ -1,0 +1,23 @@
+"""Gives log lines a priority in systemd's journal; see SyslogLevelPrefix= in systemd.exec(5)."""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+PREFIXES: Final = {"critical": "<2>", "error": "<3>", "warning": "<4>", "info": "<6>", "debug": "<7>"}
+"""What a line begins with, by log level. The journal removes it."""
+
+
+def is_connected(descriptor: int) -> bool:
+    """Return whether a descriptor leads to the journal. The variable alone is inherited despite a redirection."""
+    try:
+        status = os.fstat(descriptor)
+    except OSError:
+        return False
+    return os.environ.get("JOURNAL_STREAM") == f"{status.st_dev}:{status.st_ino}"
+
+
+def prefix(descriptor: int, level: str) -> str:
+    """Return the prefix for a line of this level, or "" if the descriptor does not lead to the journal."""
+    return PREFIXES[level] if is_connected(descriptor) else ""

@@ -1,0 +1,102 @@
+"""Puts restored files into a data directory that must itself stay, because it is a mount point or holds old data.
+
+    DIR/restoring-…/          the new files, until they are complete and durable
+    DIR/restore-unfinished    exists while files are moved; a node refuses to start beside it
+    DIR/replaced-<time>-…/    the old data, as a data directory of its own; never deleted
+
+The old data is not touched until the new files are complete. After an interruption, the same command runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import shutil
+import tempfile
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from raftkv.file_sync import sync_directory
+from raftkv.storage.data_dir import LAST_BACKUP_NAME, UNFINISHED_RESTORE_NAME, node_files
+from raftkv.storage.errors import StoreLocked
+from raftkv.storage.leveldb.engine import is_locked
+
+_STAGING_PREFIX = "restoring-"
+_STAGING_PATTERN = re.compile(rf"{_STAGING_PREFIX}\w{{8}}")
+_ABOUT_OLD_DATA = ("differs", "rejoining", "comparing", "evidence-*", "preserved-*", LAST_BACKUP_NAME)
+
+
+def is_ignored(path: Path) -> bool:
+    """Return whether a directory counts as empty in spite of this entry."""
+    return path.name == "lost+found" or bool(_STAGING_PATTERN.fullmatch(path.name))
+
+
+def has_node_data(target: Path) -> bool:
+    """Return whether a node or an earlier restore has used the directory. A name such as `log` proves nothing."""
+    signs = ("log.watermark", "log/CURRENT", "state-[0-9]*", "replaced-*", UNFINISHED_RESTORE_NAME, *_ABOUT_OLD_DATA)
+    return any(any(target.glob(pattern)) for pattern in signs)
+
+
+@contextlib.contextmanager
+def staging_inside(target: Path) -> Iterator[Path]:
+    """Yield an empty directory in `target` for the new files, and remove it afterwards.
+
+    Raises:
+        StoreLocked: a node or another restore is using `target`.
+    """
+    _check_stopped(target)
+    with contextlib.ExitStack() as cleanup:
+        descriptor = os.open(target, os.O_RDONLY | os.O_DIRECTORY)
+        cleanup.callback(os.close, descriptor)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StoreLocked(target, "is being restored by another process", "wait for it to end") from None
+        except OSError:
+            pass  # NFS cannot lock a directory
+        else:
+            for path in target.iterdir():
+                if _STAGING_PATTERN.fullmatch(path.name):  # from a run that was killed
+                    shutil.rmtree(path)
+        staging_dir = Path(tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=target))
+        cleanup.callback(shutil.rmtree, staging_dir, ignore_errors=True)
+        yield staging_dir
+
+
+def move_into(target: Path, staging_dir: Path) -> Path | None:
+    """Durably replace the node's files in `target` with those of `staging_dir`. Return where the old ones are now."""
+    _check_stopped(target)
+    marker, replaced = target / UNFINISHED_RESTORE_NAME, None
+    marker.touch()
+    sync_directory(target)
+    if old_data := _old_data(target):
+        prefix = time.strftime("replaced-%Y%m%dT%H%M%SZ-", time.gmtime())
+        replaced = Path(tempfile.mkdtemp(prefix=prefix, dir=target))
+        owner = target.stat()
+        with contextlib.suppress(PermissionError):  # `recover` gives its result the owner of its source
+            os.chown(replaced, owner.st_uid, owner.st_gid)
+        sync_directory(target)
+        _move(old_data, target, replaced)
+    _move(staging_dir.iterdir(), staging_dir, target)
+    marker.unlink()
+    sync_directory(target)
+    return replaced
+
+
+def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:
+    for path in sorted(paths, reverse=True):  # the log last: older versions, which ignore the marker, then see damage
+        path.rename(destination / path.name)
+    sync_directory(destination)  # POSIX does not say which of its two directories makes a rename durable
+    sync_directory(source)
+
+
+def _old_data(target: Path) -> list[Path]:
+    return [*node_files(target), *(path for pattern in _ABOUT_OLD_DATA for path in target.glob(pattern))]
+
+
+def _check_stopped(target: Path) -> None:
+    if is_locked(target / "log"):
+        raise StoreLocked(target, "is in use; nothing was changed", "stop its node first")

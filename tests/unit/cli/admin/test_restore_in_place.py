@@ -1,0 +1,131 @@
+"""Restores and recoveries into a directory that must stay: a mount point, or one that holds a node's data."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv.storage.data_dir import check_usable
+from raftkv.storage.errors import StoreUnusable
+from tests.support.ports import own_port
+from tests.support.survivors import CLUSTER, files, history, started, survivor
+from tests.unit.cli.running import run
+from tests.unit.storage.backups import small_backup
+
+NEW_FILES = {"log", "log.watermark", "state-1"}
+
+
+@pytest.fixture
+def backup(tmp_path):
+    return small_backup(tmp_path / "backup")
+
+
+@pytest.fixture
+def data(tmp_path):
+    directory = survivor(tmp_path / "data", "n3", history("n3", 60), applied=40, commit=50)
+    for name in ("lost+found", "preserved-1"):
+        (directory / name).mkdir()
+    return directory
+
+
+def words(backup, data):
+    return ["snapshot", "restore", backup, "--name=n1", f"--data-dir={data}", "--initial-cluster=n1=127.0.0.1:1"]
+
+
+def names(directory):
+    return {path.name for path in directory.iterdir()}
+
+
+def test_the_old_data_moves_aside_whole_and_other_files_stay(backup, data):
+    old_names = names(data) - {"lost+found"}
+    (data / "notes").touch()
+    assert "--replace" in run(*words(backup, data)).stderr
+    done = run(*words(backup, data), "--replace")
+    [replaced] = data.glob("replaced-*")
+    assert f"The previous data is in {replaced}." in done.stdout
+    assert names(data) == {*NEW_FILES, "lost+found", "notes", replaced.name}
+    assert names(replaced) == old_names
+    assert "keys             55" in run("recover", replaced, "--data-dir", data.with_name("check")).stdout
+
+
+def test_a_damaged_backup_changes_nothing(backup, data):
+    before = files(data)
+    backup.write_bytes(backup.read_bytes()[:-1] + b"?")
+    assert run(*words(backup, data), "--replace").returncode == 1
+    assert files(data) | {data: before[data]} == before  # but for its own modification time
+
+
+def test_a_running_node_keeps_its_data(backup, data):
+    with started(data, "n3", CLUSTER):
+        before = names(data)
+        assert "stop its node first" in run(*words(backup, data), "--replace").stderr
+        assert names(data) == before
+
+
+def test_a_directory_that_is_no_node_s_is_refused(backup, tmp_path):
+    (tmp_path / "log").mkdir()  # as in /var
+    assert "is not empty (backup, log)" in run(*words(backup, tmp_path), "--replace").stderr
+
+
+def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated(backup, tmp_path, monkeypatch):
+    rename = Path.rename
+    for allowed in range(100):
+        data = survivor(tmp_path / str(allowed), "n3", history("n3", 10), applied=10, commit=10)
+        old_names, left = names(data), iter(range(allowed))
+
+        def fail_in_the_end(path, target, data=data, left=left):
+            if data in (path.parent, target.parent) and next(left, None) is None:
+                raise OSError("power cut")
+            return rename(path, target)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "rename", fail_in_the_end)
+            if run(*words(backup, data), "--replace").returncode == 0:
+                break
+        with pytest.raises(StoreUnusable, match="run it again with --replace"):
+            check_usable(data)
+        (data / "restoring-12345678").mkdir()  # a killed process leaves this behind
+        assert run(*words(backup, data), "--replace").returncode == 0
+        check_usable(data)
+        assert {name for name in names(data) if not name.startswith("replaced-")} == NEW_FILES
+        assert {path.name for path in data.glob("replaced-*/*")} >= old_names
+    assert allowed == len(old_names) + len(NEW_FILES)
+
+
+def test_a_recovery_can_replace_its_own_source(data):
+    members = "--initial-cluster=n3=127.0.0.1:1"
+    assert "--replace" in run("recover", data, "--data-dir", data).stderr
+    done = run("recover", data, "--data-dir", data, "--replace", members)
+    [replaced] = data.glob("replaced-*")
+    assert f"Found in {replaced}," in done.stdout
+    assert names(data) == {*NEW_FILES, "lost+found", replaced.name}
+    assert "keys             55" in run("recover", data, "--data-dir", data.with_name("check"), members).stdout
+
+
+def in_own_mounts(script, *arguments):
+    """Run a script in which `raftkv` is a command, and return all that it prints."""
+    script = f'raftkv() {{ {sys.executable} -m raftkv "$@"; }}; {script}'
+    command = ["unshare", "--map-root-user", "--mount", "bash", "-c", script, "bash", *arguments]
+    return subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=100).stdout
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("mount", ['mount -t tmpfs tmpfs "$D" && mkdir "$D/lost+found"', 'mount --bind "$D" "$D"'])
+def test_an_empty_disk_takes_a_restore(backup, tmp_path, mount):
+    (data := tmp_path / "a disk").mkdir()
+    said = in_own_mounts(f'D="{data}" && {mount} && raftkv "$@" && ls "$D"', *words(backup, data))
+    assert said.startswith("Restored n1")
+    assert set(said.splitlines()[1:]) - {"lost+found"} == NEW_FILES
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", ["data", "data/preserved-1", "missing"])
+def test_a_node_in_a_read_only_sandbox_names_the_unit_s_setting(data, tmp_path, name):
+    flags = [
+        "--name=n3",
+        f"--data-dir={tmp_path / name}",
+        *(f"--listen-{side}=127.0.0.1:{own_port()}" for side in ("client", "peer")),
+    ]
+    said = in_own_mounts(f'mount --bind -o ro {tmp_path} {tmp_path} && raftkv node "$@"', *flags)
+    assert "ReadWritePaths=" in said

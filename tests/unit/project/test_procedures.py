@@ -1,0 +1,27 @@
+"""No procedure of the manual goes on after a failed step, even if a whole block is pasted into a shell."""
+
+import re
+
+import pytest
+
+from tests.support import ROOT
+
+PAGES = [*sorted(ROOT.glob("docs/operate/*.md")), *sorted(ROOT.glob("cluster/**/README.md"))]
+# The beginnings of blocks that list separate commands, and no steps.
+NO_PROCEDURES = ("raftkv cluster up -n 3", "raftkv node --config n1.toml")
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
+def test_each_block_stops_at_its_first_failure(page):
+    for kind, block in re.findall(r"(?s)```(console|sh)\n(.*?)```", page.read_text()):
+        text = block.removeprefix("$ ")
+        if text.startswith(NO_PROCEDURES):
+            continue
+        assert "\n$ " not in text, "join the commands with &&"
+        text = re.sub(r"(?s)(<<'?END[^\n]*)\n.*?\nEND", r"\1", text)  # here-documents
+        if kind == "console":
+            text = re.split(r"\n(?! )", text)[0]  # what follows is output
+        if text.startswith("(\n    set -e\n"):
+            continue
+        *steps, _ = (re.sub(r"\s+# .*", "", line) for line in text.replace("\\\n", "").strip().splitlines())
+        assert [step for step in steps if not step.endswith("&&")] == []
