@@ -18,6 +18,18 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run --full
 
+  guest:
+    runs-on: ubuntu-latest
+    container:
+      image: python:3.11-bookworm
+      options: --init --privileged  # mmdebstrap mounts file systems
+    env: {GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: safe.directory, GIT_CONFIG_VALUE_0: "*"}
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0, persist-credentials: false}
+      - run: .ci/guest
+
   # A failure here breaks no installation. It says that the caps in pyproject.toml cannot be raised yet.
   newest-h2:
     runs-on: ubuntu-latest

@@ -15,7 +15,7 @@ WORKFLOWS = sorted((ROOT / ".github" / "workflows").iterdir())
 def test_workflows_run_only_our_scripts():
     jobs = [job for path in WORKFLOWS for job in yaml.safe_load(path.read_text())["jobs"].values()]
     commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
-    assert commands == {".ci/run", ".ci/run --full", ".ci/versions 3.13:uncapped", "scripts/package"}
+    assert commands == {".ci/run", ".ci/run --full", ".ci/guest", ".ci/versions 3.13:uncapped", "scripts/package"}
     assert all(os.access(ROOT / command.split()[0], os.X_OK) for command in commands)
 
 
