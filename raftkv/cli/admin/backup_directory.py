@@ -58,7 +58,8 @@ class BackupDirectory:
         Raises:
             click.ClickException: they would not fit even then, so no more backups were deleted.
         """
-        if (missing_bytes := self._missing_bytes(size_bytes)) <= 0:
+        free_bytes = shutil.disk_usage(self._path).free
+        if (missing_bytes := size_bytes + self._free_bytes_min - free_bytes) <= 0:
             return
         backups = self._backups()
         self._last_good = self._last_good or next(filter(_is_intact, reversed(backups)), None)
@@ -66,7 +67,7 @@ class BackupDirectory:
         if sum(sizes.values()) < missing_bytes:
             raise click.ClickException(
                 f"{self._path}: the backup needs {size_bytes} more bytes, and {self._free_bytes_min} must stay free "
-                f"(--min-free), but {shutil.disk_usage(self._path).free} are free; free "
+                f"(--min-free), but {free_bytes} are free; free "
                 f"{format_size(missing_bytes - sum(sizes.values()))} or use a larger disk. Nothing was saved"
             )
         for path, freed_bytes in sizes.items():
@@ -81,9 +82,6 @@ class BackupDirectory:
         others = [path for path in self._backups() if path != self.new_file]
         for path in others[: max(0, len(others) - (count - 1))]:
             path.unlink()
-
-    def _missing_bytes(self, size_bytes: int) -> int:
-        return size_bytes + self._free_bytes_min - shutil.disk_usage(self._path).free
 
     def _backups(self) -> list[Path]:
         """Return the oldest first. Those from the future, which a wrong clock has named, come before all others."""
