@@ -13,6 +13,10 @@ PACKAGES = (
     "systemd,systemd-sysv,udev,dbus,kmod,iproute2,procps,openssl,curl,e2fsprogs,python3,python3-venv,"
     "linux-image-cloud-amd64,tiny-initramfs"
 )
+NEEDLESS_UNITS = (
+    "getty.target systemd-logind.service e2scrub_reap.service e2scrub_all.timer fstrim.timer apt-daily.timer "
+    "apt-daily-upgrade.timer dpkg-db-backup.timer"
+)
 AGENT_UNIT = """
 [Unit]
 # It must answer while the boot hangs.
@@ -67,6 +71,10 @@ def install(root: Path, version: str, commit: str | None, commands: str) -> None
 def make_disk(root: Path, disk: Path) -> None:
     shutil.copy(Path(__file__).with_name("agent.py"), root / "usr/local/bin")
     (root / "etc/systemd/system/agent.service").write_text(AGENT_UNIT)
+    (root / "etc/systemd/system.conf").write_text(
+        "[Manager]\nDefaultTimeoutStartSec=600\nDefaultDeviceTimeoutSec=600\n"
+    )
+    in_chroot(root, f"systemctl -q mask {NEEDLESS_UNITS}")
     in_chroot(root, "systemctl -q add-wants sysinit.target agent.service")
     disk.unlink(missing_ok=True)
     run("mke2fs", "-q", "-t", "ext4", "-d", root, disk, "6G")

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 SILENCE_MAX_S = 600
+# With `norandmaps`, QEMU need not translate the same libraries again for every process.
 KERNEL_ARGUMENTS = (
-    "root=/dev/vda rw console=ttyS0 quiet mitigations=off no_timer_check systemd.hostname=n1 "
-    f"systemd.default_timeout_start_sec={SILENCE_MAX_S}"
+    "root=/dev/vda rw console=ttyS0 quiet no_timer_check systemd.hostname=n1 "
+    "norandmaps mitigations=off init_on_alloc=0 apparmor=0 cryptomgr.notests"
 )
 
 
@@ -71,7 +72,7 @@ class Guest:
         deadline = time.monotonic() + SILENCE_MAX_S
         while self.run(f"{{ {condition}; }} >/dev/null 2>&1; echo $?") != "0":
             assert time.monotonic() < deadline, f"never true: {condition}"
-            time.sleep(3)
+            time.sleep(10)  # each try takes the only processor from what it waits for
 
     def property(self, unit: str, name: str) -> str:
         return self.run(f"systemctl show --value -p {name} {unit}")

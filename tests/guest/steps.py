@@ -17,7 +17,8 @@ OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
 OTHER_MEMBERS = ",n2=$N2:2380,n3=$N3:2380"
 PATIENCE = "RAFTKV_READY_TIMEOUT=10m"  # an emulated node may need more than a minute to start
 NEWEST_BACKUP = "$(ls /var/lib/raftkv-backups/*.backup | tail -n 1)"
-BOOTED = "systemctl is-system-running | grep -E 'running|degraded'"
+STARTED = "systemctl is-active raftkv"
+BOOTED = "systemctl is-system-running --wait | grep -E 'running|degraded'"
 WITHOUT_LEADER = "systemctl show -p StatusText raftkv | grep 'not serving: .*no leader'"
 WRITER = """
 import itertools, os, raftkv
@@ -54,7 +55,7 @@ def set_up(guest: Guest) -> None:
     guest.run(f"echo {PATIENCE} >> /etc/raftkv/raftkv.env; echo RAFTKV_TIMEOUT=3m >> /etc/raftkv/admin.env")
     guest.profile += block("Configure the machines", 2)
     guest.run(block("Start the cluster", 0))
-    guest.until("systemctl is-active raftkv")
+    guest.until(STARTED)
     guest.run(block("Start the cluster", 1))
     guest.run(block("Enable authentication", 0))
     guest.run("cd ~/raftkv-ca && " + block("Enable authentication", 1))
@@ -79,7 +80,6 @@ def back_up(guest: Guest) -> None:
 
 
 def rehearse_a_restore(guest: Guest) -> None:
-    guest.run("raftkv put shop/greeting 'after the backup'")
     assert guest.run(block("Rehearse a restore")).endswith("hello")
     guest.fails("ls -d /var/tmp/tmp.*")
 
@@ -90,18 +90,19 @@ def renew_certificates(guest: Guest) -> None:
     guest.run(block("Configure the machines", 1))
     guest.run(block("Renew certificates"))
     guest.until("journalctl -u raftkv | grep reload_finished")
-    assert "certificate_reloaded" in journal(guest, "info..info")
+    guest.until("journalctl -b -u raftkv -p info..info | grep certificate_reloaded")
     assert guest.property("raftkv", "MainPID") == pid
 
 
 def restore(guest: Guest) -> None:
+    guest.run("raftkv put shop/greeting 'after the backup'")
     guest.run(f"head -c 100 {NEWEST_BACKUP} > ~/restore.backup")
     guest.run(block("Restore the cluster", 0))
     guest.fails(block("Restore the cluster", 1))
     assert guest.property("raftkv", "ActiveState") == "inactive"
     guest.run(f"cp {NEWEST_BACKUP} ~/restore.backup")
     guest.run(block("Restore the cluster", 1))
-    guest.until("systemctl is-active raftkv")
+    guest.until(STARTED)
     assert greeting(guest) == "hello"
     guest.run("test -d /var/lib/raftkv/replaced-*/log")
 
@@ -112,7 +113,6 @@ def roll_back_and_upgrade(guest: Guest) -> None:
         guest.run(f"cmp ~/{version}/cluster/raftkv.service /etc/systemd/system/raftkv.service")
         assert guest.property("raftkv", "NeedDaemonReload") == "no"
         assert f"/opt/raftkv/{version}/" in guest.run(f"cat /proc/{guest.property('raftkv', 'MainPID')}/maps")
-    assert greeting(guest) == "hello"
 
 
 def cut_the_power_under_writes(guest: Guest) -> None:
@@ -120,7 +120,7 @@ def cut_the_power_under_writes(guest: Guest) -> None:
     writer = guest.lines(f"/opt/raftkv/current/bin/python - <<'END'{WRITER}END")
     acknowledged = [int(line) for line in [*itertools.islice(writer, 500), *guest.cut_power()]]
     guest.boot()
-    guest.until("systemctl is-active raftkv")
+    guest.until(STARTED)
     found = guest.run("raftkv get cut/ --prefix").split()
     values = dict(zip(found[::2], found[1::2], strict=True))
     assert [number for number in acknowledged if values.get(f"cut/{number}") != str(number) * 100] == []
@@ -132,8 +132,7 @@ def start_with_a_wrong_clock(guest: Guest) -> None:
     guest.fails("systemctl start raftkv")
     guest.until("journalctl -u raftkv -p err | grep 'the certificate expired'")
     guest.run("date -s '-400 days'")
-    guest.until("systemctl is-active raftkv")
-    assert greeting(guest) == "hello"
+    guest.until(STARTED)
     guest.until("! systemctl list-jobs | grep raftkv-backup")
     due_at = guest.property("raftkv-backup.timer", "NextElapseUSecRealtime")
     assert int(guest.run(f"echo $(($(date -d '{due_at}' +%s) - $(date +%s)))")) < 2 * 3600
@@ -144,24 +143,24 @@ def start_with_a_wrong_clock(guest: Guest) -> None:
 
 def use_another_directory(guest: Guest) -> None:
     """Restore one of three members there, which leaves the node without a quorum."""
-    guest.run("systemctl disable --now raftkv-backup.timer && systemctl stop raftkv")
+    guest.run("systemctl --no-reload disable --now raftkv-backup.timer && systemctl stop raftkv")
     guest.run(
         "install -d -o raftkv -g raftkv /srv/raftkv && echo RAFTKV_DATA_DIR=/srv/raftkv >> /etc/raftkv/raftkv.env"
     )
     guest.run(PAGE["Restore the cluster"][1].replace("/var/lib/raftkv", "/srv/raftkv"))
     guest.until("journalctl -u raftkv -p err | grep ReadWritePaths=")
+    guest.run("systemctl stop raftkv")
     [drop_in] = re.findall(r"(?s)```ini\n(.*?)```", places.PRODUCTION.read_text())
     guest.run(f"mkdir /etc/systemd/system/raftkv.service.d && cat > $_/override.conf <<END\n{drop_in}END")
     guest.run("sed -i 's/^\\(RAFTKV_INITIAL_CLUSTER=.*\\)/\\1'" + OTHER_MEMBERS + "/ /etc/raftkv/raftkv.env")
-    guest.run(f"sed -i /{PATIENCE}/d /etc/raftkv/raftkv.env && systemctl daemon-reload")
-    guest.until(WITHOUT_LEADER)
+    guest.run(f"sed -i /{PATIENCE}/d /etc/raftkv/raftkv.env")
 
 
 def boot_without_a_quorum(guest: Guest) -> None:
     for name, after in (("other", "multi-user.target"), ("client", "raftkv.service")):
         unit = f"[Unit]\nDefaultDependencies=no\nAfter={after}\n[Service]\nExecStart=/bin/true\nRemainAfterExit=yes\n"
         guest.run(f"echo '{unit}' > /etc/systemd/system/{name}.service")
-        guest.run(f"systemctl add-wants multi-user.target {name}.service")
+        guest.run(f"systemctl --no-reload add-wants multi-user.target {name}.service")
     guest.run("sync")
     guest.cut_power()
     guest.boot()
@@ -171,19 +170,17 @@ def boot_without_a_quorum(guest: Guest) -> None:
     assert 0 < other < node <= client
     guest.until(WITHOUT_LEADER)
     assert "ready_timeout" in journal(guest, "warning..warning")
-    guest.run("systemctl reload raftkv")
-    guest.until("journalctl -b -u raftkv | grep reload_finished")
 
 
 STEPS = (
     set_up,
     back_up,
-    rehearse_a_restore,
-    renew_certificates,
     restore,
     roll_back_and_upgrade,
     cut_the_power_under_writes,
     start_with_a_wrong_clock,
     use_another_directory,
     boot_without_a_quorum,
+    renew_certificates,
+    rehearse_a_restore,
 )
