@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from raftkv.file_sync import sync_directory
-from raftkv.storage.data_dir import LAST_BACKUP_NAME, UNFINISHED_RESTORE_NAME, node_files
+from raftkv.storage.data_dir import BALLAST_NAME, LAST_BACKUP_NAME, UNFINISHED_RESTORE_NAME, node_files
 from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
 
@@ -72,6 +72,7 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
     marker, replaced = target / UNFINISHED_RESTORE_NAME, None
     marker.touch()
     sync_directory(target)
+    (target / BALLAST_NAME).unlink(missing_ok=True)
     if old_data := _old_data(target):
         prefix = time.strftime("replaced-%Y%m%dT%H%M%SZ-", time.gmtime())
         replaced = Path(tempfile.mkdtemp(prefix=prefix, dir=target))

@@ -22,7 +22,7 @@ BOOTED = "systemctl is-system-running --wait | grep -E 'running|degraded'"
 WITHOUT_LEADER = "systemctl show -p StatusText raftkv | grep 'not serving: .*no leader'"
 WRITER = """
 import itertools, os, raftkv
-tls = raftkv.TLS(*(os.environ[f"RAFTKV_{name}"] for name in ("CACERT", "CERT", "KEY")))
+tls = raftkv.TLS(ca="/etc/raftkv/ca.pem", cert="/etc/raftkv/root.pem", key="/etc/raftkv/root-key.pem")
 with raftkv.Client(os.environ["RAFTKV_ENDPOINTS"], tls=tls, timeout=300) as client:
     for number in itertools.count():
         client.put(f"cut/{number}", str(number) * 100)

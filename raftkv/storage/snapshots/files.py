@@ -14,7 +14,7 @@ A snapshot's key-value pairs are grouped into *blocks* (see `snapshot_format`). 
 `IncomingSnapshot` receives a whole snapshot sequentially, which is how older versions of raftkv send it. For delta
 transfers, which fetch only what the receiver lacks, see `snapshot_assembly`.
 
-The sender reuses one file for all followers, even across restarts, until it creates a newer snapshot.
+The sender uses one file for all followers.
 
 The receiver records how much of the file is durable and resumes from there. A snapshot's id (index, term, digest
 prefix) identifies its exact bytes, so any sender with the same snapshot id can resume the transfer. With a different
@@ -25,7 +25,6 @@ All methods do blocking I/O, so call them from a worker thread. Only `SnapshotFi
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import io
 import os
@@ -41,14 +40,13 @@ from raftkv.file_sync import sync_descriptor
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots.blocks import list_blocks, make_recipe
-from raftkv.storage.snapshots.format import BLOCK_HEADER, DIGEST_BYTES, Records, SnapshotParser, write_snapshot
+from raftkv.storage.snapshots.format import BLOCK_HEADER, DIGEST_BYTES, Records, write_snapshot
 from raftkv.storage.snapshots.large_files import WritebackFile, close_gradually
 from raftkv.storage.snapshots.received_file import DISK_RESERVE_BYTES as DISK_RESERVE_BYTES
 from raftkv.storage.snapshots.received_file import (
     BuildStateFunction,
     ReceivedFile,
     build_state,
-    check_space,
     validated_snapshot_id,
 )
 
@@ -86,22 +84,6 @@ class SnapshotFile:
         self._close = weakref.finalize(self, close_gradually, self._descriptor)
         self._blocks = b""  # the cached result of `blocks`
 
-    @classmethod
-    def open(cls, path: Path) -> SnapshotFile:
-        """Open a file and verify all of it.
-
-        Raises:
-            SnapshotFailed: the file is not a complete snapshot.
-        """
-        try:
-            with path.open("rb") as file:
-                parser = SnapshotParser(file)
-                for _ in parser:
-                    pass
-                return cls(path, parser.meta, file.tell(), parser.digest)
-        except OSError as error:
-            raise SnapshotFailed(f"{path}: {error}") from error
-
     def read(self, offset: int, length: int) -> Chunk:
         """Return the `length` bytes from `offset` on, or fewer at the end of the snapshot.
 
@@ -118,35 +100,13 @@ class SnapshotFile:
             raise SnapshotFailed(f"{self.path}: ends at {offset + len(data)}, not at {self.size}")
         return Chunk(offset, data, crc32c(data))
 
-    def fileno(self) -> int:
-        """Return the descriptor, which stays open as long as this object exists."""
-        return self._descriptor
-
-    def read_verified(self) -> Callable[[int], bytes]:
-        """Return a function that reads the next so many bytes of the snapshot, from its start.
-
-        The function raises `SnapshotFailed` instead of returning the last bytes if the file has changed.
-        """
-        digest, offset, trailer = hashlib.sha256(), 0, b""
-
-        def read(length: int) -> bytes:
-            nonlocal offset, trailer
-            data = self.read(offset, length).data
-            hashed_bytes = max(0, self.size - DIGEST_BYTES - offset)
-            digest.update(data[:hashed_bytes])
-            trailer += data[hashed_bytes:]
-            offset += len(data)
-            if offset == self.size and not digest.digest() == trailer == self.digest:
-                raise SnapshotFailed(f"{self.path}: the file has changed since it was written")
-            return data
-
-        return read
-
     def verify(self) -> None:
         """Read the whole file, and raise `SnapshotFailed` if it has changed or cannot be read."""
-        read = self.read_verified()
-        for _ in range(0, self.size, _VERIFY_BYTES):
-            read(_VERIFY_BYTES)
+        digest, end = hashlib.sha256(), self.size - DIGEST_BYTES
+        for offset in range(0, end, _VERIFY_BYTES):
+            digest.update(self.read(offset, min(_VERIFY_BYTES, end - offset)).data)
+        if not digest.digest() == self.read(end, DIGEST_BYTES).data == self.digest:
+            raise SnapshotFailed(f"{self.path}: the file has changed since it was written")
 
     def blocks(self) -> bytes:
         """Return the encoded list of the snapshot's blocks and their digests, for a delta transfer. The list is cached.
@@ -199,15 +159,11 @@ class SnapshotSpool:
     """The sender's directory of snapshots. It keeps only the newest."""
 
     def __init__(self, directory: Path) -> None:
-        """Verify the snapshots that an earlier process has left. Keep the newest complete one and remove the others."""
+        """Create the directory, or remove what an earlier process has left in it."""
         self._directory = directory
         self._latest: SnapshotFile | None = None
         directory.mkdir(parents=True, exist_ok=True)
-        for path in sorted(directory.iterdir(), reverse=True):  # newest first
-            if self._latest is None and path.suffix == ".snap":
-                with contextlib.suppress(SnapshotFailed):
-                    self._latest = SnapshotFile.open(path)
-                    continue
+        for path in directory.iterdir():
             path.unlink()
 
     def latest(self) -> SnapshotFile | None:
@@ -234,8 +190,7 @@ class SnapshotSpool:
         temp_path = path.with_suffix(".tmp")
         try:
             size, digest = write(temp_path)
-            # Not synced, because after a restart the file is verified before it is used.
-            temp_path.replace(path)
+            temp_path.replace(path)  # not synced, because a restart deletes it
             snapshot = SnapshotFile(path, meta, size, digest)
         except OSError as error:
             temp_path.unlink(missing_ok=True)
@@ -293,7 +248,7 @@ class IncomingSnapshot(ReceivedFile):
             meta: the index, term and conf state of the snapshot.
             total: size of the snapshot in bytes.
         Raises:
-            SnapshotFailed: the id or size is invalid, there is too little space, or the disk fails.
+            SnapshotFailed: the id or size is invalid, or the disk fails.
         """
         name = validated_snapshot_id(snapshot_id, meta, total)
         directory = data_dir / "incoming"
@@ -302,15 +257,9 @@ class IncomingSnapshot(ReceivedFile):
             for other_path in directory.iterdir():
                 if other_path.stem != name:
                     other_path.unlink()
-            incoming = cls(data_dir, name, meta, total)
+            return cls(data_dir, name, meta, total)
         except OSError as error:
             raise SnapshotFailed(f"{directory}: {error}") from error
-        try:
-            check_space(directory, total, incoming.offset)
-        except SnapshotFailed:
-            incoming.discard()
-            raise
-        return incoming
 
     def write(self, offset: int, data: bytes, checksum: int) -> None:
         """Write the next chunk. A chunk that was received before is skipped.
