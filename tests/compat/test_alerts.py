@@ -618,3 +618,16 @@ def test_clients_use_up_the_open_files(nodes, name):
             stack.enter_context(socket.create_connection((host, int(port))))
         operator.sees_it_clear()
         assert client.get(KEPT[0]).value == KEPT[1]
+
+
+@tries("backup_overdue")
+def test_backups_stop(nodes, name):
+    (nodes.directory / "n1").mkdir()
+    (nodes.directory / "n1/last-backup").write_text("1000000000")
+    operator = Operator(nodes.endpoints)
+    with nodes.running("n1", "--backup-max-age=1h") as client:
+        client.put(*KEPT)
+        operator.find(name)
+        assert_fires(nodes.directory, name, {"n1": http(nodes.client["n1"], "/metrics")[1]})
+        operator.run("snapshot save", FILE=nodes.directory / "backup", ADDRESS=nodes.client["n1"])
+        operator.sees_it_clear()

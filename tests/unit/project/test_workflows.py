@@ -18,6 +18,7 @@ def test_workflows_run_only_our_scripts():
     assert commands == {
         ".ci/run",
         ".ci/run --full",
+        ".ci/guest",
         ".ci/versions 3.13:uncapped",
         "scripts/package",
         "scripts/test --stall",

@@ -147,6 +147,12 @@ async def test_defragment_and_downgrade(served: Served) -> None:
     assert error.code() is Code.UNIMPLEMENTED
 
 
+@pytest.fixture(autouse=True)
+def _elsewhere(tmp_path, monkeypatch):
+    """A backup writes real files into the virtual node's data directory, which is a relative path."""
+    monkeypatch.chdir(tmp_path)
+
+
 async def test_a_snapshot_has_the_size_and_checksum_that_etcdctl_expects(served: Served) -> None:
     await served.kv.Put(PutRequest(key=b"k", value=bytes(100_001)))
     with mock.patch.object(backups, "copy_bytes", return_value=1 << 60):  # a state in memory has no files to copy
