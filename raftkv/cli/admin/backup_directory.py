@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import shutil
+import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -19,6 +20,7 @@ from raftkv.client.snapshot_check import SnapshotCheck
 
 FREE_BYTES: Final = 1 << 30
 """By default, backups leave this much free, or a third of a small disk. A node calls a disk with less `disk_low`."""
+_FREEING_S: Final = 40  # btrfs frees the space of a deleted file within 30 s, and ZFS within 5
 _NAME: Final = re.compile(r"\d{8}T\d{6}Z\.backup")
 
 
@@ -56,9 +58,12 @@ class BackupDirectory:
         """Delete the oldest backups until `size_bytes` more fit, but never the newest one that is intact.
 
         Raises:
-            click.ClickException: they would not fit even then, so no more backups were deleted.
+            click.ClickException: they would not fit even then, or deleting frees nothing, so no more were deleted.
         """
-        free_bytes = shutil.disk_usage(self._path).free
+        usage = shutil.disk_usage(self._path)
+        if not usage.total:  # ramfs and some FUSE file systems report no sizes
+            return
+        free_bytes = usage.free
         if (missing_bytes := size_bytes + self._free_bytes_min - free_bytes) <= 0:
             return
         backups = self._backups()
@@ -70,18 +75,31 @@ class BackupDirectory:
                 f"(--min-free), but {free_bytes} are free; free "
                 f"{format_size(missing_bytes - sum(sizes.values()))} or use a larger disk. Nothing was saved"
             )
-        for path, freed_bytes in sizes.items():
+        deleted_bytes = 0
+        for path, file_bytes in sizes.items():
             path.unlink()
             text = f"Warning: deleted {path} early, because the disk has no room for as many backups as --keep says."
             click.echo(journal.prefix(2, "warning") + text, err=True)
-            if (missing_bytes := missing_bytes - freed_bytes) <= 0:
-                return
+            if (deleted_bytes := deleted_bytes + file_bytes) >= missing_bytes:
+                break
+        self._wait_for_space(free_bytes + deleted_bytes // 2)  # half, because others may write meanwhile
 
     def keep(self, count: int) -> None:
         """Once `new_file` is complete, delete all but the newest `count` backups."""
         others = [path for path in self._backups() if path != self.new_file]
         for path in others[: max(0, len(others) - (count - 1))]:
             path.unlink()
+
+    def _wait_for_space(self, free_bytes: int) -> None:
+        """Without this, each further chunk would find the same shortage and delete more backups."""
+        deadline = time.monotonic() + _FREEING_S
+        while shutil.disk_usage(self._path).free < free_bytes:
+            if time.monotonic() >= deadline:
+                raise click.ClickException(
+                    f"{self._path}: deleting old backups has not freed their space; look for hard links to them, "
+                    "snapshots of the file system, or a program that fills the disk. Nothing was saved"
+                )
+            time.sleep(0.1)
 
     def _backups(self) -> list[Path]:
         """Return the oldest first. Those from the future, which a wrong clock has named, come before all others."""
