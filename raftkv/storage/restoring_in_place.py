@@ -1,8 +1,9 @@
 """Puts restored files into a data directory that must itself stay, because it is a mount point or holds old data.
 
-    DIR/restoring-…/          the new files, until they are complete and durable
-    DIR/restore-unfinished    exists while files are moved; a node refuses to start beside it
-    DIR/replaced-<time>-…/    the old data, as a data directory of its own; never deleted
+    DIR/raftkv-restoring-…/       the new files, until they are complete and durable
+    DIR/restore-unfinished        exists while files are moved; a node refuses to start beside it
+    DIR/restore-unfinished.old/   the old files that have been moved so far; the next run puts them back
+    DIR/replaced-<time>-…/        all the old data, as a data directory of its own; never deleted
 
 The old data is not touched until the new files are complete. After an interruption, the same command runs again.
 """
@@ -13,6 +14,7 @@ import contextlib
 import fcntl
 import os
 import re
+import secrets
 import shutil
 import tempfile
 import time
@@ -24,8 +26,9 @@ from raftkv.storage.data_dir import BALLAST_NAME, LAST_BACKUP_NAME, UNFINISHED_R
 from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
 
-_STAGING_PREFIX = "restoring-"
+_STAGING_PREFIX = "raftkv-restoring-"  # such directories are deleted, so the name must not be one that a person picks
 _STAGING_PATTERN = re.compile(rf"{_STAGING_PREFIX}\w{{8}}")
+_MOVED_NAME = f"{UNFINISHED_RESTORE_NAME}.old"
 _ABOUT_OLD_DATA = ("differs", "rejoining", "comparing", "evidence-*", "preserved-*", LAST_BACKUP_NAME)
 
 
@@ -61,6 +64,9 @@ def staging_inside(target: Path) -> Iterator[Path]:
             for path in target.iterdir():
                 if _STAGING_PATTERN.fullmatch(path.name):  # from a run that was killed
                     shutil.rmtree(path)
+        if (moved := target / _MOVED_NAME).is_dir() and not moved.is_symlink():  # `recover` needs its source whole
+            _move(moved.iterdir(), moved, target)
+            moved.rmdir()
         staging_dir = Path(tempfile.mkdtemp(prefix=_STAGING_PREFIX, dir=target))
         cleanup.callback(shutil.rmtree, staging_dir, ignore_errors=True)
         yield staging_dir
@@ -74,13 +80,15 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
     sync_directory(target)
     (target / BALLAST_NAME).unlink(missing_ok=True)
     if old_data := _old_data(target):
-        prefix = time.strftime("replaced-%Y%m%dT%H%M%SZ-", time.gmtime())
-        replaced = Path(tempfile.mkdtemp(prefix=prefix, dir=target))
+        (moved := target / _MOVED_NAME).mkdir(mode=0o700)
         owner = target.stat()
         with contextlib.suppress(PermissionError):  # `recover` gives its result the owner of its source
-            os.chown(replaced, owner.st_uid, owner.st_gid)
+            os.chown(moved, owner.st_uid, owner.st_gid)
         sync_directory(target)
-        _move(old_data, target, replaced)
+        _move(old_data, target, moved)
+        replaced = target / f"replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
+        moved.rename(replaced)
+        sync_directory(target)
     _move(staging_dir.iterdir(), staging_dir, target)
     marker.unlink()
     sync_directory(target)

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-from raftkv.storage.data_dir import check_reachable
+from raftkv.storage.data_dir import UNFINISHED_RESTORE_NAME, check_reachable
 from raftkv.storage.errors import (
     CorruptRecord,
     StoreDamaged,
@@ -129,6 +129,9 @@ def lock_survivor(path: Path) -> Iterator[Survivor]:
     check_reachable(path)
     log = path / "log"
     if not log.is_dir():
+        if (path / UNFINISHED_RESTORE_NAME).exists() and (replaced := sorted(path.glob("replaced-*"))):
+            advice = f"in its place, specify its earlier data: {' or '.join(map(str, replaced))}"
+            raise StoreForeign(path, "a restore or recovery was interrupted", advice)
         problem = "is not a node's data directory: it contains no log"
         raise StoreForeign(path, problem, "specify the directory that the node used as --data-dir")
     try:

@@ -68,10 +68,18 @@ def test_a_directory_that_is_no_node_s_is_refused(backup, tmp_path):
     assert "is not empty (backup, log)" in run(*words(backup, tmp_path), "--replace").stderr
 
 
-def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated(backup, tmp_path, monkeypatch):
+def test_a_directory_of_the_operator_is_not_taken_for_a_leftover(backup, data):
+    (own := data / "restoring-20260301").mkdir()
+    backup = backup.rename(own / "backup")
+    assert run(*words(backup, data), "--replace").returncode == 0
+    assert backup.exists()
+
+
+def interrupted_runs(tmp_path, command):
+    """Yield a data directory for each rename at which `command(data)` can be interrupted."""
     rename = Path.rename
     for allowed in range(100):
-        data = survivor(tmp_path / str(allowed), "n3", history("n3", 10), applied=10, commit=10)
+        data = survivor(tmp_path / str(allowed), "n3", history("n3", 10), applied=10, commit=10, cut_at=8)
         old_names, left = names(data), iter(range(allowed))
 
         def fail_in_the_end(path, target, data=data, left=left):
@@ -79,18 +87,35 @@ def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated
                 raise OSError("power cut")
             return rename(path, target)
 
-        with monkeypatch.context() as patch:
+        with pytest.MonkeyPatch.context() as patch:
             patch.setattr(Path, "rename", fail_in_the_end)
-            if run(*words(backup, data), "--replace").returncode == 0:
+            if run(*command(data)).returncode == 0:
                 break
         with pytest.raises(StoreUnusable, match="run it again with --replace"):
             check_usable(data)
-        (data / "restoring-12345678").mkdir()  # a killed process leaves this behind
-        assert run(*words(backup, data), "--replace").returncode == 0
+        yield data
         check_usable(data)
         assert {name for name in names(data) if not name.startswith("replaced-")} == NEW_FILES
-        assert {path.name for path in data.glob("replaced-*/*")} >= old_names
-    assert allowed == len(old_names) + len(NEW_FILES)
+        assert old_names in [names(path) for path in data.glob("replaced-*")]
+    assert allowed == len(old_names) + 1 + len(NEW_FILES)
+
+
+def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated(backup, tmp_path):
+    for data in interrupted_runs(tmp_path, lambda data: [*words(backup, data), "--replace"]):
+        (data / "raftkv-restoring-12345678").mkdir()  # a killed process leaves this behind
+        assert run(*words(backup, data), "--replace").returncode == 0
+
+
+def test_an_interrupted_recovery_of_its_own_source_can_be_finished(tmp_path):
+    def command(data, source=None):
+        return ["recover", source or data, "--data-dir", data, "--replace", "--initial-cluster=n3=127.0.0.1:1"]
+
+    for data in interrupted_runs(tmp_path, command):
+        if (done := run(*command(data))).returncode:
+            [replaced] = data.glob("replaced-*")
+            assert f"specify its earlier data: {replaced}" in done.stderr
+            done = run(*command(data, replaced))
+        assert "keys             5\n" in done.stdout
 
 
 def test_a_recovery_can_replace_its_own_source(data):
