@@ -87,6 +87,7 @@ class _Runner:
         self._task: asyncio.Task[None]
         self._child: Child | None = None
         self._is_stopping = False
+        self._has_cancelled = False  # `Task.cancelling` also counts a loss of leadership, which does not end the task
         self._is_in_run = False  # from before the child's start until its outcome is recorded
         self._signal = 0  # that has arrived while the child was being started
         self._was_signalled = False  # whether a child has got a signal
@@ -103,7 +104,7 @@ class _Runner:
 
     def _stop(self, signal_number: int) -> None:
         if not self._is_in_run:
-            self._task.cancel()
+            self._cancel()
         elif (drain_s := self._limits.drain_s) and not self._is_stopping:
             say(f"Stopping: the command has {drain_s:g} s to finish")
             asyncio.get_running_loop().call_later(drain_s, self._forward, signal_number)
@@ -120,8 +121,12 @@ class _Runner:
 
     def _after_run(self) -> None:
         self._is_in_run = False
-        if self._is_stopping and not self._task.cancelling():
-            self._task.cancel()
+        if self._is_stopping and not self._has_cancelled:
+            self._cancel()
+
+    def _cancel(self) -> None:
+        self._has_cancelled = True
+        self._task.cancel()
 
     async def _serve(self, client: AsyncClient, name: bytes, task_options: Mapping[str, Any]) -> None:
         # The task's own limit is for a child that even SIGKILL does not end, as on a network file system that hangs.
@@ -192,7 +197,7 @@ class _Runner:
             loop.remove_signal_handler(signal.SIGTSTP)
             self._child = None
             if self._was_signalled:
-                self._task.cancel()
+                self._cancel()
                 await asyncio.sleep(0)  # delivers the cancellation
         return exit_code
 
