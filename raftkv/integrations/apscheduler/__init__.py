@@ -139,7 +139,8 @@ class JobStore(BaseJobStore):
                 raise JobLookupError(job_id)
             return State(done=old.done)
 
-        if job_id not in self._offered:  # the claim has removed an offered job that has no next time
+        offered = self._offered.get(job_id)
+        if offered is None or not offered.trigger.is_last:  # the claim of its last firing has removed it
             self._change(job_id, remove)
 
     def remove_all_jobs(self) -> None:

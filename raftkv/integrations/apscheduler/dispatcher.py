@@ -43,6 +43,7 @@ ONE_OFF: Final = "(one-off)"  # the name under which jobs with a date trigger sh
 WAIT_MAX_S: Final = 1.0
 REST_FACTOR, REST_MAX_S = 10, 0.25  # a burst of changes shares one look at all jobs, which takes the application's GIL
 SHUTDOWN_WAIT_S: Final = 5.0
+NO_OUTCOME: Final = "its executor has reported no outcome"
 CLAIMED_MAX: Final = 16  # firings that wait for the scheduler; they are lost if the process dies
 
 
@@ -50,7 +51,7 @@ class _Claimed(BaseTrigger):
     """Replaces the trigger of an offered job, so that even a late scheduler finds only the claimed times."""
 
     def __init__(self, text: str, times: list[datetime], following: datetime | None) -> None:
-        self._text, self._following = text, following
+        self._text, self._following, self.is_last = text, following, following is None
         self._after = {before.timestamp(): after for before, after in itertools.pairwise(times)}
 
     def get_next_fire_time(self, previous_fire_time: datetime, now: datetime) -> datetime | None:
@@ -72,6 +73,8 @@ class _Firing:
     claimed_at: float = field(default_factory=time.monotonic)
     error: str = ""  # why its executor has refused it
     is_kept: bool = False  # whether it could not be given back, and waits for this scheduler however long it takes
+    is_reserved: bool = False  # whether this process has resigned since it began
+    idle_since: float = math.inf  # when its executor was first seen with no run of the job
 
 
 class _Gate(BaseExecutor):
@@ -192,7 +195,9 @@ class Dispatcher:
     def _campaign(self) -> None:
         while True:
             is_last = self._is_stopping
-            if obstacle := self._obstacle() or self._hindrance:
+            obstacle = self._obstacle() or self._hindrance
+            self._end_unreported(is_resigning=bool(obstacle))
+            if obstacle:
                 self._give_back(refused_only=False)
                 self._group.resign(obstacle)
                 if is_last:
@@ -210,6 +215,19 @@ class Dispatcher:
             is_overdue = not self._is_running_jobs()
             self._progress.wait(WAIT_MAX_S)
             self._progress.clear()
+
+    def _end_unreported(self, *, is_resigning: bool) -> None:
+        """An executor that breaks sends no event. A reserved job has no later firings that would end such a run."""
+        now = time.monotonic()
+        with self._lock:
+            for firing in [firing for firings in self._started.values() for firing in firings]:
+                firing.is_reserved |= is_resigning
+                if firing.is_reserved and not self._instances(firing.executor).get(firing.job.id):
+                    firing.idle_since = min(firing.idle_since, now)
+                if now - firing.idle_since > self._ttl_s:  # other listeners may delay the event
+                    self._started[firing.job.id].remove(firing)
+                    for run in firing.runs.values():
+                        self._group.end(run, "failed", NO_OUTCOME)
 
     def _obstacle(self) -> str:
         """Return why this process cannot start jobs now, if so."""
@@ -443,7 +461,7 @@ class Dispatcher:
         # An executor that breaks sends no event. Its runs must not pile up as running.
         if event.code == events.EVENT_JOB_SUBMITTED and firings:
             for firing in firings[: -firings[-1].job.max_instances - 1]:
-                end(firing, list(firing.runs), "failed", "its executor has reported no outcome")
+                end(firing, list(firing.runs), "failed", NO_OUTCOME)
 
 
 def _read(item: KeyValue) -> tuple[int, State, JobPlan]:

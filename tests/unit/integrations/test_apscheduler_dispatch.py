@@ -1,0 +1,73 @@
+"""The job store with executors that report at awkward moments, or never. A dictionary stands in for the cluster."""
+
+import itertools
+import threading
+from datetime import UTC, datetime
+from types import SimpleNamespace
+from unittest.mock import Mock, create_autospec
+
+import pytest
+from apscheduler import events
+from apscheduler.executors.base import BaseExecutor
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.schedulers.background import BackgroundScheduler
+
+from raftkv.integrations.apscheduler import JobStore, dispatcher
+from raftkv.recipes.blocking import JobGroup
+from tests.support.waiting import until
+
+YEARLY = {"trigger": "cron", "year": "2020,2100", "next_run_time": datetime(2020, 1, 1, tzinfo=UTC)}
+
+
+@pytest.fixture
+def group(monkeypatch):
+    items, revisions, woken = {}, itertools.count(1), threading.Event()
+
+    def put(job, value, **_):
+        items[job] = SimpleNamespace(value=value, mod_revision=next(revisions))
+        return True
+
+    group = create_autospec(JobGroup, instance=True)
+    group.client = Mock(get=lambda job, **_: items.get(job), put=put, loop_thread=Mock(is_inherited=False))
+    group.key, group.states, group.wait = str, items.copy, lambda _: woken.wait(0.02)
+    group.claim = lambda job, _, state, **__: put(job, state)
+    group.requested.return_value, group.reserved.return_value, group.is_paused.return_value = (), 0, False
+    monkeypatch.setattr(dispatcher, "JobGroup", lambda *_, **__: group)
+    monkeypatch.setattr("raftkv.integrations.apscheduler.JobGroup", lambda *_, **__: group)
+    return group
+
+
+@pytest.fixture
+def scheduler(group):
+    store = JobStore(client=group.client, ttl=1)
+    scheduler = BackgroundScheduler(jobstores={"default": store}, job_defaults={"misfire_grace_time": None})
+    scheduler.start()
+    yield scheduler
+    scheduler.shutdown()
+
+
+def test_a_run_without_an_outcome_does_not_reserve_its_job_forever(scheduler, group):
+    class Breaking(BaseExecutor):
+        def _do_submit_job(self, job, run_times):
+            pass
+
+    scheduler.add_executor(executor := Breaking(), "breaking")
+    scheduler.add_job(int, id="job", executor="breaking", **YEARLY)
+    until(lambda: executor._instances.get("job"))
+    group.resign.reset_mock()
+    scheduler.pause()
+    until(lambda: group.resign.called)
+    scheduler.resume()
+    executor._run_job_error("job", OSError("killed"))  # as when a process of a pool dies
+    until(lambda: group.end.called, timeout_s=10)
+    group.end.assert_called_once_with(group.begin.return_value, "failed", "its executor has reported no outcome")
+
+
+def test_a_listener_can_remove_a_job_that_ends_while_it_is_submitted(scheduler):
+    submitted = threading.Event()
+    scheduler.add_executor(DebugExecutor(), "inline")  # a pool does the same for a job that is quick enough
+    scheduler.add_listener(lambda event: scheduler.remove_job(event.job_id), events.EVENT_JOB_EXECUTED)
+    scheduler.add_listener(lambda _: submitted.set(), events.EVENT_JOB_SUBMITTED)
+    scheduler.add_job(int, id="job", executor="inline", **YEARLY)
+    until(submitted.is_set)
+    assert scheduler.get_job("job") is None
