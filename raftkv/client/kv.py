@@ -370,6 +370,11 @@ class KV:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
         has_options = lease or prev or ignore_value or ignore_lease
+        if guards and has_options:  # a transaction checks the options in another order, on which the error depends
+            put = Put(key, value, lease, prev, ignore_value, ignore_lease)
+            (op_result,) = (await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)).results
+            assert isinstance(op_result, PutResult), "a Put must return a PutResult"
+            return op_result
         request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
         try:
             request.key = context.namespace.prefixed_key(key)

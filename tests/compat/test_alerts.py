@@ -28,7 +28,7 @@ from raftkv.raft.messages import Append
 from raftkv.replica.admission.gate import Gate
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
-from tests.support.operator import Operator
+from tests.support.remedies import Operator
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.full, pytest.mark.system, pytest.mark.failover]

@@ -32,12 +32,12 @@ from raftkv.client import (
     Text,
     Unavailable,
 )
+from raftkv.client.blocking.stand_in import keep_while_blocked
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import no_deadline
 from raftkv.recipes.caches.base_cache import LOG, BaseCache, CacheOptions, key_bytes, key_text
 from raftkv.recipes.caches.cache_entries import V  # the type of the cached values
 from raftkv.recipes.support.names import recipe_key_prefix
-from raftkv.recipes.support.stand_in import keep_while_blocked
 
 
 class Cache(BaseCache[V]):

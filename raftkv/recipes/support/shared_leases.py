@@ -9,11 +9,11 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.client import DEFAULT, AsyncClient, Duration, Lease
+from raftkv.client.blocking.stand_in import keep_while_blocked
 from raftkv.client.coordination import expiry
 from raftkv.client.coordination.expiry import ExpiryLeases, SharedLease
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.recipes.support.background import BackgroundTasks
-from raftkv.recipes.support.stand_in import keep_while_blocked
 from raftkv.shield import shield
 
 T = TypeVar("T")

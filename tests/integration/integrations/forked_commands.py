@@ -3,6 +3,7 @@
 import atexit
 import os
 import runpy
+import site
 import sys
 import threading
 
@@ -30,7 +31,8 @@ def run(words, folder, variables):
     log = os.open("log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     os.dup2(log, 1)
     os.dup2(log, 2)
-    sys.argv[:], sys.path[0:0] = words, [str(folder)]
+    sys.argv[:] = words
+    site.addsitedir(str(folder))  # `python -m` finds the application there too
     try:
         runpy.run_module(words[0], run_name="__main__", alter_sys=True)
     finally:  # as at an ordinary exit; multiprocessing would skip the second step

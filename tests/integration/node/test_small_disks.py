@@ -16,7 +16,7 @@ from raftkv.server.disk.node_storage import EXIT_FATAL
 from tests.support.clusters import Etcdctl
 from tests.support.commands import ask_raftkv
 from tests.support.nodes import OFTEN, Nodes, facts, votes
-from tests.support.operator import Operator
+from tests.support.remedies import Operator
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.system, pytest.mark.timeout(300)]

@@ -29,7 +29,7 @@ from raftkv.storage.watermark import Watermark
 from tests.support.clusters import Etcdctl
 from tests.support.commands import ask_raftkv
 from tests.support.nodes import facts, http
-from tests.support.operator import Operator
+from tests.support.remedies import Operator
 from tests.support.survivors import entry, files
 from tests.support.waiting import until
 

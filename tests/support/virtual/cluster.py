@@ -17,8 +17,8 @@ import pytest
 import structlog
 
 from raftkv.client import AsyncClient
+from raftkv.client.blocking import stand_in
 from raftkv.raft.types import Store
-from raftkv.recipes.support import stand_in
 from raftkv.rpc.connection import LOG
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.log_writer import RaftLogWriter

@@ -14,8 +14,13 @@ import threading
 import weakref
 from typing import Final
 
-from raftkv.client import DEFAULT, AsyncClient, Lease, RaftkvError, Retry, clock
+from raftkv.client import clock
 from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.client.calls.retry import Retry
+from raftkv.client.client import AsyncClient
+from raftkv.client.coordination.lease import Lease
+from raftkv.client.errors import RaftkvError
+from raftkv.client.options import DEFAULT
 
 CHECK_INTERVAL_MAX_S: Final = 0.25
 CHECKS_PER_TTL: Final = 10
