@@ -11,7 +11,9 @@ pytestmark = pytest.mark.integration
 
 PATCHES = {
     "gevent": "from gevent import monkey, spawn; monkey.patch_all()",
-    "eventlet": "from eventlet import monkey_patch, spawn; monkey_patch()",
+    # Its resolver imports httpx2, if that is installed, which the patching then complains of.
+    "eventlet": "import os; os.environ['EVENTLET_NO_GREENDNS'] = 'yes'\n"
+    "from eventlet import monkey_patch, spawn; monkey_patch()",
 }
 # Each greenlet waits inside a call for the other one. A call that blocks the whole process would time out.
 PROGRAM = """

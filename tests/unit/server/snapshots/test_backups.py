@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import os
+import stat
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
+from pathlib import Path
 from types import SimpleNamespace
 
 import psutil
@@ -64,17 +67,26 @@ class Node:
         return sorted(path.name for path in self.directory.iterdir())
 
 
+def files_and_pipes():
+    """Count the open ones. Sockets do not count, because the clusters that tests share open them at any time."""
+    count = 0
+    for path in Path("/dev/fd").iterdir():
+        with contextlib.suppress(OSError):
+            count += not stat.S_ISSOCK(os.fstat(int(path.name)).st_mode)
+    return count
+
+
 @pytest.fixture
 async def node(tmp_path):
     """Whatever happens in the test, the backups leave nothing behind."""
     node = Node(tmp_path / "node")
     with contextlib.closing(node.state):
-        descriptors = psutil.Process().num_fds()
+        descriptors = files_and_pipes()
         yield node
         await asyncio.wait(node.tasks)
         assert (node.files(), node.state.has_readers) == (["state-1"], False)
         assert node.budget.room() == node.free_bytes - RESERVE_BYTES
-        await eventually(lambda: psutil.Process().num_fds() <= descriptors)
+        await eventually(lambda: files_and_pipes() <= descriptors)
 
 
 @pytest.fixture(params=["worker", "full disk", "no worker"])
