@@ -79,14 +79,15 @@ def files_and_pipes():
 @pytest.fixture
 async def node(tmp_path):
     """Whatever happens in the test, the backups leave nothing behind."""
+    descriptors = files_and_pipes()
     node = Node(tmp_path / "node")
     with contextlib.closing(node.state):
-        descriptors = files_and_pipes()
         yield node
         await asyncio.wait(node.tasks)
         assert (node.files(), node.state.has_readers) == (["state-1"], False)
         assert node.budget.room() == node.free_bytes - RESERVE_BYTES
-        await eventually(lambda: files_and_pipes() <= descriptors)
+    # Only now, because an open database may keep a descriptor for each of its tables.
+    await eventually(lambda: files_and_pipes() <= descriptors)
 
 
 @pytest.fixture(params=["worker", "full disk", "no worker"])
