@@ -35,6 +35,7 @@ class Condition(NamedTuple):
         return f"docs/{MANUAL_PAGE}.md#{self.anchor}"
 
 
+RECOVER: Final = "`raftkv recover OLD_DIR --data-dir NEW_DIR`"
 _COMPACT: Final = "`raftkv compact REVISION` with the revision from `raftkv endpoint status -o json`"
 
 # fmt: off
@@ -131,13 +132,13 @@ _ROWS: Final = (
     # The node may still serve.
     Condition(
         "election_withheld", "critical", "The node elects no leader, because a member has committed entries it lacks.",
-        "Start the members that are down. If their data is lost, stop all nodes and run `raftkv recover`.",
+        f"Start the members that are down. If their data is lost, stop all nodes and run {RECOVER}.",
         "no-leader", 60,
     ),
     Condition(
         "replicas_disagree", "critical", "The members' data differs, and no majority agrees on it.",
         "Start the members that are down. If it lasts, compare them with `raftkv endpoint hashkv --cluster`, and run "
-        "`raftkv recover` on the correct one.",
+        f"{RECOVER} on the correct one.",
         "replicas-differ",
     ),
     Condition(

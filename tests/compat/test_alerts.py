@@ -1,7 +1,8 @@
 """Real nodes enter each condition, and promtool runs the shipped rules on their real /metrics.
 
 Then an operator does what `raftkv doctor` prints, and the condition must clear with no data lost. The remedies for a
-disk are followed on real file systems, in tests/integration/node/test_small_disks.py.
+disk are followed on real file systems, in tests/integration/node/test_small_disks.py, and `raftkv recover` in
+tests/integration/recovery/test_remedies.py.
 
 Most nodes run in virtual time, with disks in memory. Quotas, certificates and open files need processes.
 """

@@ -18,7 +18,7 @@ from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
 from raftkv.client.status_errors import conditions_in
-from raftkv.conditions import CONDITIONS, Condition
+from raftkv.conditions import CONDITIONS, RECOVER, Condition
 from raftkv.host_port import split_host_port
 
 SEVERITIES = ("critical", "warning", "note")
@@ -143,7 +143,7 @@ def _quorum(survey: Survey) -> Iterator[Finding]:
             "quorum_lost",
             "critical",
             f"Only {len(running)} of {len(voters)} voters answered, and a write needs {needed}.",
-            "Start the other nodes. Only if their data is lost for good, stop the rest and run `raftkv recover`.",
+            f"Start the other nodes. Only if their data is lost for good, stop the rest and run {RECOVER}.",
             manual="docs/operate/backups.md#recover-from-quorum-loss",
         )
 
