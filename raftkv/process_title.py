@@ -14,7 +14,8 @@ _COMMANDS_WITHOUT_KEYS = ("node", "cluster", "demo", "sim", "chaos", "dashboard"
 identify processes by their arguments, and `raftkv cluster upgrade` reads each node's settings from its arguments."""
 _PASSWORD_OPTIONS = ("--user", "--password")  # --user takes NAME[:PASSWORD]
 
-_is_hidden = False
+_shown = b""
+"""What has replaced the arguments, if they are hidden."""
 
 
 def hide_arguments() -> None:
@@ -26,18 +27,39 @@ def hide_arguments() -> None:
 
 def show_command(command_name: str) -> None:
     """If the arguments are hidden, show the command's name in process lists, as in "raftkv put"."""
-    if _is_hidden:
+    if _shown:
         set_title(f"raftkv {command_name}")
 
 
 def set_title(title: str) -> None:
-    """Replace the command line that process lists show for this process."""
-    global _is_hidden
-    os.environ.setdefault("SPT_NOENV", "1")  # without this, setproctitle also overwrites /proc/PID/environ
-    from setproctitle import setproctitle
+    """Replace the command line that process lists show for this process. Works on Linux and macOS.
 
-    setproctitle(title)
-    _is_hidden = True
+    They read it from the process's own memory. The package setproctitle would do this too, but Celery and gunicorn use
+    it whenever it is installed, so depending on it would change the application around the SDK.
+    """
+    global _shown
+    try:
+        import ctypes
+
+        if sys.platform == "darwin":
+            get_argv = ctypes.CDLL(None)._NSGetArgv
+            get_argv.restype = ctypes.POINTER(ctypes.POINTER(ctypes.c_void_p))
+            start = get_argv()[0][0]
+        elif sys.platform == "linux":
+            start = ctypes.c_void_p.in_dll(ctypes.CDLL(None), "program_invocation_name").value  # argv[0]
+        else:
+            return
+    except (ImportError, OSError, ValueError):  # a Python without ctypes, or linked statically
+        return
+    present = _shown or b"".join(os.fsencode(word) + b"\0" for word in sys.orig_argv)
+    # A program that embeds Python has other arguments, and this memory is then not ours to overwrite.
+    if (
+        start
+        and ctypes.string_at(start) == present.partition(b"\0")[0]
+        and ctypes.string_at(start, len(present)) == present
+    ):
+        _shown = os.fsencode(title)[: len(present) - 1].ljust(len(present), b"\0")
+        ctypes.memmove(start, _shown, len(_shown))
 
 
 def _may_hold_password(argument: str) -> bool:
