@@ -121,6 +121,9 @@ class HeaderDecoder(hpack.Decoder):
             self._decoded_blocks[bytes(data)] = headers.copy()
         return headers
 
+    def _decode_literal_index(self, data: bytes | memoryview) -> tuple[hpack.HeaderTuple, int]:
+        return self._decode_literal(bytes(data), should_index=True)  # hpack 4.1 would put memoryviews into the table
+
     def _decode_short(self, block: bytes) -> HeaderList:
         """Decode a short block without the library's overhead for table references.
 

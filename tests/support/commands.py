@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import psutil
 from click.testing import CliRunner
 
 from raftkv import cli
@@ -36,13 +37,18 @@ def run_raftkv(*words: object, code: int | None = None, **how: Any) -> subproces
     return done
 
 
+def cli_runner() -> CliRunner:
+    """Return a runner that keeps stderr apart, which click 8.1 does only on request."""
+    return CliRunner(mix_stderr=False) if hasattr(CliRunner(), "mix_stderr") else CliRunner()
+
+
 def call_raftkv(*words: object, stdin: bytes = b"", **variables: str) -> tuple[int, bytes, bytes]:
     """Run a command in this process, which saves the 0.3 s of a start. Return its exit code, stdout and stderr.
 
     It needs the main thread, and no running event loop if the command calls a node.
     """
     unset = {name: None for name in os.environ if name.startswith(_SETTINGS)}
-    with CliRunner().isolation(io.BufferedReader(io.BytesIO(stdin)), unset | variables) as (out, error, _):
+    with cli_runner().isolation(io.BufferedReader(io.BytesIO(stdin)), unset | variables) as (out, error, *_):
         code = cli.run(list(map(str, words)))
         sys.stdout.flush()
         sys.stderr.flush()
@@ -115,8 +121,8 @@ class Terminal:
 
 def runs(pid: int) -> bool:
     """Whether the process exists and is no zombie."""
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
+    with contextlib.suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
     return False
 
 

@@ -31,7 +31,7 @@ _UNITS = "KMGT"
 _SIZE = re.compile(rf"([0-9]{{1,30}}(?:\.[0-9]{{1,30}})?) ?(?:([{_UNITS}])(I?B?)|B)?")
 
 
-class Size(click.ParamType[int]):
+class Size(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """A size in bytes, with GNU-style units: 64M and 64MiB mean 64 * 1024**2, while 64MB means 64 * 1000**2."""
 
     name = "size"

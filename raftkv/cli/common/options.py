@@ -88,7 +88,7 @@ class SuggestingGroup(ClientGroup):
         return super().resolve_command(ctx, args)
 
 
-class Duration(click.ParamType[float]):
+class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """Seconds as a plain number, or with units: 500ms, 5s, 2m, 1h, 1m30s."""
 
     name = "duration"
@@ -124,7 +124,7 @@ class TimeToLive(Duration):
         return seconds
 
 
-class Int64(click.ParamType[int]):
+class Int64(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """A number that fits into a field of the API. Unlike `IntRange`, it keeps its long limits out of the help."""
 
     name = "integer"
@@ -137,7 +137,7 @@ class Int64(click.ParamType[int]):
         return self._range.convert(click.INT.convert(value, param, ctx), param, ctx)
 
 
-class LeaseId(click.ParamType[int]):
+class LeaseId(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """A lease id in hexadecimal, the form in which etcdctl shows it."""
 
     name = "lease id"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-class GuardType(click.ParamType["Guard"]):
+class GuardType(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4
     """Parses KEY:TOKEN, the format of the RAFTKV_GUARD variable set by `raftkv lock`. KEY may contain colons."""
 
     name = "guard"

@@ -7,15 +7,14 @@ import subprocess
 import sys
 
 import click
-from click.testing import CliRunner
 
 from raftkv import cli
-from tests.support.commands import environment
+from tests.support.commands import cli_runner, environment
 
 
 def run(*words: object, **variables: str) -> subprocess.CompletedProcess[str]:
     """Like `run_raftkv`, for commands whose process is not what the test is about."""
     arguments = list(map(str, words))
     main = click.Command("raftkv", callback=lambda: sys.exit(cli.run(arguments)))
-    done = CliRunner().invoke(main, env=dict.fromkeys(os.environ) | environment(**variables), catch_exceptions=False)
+    done = cli_runner().invoke(main, env=dict.fromkeys(os.environ) | environment(**variables), catch_exceptions=False)
     return subprocess.CompletedProcess(arguments, done.exit_code, done.stdout, done.stderr)

@@ -17,7 +17,6 @@ from typing import Any
 import click
 import grpc
 import pytest
-from click.testing import CliRunner
 
 from raftkv._pb import common_pb2, lease_pb2
 from raftkv.cli import cli
@@ -31,7 +30,7 @@ from raftkv.cli.keys.watch import watch
 from raftkv.cli.keys.watch_runner import show
 from raftkv.cli.signals import Interrupted, Signals
 from raftkv.client import Guard
-from tests.support.commands import run_raftkv
+from tests.support.commands import cli_runner, run_raftkv
 from tests.support.waiting import eventually
 
 NOWHERE = ["--endpoints", "127.0.0.1:1", "--timeout", "300ms"]
@@ -77,7 +76,7 @@ NOWHERE = ["--endpoints", "127.0.0.1:1", "--timeout", "300ms"]
     ],
 )
 def test_bad_usage_names_what_is_wrong(arguments: list[str], text: str) -> None:
-    result = CliRunner().invoke(cli, arguments)
+    result = cli_runner().invoke(cli, arguments)
     assert result.exit_code == 2
     assert text in result.stderr.replace("\n", " ")
 
@@ -103,7 +102,7 @@ def test_a_missing_command_is_an_error_before_the_cluster_is_asked(tmp_path: Pat
     plain.touch()
     for command, code in (("nosuch-command", 127), (str(tmp_path / "nosuch"), 127), (str(plain), 126)):
         for words in (["lock", "n"], ["watch", "k"]):
-            result = CliRunner().invoke(cli, [*NOWHERE, *words, "--", command], standalone_mode=False)
+            result = cli_runner().invoke(cli, [*NOWHERE, *words, "--", command], standalone_mode=False)
             assert result.return_value == code
             assert result.stderr.startswith(f"Error: {command}: ")
 
