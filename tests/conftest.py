@@ -2,6 +2,7 @@
 
 Tests with the mark `full` run in `.ci/run --full`, and all others also in the gate, `.ci/run`. Those with the mark
 `system` need a program that pip does not install, and run if RAFTKV_TEST_SYSTEM=1 says that this machine has it.
+Those with the mark `tool` are skipped if scripts/test found no wheel of that tool for this platform.
 One line of the summary says what a run has left out.
 """
 
@@ -15,7 +16,9 @@ import os
 import random
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Generator, Iterator
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -33,6 +36,10 @@ LEVELS = {
     "full": "of .ci/run --full (other servers and clients, browsers, benchmarks, mutants, long runs, examples)",
 }
 LEFT_OUT = pytest.StashKey[dict[str, int]]()
+_TOOLS_FILE = Path(sys.prefix, "left-out.txt")
+MISSING_TOOLS = _TOOLS_FILE.read_text().split() if _TOOLS_FILE.exists() else []
+
+collect_ignore = ["browser"] if "playwright" in MISSING_TOOLS else []
 
 
 def system_tests_wanted() -> bool:
@@ -67,6 +74,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     own, given = item.get_closest_marker("timeout"), item.config.getoption("timeout")
     if own and given and given > own.args[0]:
         item.add_marker(pytest.mark.timeout(given), append=False)
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    for mark in item.iter_markers("tool"):
+        if mark.args[0] in MISSING_TOOLS:
+            pytest.skip(f"{mark.args[0]} has no wheel for this platform")
 
 
 @pytest.hookimpl(wrapper=True)

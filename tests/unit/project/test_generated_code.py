@@ -37,6 +37,7 @@ PUBLIC = (
 )
 
 
+@pytest.mark.tool("grpcio-tools")
 def test_generated_code_is_what_the_sources_generate() -> None:
     run = subprocess.run(
         [sys.executable, ROOT / "scripts" / "proto", "--check"],

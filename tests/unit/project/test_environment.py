@@ -1,0 +1,61 @@
+"""How scripts/demo and scripts/test choose an interpreter, and what they say if wheels are missing."""
+
+import os
+import runpy
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT
+
+
+def chosen_among(folder, **versions):
+    """Put interpreters that claim these versions on an otherwise empty PATH, and return the order of the choice."""
+    for tool in ("sort", "grep", "awk"):
+        (folder / tool).symlink_to(shutil.which(tool))
+    for name, (minor, flags) in versions.items():
+        claim = f"sys.version_info, sys.version, sys.abiflags = (3, {minor}), '3.{minor}{flags}', '{flags}'"
+        path = folder / name.replace("_", ".")
+        path.write_text(f'#!/bin/sh\nexec "{sys.executable}" -S -c "import sys; {claim}; exec(sys.argv[1])" "$3"\n')
+        path.chmod(0o755)
+    command = [shutil.which("bash"), "-c", ". scripts/environment; find_pythons"]
+    return subprocess.run(command, cwd=ROOT, env={"PATH": str(folder)}, capture_output=True, text=True).stdout.split()
+
+
+@pytest.mark.parametrize(
+    ("versions", "expected"),
+    [
+        ({"python3": (15, ""), "python3_15": (15, ""), "python3_11": (11, "")}, ["python3.11", "python3"]),
+        ({"python3": (9, ""), "python3_11": (11, ""), "python3_13": (13, "")}, ["python3.13", "python3.11"]),
+        ({"python3": (12, ""), "python3_14": (14, "")}, ["python3", "python3.14"]),
+        ({"python3": (14, "t"), "python3_16": (16, "")}, ["python3.16", "python3"]),
+        ({"python3": (10, "")}, []),
+    ],
+)
+def test_an_interpreter_for_which_wheels_suffice_comes_first(tmp_path, versions, expected):
+    assert chosen_among(tmp_path, **versions) == expected
+
+
+def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
+    def pip_install(*words):
+        if is_possible := "absent" not in words and not {"-c", "only-older"} <= set(words):
+            installed.update(words)
+        return is_possible
+
+    monkeypatch.chdir(ROOT)
+    install_each, installed = runpy.run_path("scripts/install.py")["install_each"], set()
+    monkeypatch.setitem(install_each.__globals__, "pip_install", pip_install)
+    assert install_each(["a", "absent", "b", "only-older", "c"], []) == ["absent"]
+    assert {"a", "b", "only-older", "c"} <= installed
+
+
+@pytest.mark.slow
+def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
+    no_index = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PYTHON": sys.executable}
+    command = ["bash", "-c", '. scripts/environment; make_environment "$0" ""', tmp_path / "venv"]
+    done = subprocess.run(command, cwd=ROOT, env=os.environ | no_index, capture_output=True, text=True)
+    assert (done.returncode, done.stdout) == (1, "")
+    _making, cause, _advice = done.stderr.splitlines()
+    assert "has no wheel of grpcio, protobuf" in cause
