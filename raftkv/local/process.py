@@ -13,6 +13,7 @@ session. Ctrl-C therefore reaches only the parent process (the supervisor), whic
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -74,10 +75,7 @@ class NodeProcess:
         """Start the process. It must not be running."""
         assert not self.alive, f"cannot start {self.name}: it is already running"
         make_private_directory(self.log.parent)
-        read_end: int | None = None
-        if sys.platform != "linux":
-            self._close_descriptors()
-            read_end, self._lifeline_pipe = os.pipe()
+        read_end = self._open_lifeline()
         fault_socket = self.fault_channel.open()
         environment = {
             # A node would take ETCD_* variables as settings, but they are meant for the developer's own etcd.
@@ -206,14 +204,15 @@ class NodeProcess:
         pid = self.pid
         if pid is None:
             return None
-        try:
+        with contextlib.suppress(OSError, ValueError, IndexError, ImportError):
             if _HAS_PROC:
                 resident_pages = int((_PROC / str(pid) / "statm").read_text().split()[1])
                 return resident_pages * os.sysconf("SC_PAGE_SIZE")
-            ps = subprocess.run(["ps", "-o", "rss=", "-p", str(pid)], capture_output=True, text=True, check=True)
-            return int(ps.stdout) * 1024
-        except (OSError, ValueError, IndexError, subprocess.SubprocessError):
-            return None
+            import psutil  # running `ps` would stall the event loop, and the clients on it
+
+            with contextlib.suppress(psutil.Error):
+                return psutil.Process(pid).memory_info().rss
+        return None
 
     def last_line(self, length_max: int = 400) -> str:
         """Return the last line logged since the most recent start. After a crash, this usually gives the reason."""
@@ -225,6 +224,14 @@ class NodeProcess:
         except OSError:
             return ""
         return lines[-1].strip()[:length_max] if lines else ""
+
+    def _open_lifeline(self) -> int | None:
+        """Return the node's end of a new pipe, if this system needs one."""
+        read_end = None
+        if sys.platform != "linux":
+            self._close_descriptors()
+            read_end, self._lifeline_pipe = os.pipe()
+        return read_end
 
     def _close_descriptors(self) -> None:
         self.fault_channel.close()

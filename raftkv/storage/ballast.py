@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
+import sys
 from pathlib import Path
 from typing import Final
 
@@ -40,8 +41,9 @@ def resize(data_dir: Path, size: int) -> None:
         if file.tell() >= size:
             file.truncate(size)
             return
-        with contextlib.suppress(OSError, AttributeError):  # not on macOS, nor on every file system
-            os.posix_fallocate(file.fileno(), 0, size)
+        if sys.platform == "linux":
+            with contextlib.suppress(OSError):  # not every file system supports it
+                os.posix_fallocate(file.fileno(), 0, size)
         while (missing := size - file.seek(0, os.SEEK_END)) > 0:
             file.write(os.urandom(min(missing, 1 << 20)))  # zeros would be compressed away
 

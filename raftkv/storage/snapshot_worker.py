@@ -93,8 +93,9 @@ def _pause(*_: object) -> None:
 def main(tasks: Mapping[str, Callable[..., dict[str, object]]] = _TASKS) -> None:
     """Run the one of `tasks` that the command line names."""
     os.nice(NICENESS)
-    with contextlib.suppress(OSError, AttributeError):  # not Linux, or not allowed
-        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):  # a sandbox may forbid it
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))  # a waking worker must not preempt the node
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the node itself terminates this process
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # meant for the node, but `systemctl kill` sends it to all processes
     line = bytearray()

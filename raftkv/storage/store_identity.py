@@ -170,8 +170,13 @@ def _write(data_dir: Path, watermark: Path, store: Store) -> Store:
 
 def birth_time_ns(path: Path) -> int:
     """Return a file's birth time in nanoseconds, or 0 if it is unavailable."""
-    if sys.platform != "linux":
+    if sys.platform == "linux":
+        return _statx_birth_time_ns(path)
+    else:
         return int(getattr(path.stat(), "st_birthtime", 0) * 1_000_000_000)
+
+
+def _statx_birth_time_ns(path: Path) -> int:
     statx = getattr(ctypes.CDLL(None, use_errno=True), "statx", None)
     if statx is None:
         return 0

@@ -19,7 +19,8 @@ def path_of_stderr() -> str | None:
         if stat.S_ISREG(status.st_mode) and status.st_nlink:
             if sys.platform == "darwin":
                 return os.fsdecode(fcntl.fcntl(_STDERR, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
-            return str(Path(f"/proc/self/fd/{_STDERR}").readlink())
+            else:
+                return str(Path(f"/proc/self/fd/{_STDERR}").readlink())
     return None
 
 

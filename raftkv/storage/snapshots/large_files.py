@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import sys
 import threading
 import time
 from typing import Any, Final
@@ -22,9 +23,10 @@ SHRINK_PAUSE_S: Final = 0.02
 
 def start_writeback(descriptor: int, offset: int, length: int) -> None:
     """Ask the kernel to start writing a file range to disk. The call neither waits nor guarantees durability."""
-    with contextlib.suppress(OSError, AttributeError):  # macOS has no `posix_fadvise`
-        # DONTNEED asks to drop the range from the page cache. To do so, Linux starts writing the dirty pages.
-        os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
+    if sys.platform == "linux":
+        with contextlib.suppress(OSError):
+            # DONTNEED asks to drop the range from the page cache. To do so, Linux starts writing the dirty pages.
+            os.posix_fadvise(descriptor, offset, length, os.POSIX_FADV_DONTNEED)
 
 
 class WritebackFile(io.FileIO):

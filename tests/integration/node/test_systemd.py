@@ -80,6 +80,7 @@ def run(address, then=""):
     return subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
 def test_an_abstract_socket_is_reached_and_hidden_from_children(manager):
     name = secrets.token_hex(8)
     manager.bind("\0" + name)

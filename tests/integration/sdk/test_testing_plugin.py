@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -73,7 +74,7 @@ def test_fixtures_work_in_a_project_of_its_own_and_leave_nothing(tmp_path: Path)
     assert "raftkv n1 (last" in done.stdout  # the failed test's report shows the logs
     noted = [int(line) for line in pids.read_text().split()]
     assert len(noted) == 5
-    assert not [pid for pid in noted if Path(f"/proc/{pid}").exists()]
+    assert not [pid for pid in noted if psutil.pid_exists(pid)]
 
 
 @pytest.mark.full

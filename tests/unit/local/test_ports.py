@@ -18,7 +18,8 @@ def test_free_ports_are_distinct_and_outside_the_ephemeral_range() -> None:
     second = ports.reserve_free(10)
     try:
         assert len({*first.ports, *second.ports}) == 20
-        low, high = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+        setting = Path("/proc/sys/net/ipv4/ip_local_port_range")
+        low, high = map(int, setting.read_text().split()) if setting.exists() else (49152, 65535)  # as on macOS
         assert not any(low <= port <= high for port in first.ports)
     finally:
         first.release()

@@ -24,12 +24,13 @@ from raftkv.local import (
     PortInUse,
     TopologyMismatch,
     UnknownNode,
+    process,
 )
 from raftkv.local.errors import ClusterUnreachable
 from raftkv.local.layout import LOCK_FILE, UPGRADE_LOCK_FILE, Layout, nodes_from_port
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import remove_cluster, take_lock
-from tests.support.commands import wait_gone
+from tests.support.commands import runs, wait_gone
 from tests.support.ports import free_row
 from tests.support.waiting import eventually
 
@@ -37,12 +38,7 @@ STANDIN = (sys.executable, str(Path(__file__).with_name("standin.py")))
 
 
 def gone(pid: int) -> bool:
-    try:
-        os.kill(pid, 0)
-    except ProcessLookupError:
-        return True
-    # A zombie whose new parent has not reaped it yet runs no more.
-    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+    return not runs(pid)
 
 
 def pids_of(rows: list[NodeRow]) -> list[int]:
@@ -300,3 +296,15 @@ def test_a_forked_child_leaves_the_cluster_to_its_parent() -> None:
     refused, ended_with, parent = ended.stdout.splitlines()
     assert refused.startswith("child: this cluster belongs to process")
     assert (ended_with, parent) == ("child ended with 0", "parent: True running")
+
+
+def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A command would stall the event loop, and the demo would report that as the time of a failover."""
+    node = process.NodeProcess("n1", ["sleep", "600"], tmp_path / "log")
+    node.start()
+    try:
+        monkeypatch.setattr(process, "_HAS_PROC", False)
+        monkeypatch.setenv("PATH", "")
+        assert node.rss_bytes() is not None
+    finally:
+        node.kill_now()

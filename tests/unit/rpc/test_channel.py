@@ -17,6 +17,7 @@ from raftkv.rpc.channel import CONNECTING, READY, SHUTDOWN, TRANSIENT_FAILURE, C
 from raftkv.rpc.connection import Connection, dial
 from raftkv.rpc.http2 import CLEANUP_THRESHOLD_MIN
 from raftkv.rpc.limits import Limits
+from tests.support.loopback import SECOND_FAMILY, SECOND_IP
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 
@@ -253,16 +254,16 @@ async def test_an_address_that_is_silent_holds_up_no_other(
     peer: Peer, open_channel: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody takes connections from the full backlog of the first address, as behind a firewall that drops packets."""
-    silent = socket.socket()
-    silent.bind(("127.0.0.2", peer.port))
+    silent = socket.socket(SECOND_FAMILY)
+    silent.bind((SECOND_IP, peer.port))
     silent.listen(0)
-    fillers = [socket.socket() for _ in range(3)]
+    fillers = [socket.socket(SECOND_FAMILY) for _ in range(3)]
     for each in fillers:
         each.setblocking(False)
         each.connect_ex(silent.getsockname())
 
     async def resolve_host(host: str) -> list[str]:
-        return ["127.0.0.2", "127.0.0.1"]
+        return [SECOND_IP, "127.0.0.1"]
 
     monkeypatch.setattr(dialing, "resolve_host", resolve_host)
     monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", 30.0)

@@ -59,10 +59,10 @@ def test_sync_covers_every_log_file_that_leveldb_still_needs(tmp_path: Path, mon
     (current,) = log_files(path)
     older = path / "000002.log"
     older.write_bytes(b"")
-    synced: list[str] = []
-    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(Path(f"/proc/self/fd/{fd}").readlink().name))
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.append(os.fstat(fd).st_ino))
     store.sync()
-    assert synced == ["000002.log", current.name, "state-1"]  # oldest first, the directory last
+    assert synced == [each.stat().st_ino for each in (older, current, path)]  # oldest first, the directory last
     store.close()
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -98,6 +99,7 @@ def test_a_node_that_is_killed_right_after_setting_its_data_aside_still_joins(tm
     assert interrupted_join(tmp_path) is None
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the files that a process has mapped")
 @pytest.mark.parametrize(("limit", "all_stay_open"), [(4096, False), (65_536, True)])
 def test_the_tables_of_a_large_state_stay_open_if_descriptors_abound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, limit: int, all_stay_open: bool

@@ -15,6 +15,7 @@ import pytest
 from raftkv.server.health import leader_probe
 from raftkv.server.health.leader_probe import LeaderProbe, is_process_gone
 from raftkv.server.peers.incoming import IncomingStreams
+from tests.support.loopback import SECOND_IP
 from tests.support.ports import own_port
 from tests.support.waiting import eventually
 
@@ -79,7 +80,7 @@ async def test_a_process_may_listen_at_any_address_of_its_host(monkeypatch: pyte
     """`localhost` is often ::1 and 127.0.0.1, and a node listens at one of them."""
 
     async def two(host: str) -> list[str]:
-        return ["127.0.0.2", "127.0.0.1"]
+        return [SECOND_IP, "127.0.0.1"]
 
     monkeypatch.setattr(leader_probe, "resolve_host", two)
     with socket.create_server(("127.0.0.1", own_port())) as server:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import logging
 import os
@@ -77,10 +76,9 @@ def test_console_lines_are_for_people() -> None:
 def test_a_pipe_that_nobody_reads_stops_nobody() -> None:
     """Row 80 of the bug catalogue: an etcd whose log was blocked let reads hang."""
     reader, writer_end = os.pipe()
-    fcntl.fcntl(writer_end, fcntl.F_SETPIPE_SZ, 4096)
     writer = LogWriter(writer_end, render_json, lines_max=100)
     for number in range(1000):
-        writer.put({"event": "x" * 200, "level": "info", "number": number})
+        writer.put({"event": "x" * 4000, "level": "info", "number": number})  # a pipe holds 64 KiB
     assert writer.dropped > 800
     assert not writer.flush(0.05)
     # The pipe is read again: the queued lines come, and then the number of lost ones.
@@ -136,11 +134,10 @@ def test_a_line_that_is_put_while_the_thread_falls_idle_is_waited_for() -> None:
 def test_a_pipe_that_another_process_has_made_non_blocking_gets_all_lines() -> None:
     """Processes that inherit the same end of a pipe share this setting."""
     reader, writer_end = os.pipe()
-    fcntl.fcntl(writer_end, fcntl.F_SETPIPE_SZ, 4096)
     os.set_blocking(writer_end, False)
     writer = LogWriter(writer_end, render_json)
     for number in range(100):
-        writer.put({"event": "x" * 200, "number": number})
+        writer.put({"event": "x" * 4000, "number": number})
     assert not writer.flush(0.05), "the pipe is full"
     with os.fdopen(reader) as lines:
         assert [json.loads(lines.readline())["number"] for _ in range(100)] == list(range(100))
