@@ -30,6 +30,17 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - run: .ci/guest
 
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.13"}
+      - run: scripts/demo
+      - run: scripts/test
+
   # A failure here is a flaky test. Its report lists the freezes that it met.
   stalled:
     runs-on: ubuntu-latest

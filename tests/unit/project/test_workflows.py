@@ -20,7 +20,9 @@ def test_workflows_run_only_our_scripts():
         ".ci/run --full",
         ".ci/guest",
         ".ci/versions 3.13:uncapped",
+        "scripts/demo",
         "scripts/package",
+        "scripts/test",
         "scripts/test --stall",
     }
     assert all(os.access(ROOT / command.split()[0], os.X_OK) for command in commands)
