@@ -60,11 +60,6 @@ class ThriftyReplication:
         self._waited_a_tick = False  # the in-flight entry was still uncommitted at the last tick
         self._required_match = 0  # a follower stays preferred if its `match` reaches this by the next tick
 
-    @property
-    def preferred(self) -> tuple[NodeId, ...]:
-        """The followers that receive an entry first. If empty, none are chosen yet and no follower is skipped."""
-        return self._preferred
-
     def reset(self) -> None:
         """Forget the preferred followers. Called when this node becomes leader."""
         self._preferred = ()

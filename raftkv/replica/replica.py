@@ -141,15 +141,6 @@ class Replica:
         pending.abandoned = True
 
     @property
-    def pending_count(self) -> int:
-        """The number of pending commands and reads.
-
-        The count includes abandoned requests that are not purged yet. An abandoned read or unsent command is purged
-        within `FORGET_TICKS`. An abandoned command that was already sent is purged once its outcome is known.
-        """
-        return len(self._proposals) + len(self._reads)
-
-    @property
     def awaited_index(self) -> int:
         """The index that must be applied before the next read is served; 0 if no read has a read index yet."""
         return self._reads.awaited_index

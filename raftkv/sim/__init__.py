@@ -3,5 +3,5 @@
 Simulated nodes run the same replication logic (`raftkv.replica`) as real nodes. Simulated time, disks and networking
 replace the I/O layer (`raftkv.server`).
 
-Start reading at `run_seed` in run.py. `python -m raftkv.sim --seed N --trace` replays a seed.
+The lessons of `raftkv sim` use it. So does the search for faults, which is in tests/simulator of the source tree.
 """

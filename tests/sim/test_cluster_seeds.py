@@ -17,11 +17,11 @@ from raftkv.raft import automatic_changes
 from raftkv.raft.types import ConfState
 from raftkv.server.assembly import raft_config
 from raftkv.server.settings.config import NodeConfig
-from raftkv.sim.__main__ import main
 from raftkv.sim.cluster import SimCluster
 from raftkv.sim.config import PRODUCTION, SMALL, SimConfig
 from raftkv.sim.faults import FaultMix
-from raftkv.sim.run import Report, SeedFailed, run_phases, run_seed
+from tests.simulator.__main__ import main
+from tests.simulator.run import Report, SeedFailed, run_phases, run_seed
 from tests.support.seeds import REGRESSIONS, play, replay
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "240"))

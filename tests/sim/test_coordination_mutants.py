@@ -159,7 +159,9 @@ def test_some_seed_finds_even_this(mutant: Patch) -> None:
 
 def find(mutant: Patch, known: int, seeds_max: int, **run: int) -> None:
     _, found = find_by_seed(mutant, partial(play, coordination=True, stored_as=named(mutant), **run), known, seeds_max)
-    assert re.search(r"python -m raftkv.sim --seed \d+ --ticks \d+ .*--coordination", str(found)), "how to replay it"
+    assert re.search(r"python -m tests.simulator --seed \d+ --ticks \d+ .*--coordination", str(found)), (
+        "how to replay it"
+    )
     broken = found.__cause__
     assert isinstance(broken, InvariantViolation), found
     assert broken.rule in (mutant.__doc__ or "").split(), found

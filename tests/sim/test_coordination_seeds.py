@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from raftkv.sim.run import Report
+from tests.simulator.run import Report
 from tests.support.seeds import play
 
 SEEDS = int(os.environ.get("RAFTKV_SIM_COORDINATION_SEEDS", "60"))

@@ -17,7 +17,7 @@ from raftkv.replica import recovery
 from raftkv.replica.admission import evidence, gate
 from raftkv.replica.admission.gate import Gate
 from raftkv.replica.admission.history import History
-from raftkv.sim.operator import node
+from tests.simulator.operator import node
 from tests.support.mutants import find_by_seed, named
 from tests.support.seeds import play, replay
 

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftkv.sim.config import SMALL
-from raftkv.sim.operator.run import run_operator_seed
-from raftkv.sim.run import Report, run_seed
+from tests.simulator.operator.run import run_operator_seed
+from tests.simulator.run import Report, run_seed
 from tests.soak import fuzz, search
 
 Run = Callable[[int, float], Counter[str]]

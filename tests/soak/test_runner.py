@@ -14,7 +14,7 @@ from tests.support import ROOT
 # Python imports `sitecustomize` in every process, so the bug reaches the runner's workers.
 BUG = """
 import os
-import raftkv.sim.run as run
+import tests.simulator.run as run
 
 def run_seed(seed, ticks, original=run.run_seed):
     if seed == 12:

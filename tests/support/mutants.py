@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from raftkv.sim.run import SeedFailed
+from tests.simulator.run import SeedFailed
 
 Patch = Callable[[pytest.MonkeyPatch], None]
 

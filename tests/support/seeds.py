@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftkv.sim.config import PRODUCTION, SMALL
-from raftkv.sim.operator.run import run_operator_seed
-from raftkv.sim.run import Report, run_seed
+from tests.simulator.operator.run import run_operator_seed
+from tests.simulator.run import Report, run_seed
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "sim" / "regressions"
@@ -21,5 +21,5 @@ def play(seed: int, *, operator: bool = False, stored_as: str = "", **options) -
 
 
 def replay(seed: int, *, operator: bool = False, **options) -> Report:
-    """Run a seed with the settings under which it found a bug. `python -m raftkv.sim --print-settings` wrote them."""
+    """Run a seed with the settings under which it found a bug. The simulator's --print-settings wrote them."""
     return (run_operator_seed if operator else run_seed)(seed, settings=str(REGRESSIONS / f"{seed}.json"), **options)

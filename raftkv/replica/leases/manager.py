@@ -155,11 +155,6 @@ class LeaseManager:
         if renew and self.lessor.term:
             self.lessor.postpone_expiry(lease)
 
-    @property
-    def pending_count(self) -> int:
-        """The number of pending requests, including abandoned requests that are not purged yet."""
-        return len(self._requests)
-
     # Events of this node.
 
     def update(self) -> None:

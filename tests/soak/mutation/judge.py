@@ -65,7 +65,7 @@ def _trial(**orders: object) -> list[dict[str, Any]]:
 @cache
 def _shared_digest() -> str:
     """Hash all that a test depends on, apart from its own file."""
-    folders = ("raftkv", "tests/support", "tests/unit", "tests/sim")
+    folders = ("raftkv", "tests/support", "tests/unit", "tests/sim", "tests/simulator")
     shared = sorted(file for folder in folders for file in (ROOT / folder).rglob("*.py") if file.name[:5] != "test_")
     return hashlib.sha256(b"".join([sys.version.encode(), *map(Path.read_bytes, shared)])).hexdigest()
 

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
 from raftkv import AsyncClient
-from raftkv.sim.run import SeedFailed
+from tests.simulator.run import SeedFailed
 from tests.soak.services import idle, liveness, patches
 from tests.soak.services.keys import USERS, KeyClient, Operator
 from tests.soak.services.ledger import Ledger

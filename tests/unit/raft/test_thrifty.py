@@ -21,7 +21,7 @@ def thrifty(size: int = 5) -> tuple[Cluster, Node]:
     leader = cluster.elect(1)
     cluster.propose("first")
     cluster.tick()
-    assert len(leader.raft.thrifty.preferred) == size // 2
+    assert len(leader.raft.thrifty._preferred) == size // 2
     return cluster, leader
 
 
@@ -39,14 +39,14 @@ def appends(cluster: Cluster, kind: type[Append | Heartbeat] = Append) -> list[N
 
 
 def others(leader: Node) -> set[NodeId]:
-    return set(leader.raft.progress) - set(leader.raft.thrifty.preferred)
+    return set(leader.raft.progress) - set(leader.raft.thrifty._preferred)
 
 
 def test_a_single_entry_goes_to_a_majority_and_is_committed() -> None:
     cluster, leader = thrifty()
     receivers = appends(cluster)
     index = cluster.propose("lone")
-    assert sorted(receivers) == sorted(leader.raft.thrifty.preferred)
+    assert sorted(receivers) == sorted(leader.raft.thrifty._preferred)
     assert leader.raft.commit == index
 
 
@@ -73,21 +73,21 @@ def test_nothing_more_is_sent_while_nothing_happens() -> None:
 
 def test_if_preferred_followers_do_not_answer_all_are_sent_to_and_others_are_preferred() -> None:
     cluster, leader = thrifty()
-    gone = leader.raft.thrifty.preferred[0]
+    gone = leader.raft.thrifty._preferred[0]
     cluster.isolate(gone)
     index = cluster.propose("lone")
     assert leader.raft.commit < index
     cluster.tick(2, only=1)
     assert leader.raft.commit == index
-    assert gone not in leader.raft.thrifty.preferred
-    assert leader.raft.thrifty.preferred
+    assert gone not in leader.raft.thrifty._preferred
+    assert leader.raft.thrifty._preferred
     index = cluster.propose("lone again")
     assert leader.raft.commit == index
 
 
 def test_an_entry_sent_just_before_a_tick_is_not_sent_to_all_yet() -> None:
     cluster, leader = thrifty()
-    preferred = leader.raft.thrifty.preferred
+    preferred = leader.raft.thrifty._preferred
     for peer in preferred:
         cluster[peer].slow_disk = True
     index = cluster.propose("lone")
@@ -98,7 +98,7 @@ def test_an_entry_sent_just_before_a_tick_is_not_sent_to_all_yet() -> None:
         cluster[peer].slow_disk = False
     cluster.settle()
     assert leader.raft.commit == index
-    assert leader.raft.thrifty.preferred == preferred
+    assert leader.raft.thrifty._preferred == preferred
 
 
 def test_large_and_overlapping_entries_go_to_all() -> None:
@@ -128,7 +128,7 @@ def test_a_follower_whose_client_waits_is_not_skipped() -> None:
     leader.raft.propose([b"forwarded"])
     leader.raft.include_in_next_append(asking)
     cluster.settle()
-    assert sorted(receivers) == sorted({*leader.raft.thrifty.preferred, asking})
+    assert sorted(receivers) == sorted({*leader.raft.thrifty._preferred, asking})
 
 
 def test_a_follower_that_wants_commit_notices_is_not_skipped() -> None:
@@ -138,16 +138,16 @@ def test_a_follower_that_wants_commit_notices_is_not_skipped() -> None:
     cluster.tick(THRIFTY.heartbeat_ticks)
     receivers = appends(cluster)
     cluster.propose("lone")
-    assert sorted(receivers) == sorted({*leader.raft.thrifty.preferred, watching})
+    assert sorted(receivers) == sorted({*leader.raft.thrifty._preferred, watching})
 
 
 def test_after_a_change_of_members_others_are_preferred() -> None:
     cluster, leader = thrifty(3)
-    (preferred,) = leader.raft.thrifty.preferred
+    (preferred,) = leader.raft.thrifty._preferred
     conf = leader.raft.conf
     leader.raft.conf = replace(conf, voters=(1, preferred, 4, 5, 6))
     cluster.tick(1)
-    assert leader.raft.thrifty.preferred == ()
+    assert leader.raft.thrifty._preferred == ()
 
 
 def test_a_follower_that_catches_up_gets_an_append_after_each_acknowledgement() -> None:
@@ -161,7 +161,7 @@ def test_a_follower_that_catches_up_gets_an_append_after_each_acknowledgement() 
         cluster.tick(only=1)
     cluster.heal()
     cluster.tick(4 * THRIFTY.heartbeat_ticks, only=1)
-    assert leader.raft.thrifty.preferred
+    assert leader.raft.thrifty._preferred
     assert cluster[behind].raft.log.last == leader.raft.log.last
 
 
@@ -184,9 +184,9 @@ def test_a_single_read_asks_a_majority_and_all_if_that_is_silent() -> None:
     rounds = appends(cluster, Heartbeat)
     leader.raft.read_index(1)
     cluster.settle()
-    assert sorted(rounds) == sorted(leader.raft.thrifty.preferred)
+    assert sorted(rounds) == sorted(leader.raft.thrifty._preferred)
     assert [context for context, _ in leader.reads] == [1]
-    cluster.isolate(leader.raft.thrifty.preferred[0])
+    cluster.isolate(leader.raft.thrifty._preferred[0])
     leader.raft.read_index(2)
     cluster.settle()
     assert [context for context, _ in leader.reads] == [1]
@@ -254,7 +254,7 @@ def test_notified_followers_apply_the_entry_without_time_passing() -> None:
 
 def test_a_skipped_follower_stays_skipped_while_an_entry_is_under_way() -> None:
     cluster, leader = thrifty()
-    for peer in leader.raft.thrifty.preferred:
+    for peer in leader.raft.thrifty._preferred:
         cluster[peer].slow_disk = True
     cluster.propose("lone")
     receivers = appends(cluster)
@@ -266,7 +266,7 @@ def test_a_skipped_follower_stays_skipped_while_an_entry_is_under_way() -> None:
 def test_a_follower_that_starts_to_want_commit_notices_gets_what_it_missed() -> None:
     cluster, leader = thrifty()
     index = cluster.propose("lone")
-    for late in (max(others(leader)), min(leader.raft.thrifty.preferred)):
+    for late in (max(others(leader)), min(leader.raft.thrifty._preferred)):
         assert cluster[late].raft.commit < index
         cluster[late].raft.set_wants_commit_notice(True)
         cluster.settle()
@@ -288,7 +288,7 @@ def test_a_removed_follower_that_was_skipped_learns_of_its_removal() -> None:
 def test_a_leader_that_steps_down_is_succeeded_by_a_follower_that_was_not_skipped() -> None:
     """The others have a longer log than a skipped follower, and do not vote for it."""
     cluster, leader = thrifty(3)
-    (preferred,) = leader.raft.thrifty.preferred
+    (preferred,) = leader.raft.thrifty._preferred
     leader.raft.propose([b"lone"])
     leader.take()
     transfer.hand_over(leader.raft, "test")
@@ -301,7 +301,7 @@ def test_a_leader_that_steps_down_is_succeeded_by_a_follower_that_was_not_skippe
 )
 def test_nobody_is_skipped_if_a_preferred_follower_may_not_answer_in_time(fault: dict[str, object]) -> None:
     _, leader = thrifty()
-    preferred = leader.raft.thrifty.preferred
+    preferred = leader.raft.thrifty._preferred
     assert leader.raft.thrifty.heartbeat_targets() == preferred
     for name, value in fault.items():
         setattr(leader.raft.progress[preferred[-1]], name, value)

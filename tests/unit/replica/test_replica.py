@@ -14,6 +14,11 @@ from tests.unit.replica import nodes
 from tests.unit.replica.nodes import Node, Table
 
 
+def pending_count(replica):
+    """Count commands and reads, with those that are abandoned and not purged yet."""
+    return len(replica._proposals) + len(replica._reads)
+
+
 @pytest.fixture
 def three() -> Table:
     """Three nodes, led by node 1."""
@@ -204,7 +209,7 @@ def test_abandoned_commands_do_not_pile_up_behind_a_leader_that_commits_nothing(
 
     assert count_forwards_of_callers_that_time_out() == ENTRIES_IN_FLIGHT_MAX
     three.settle()  # the leader commits again
-    assert follower.replica.pending_count == 0
+    assert pending_count(follower.replica) == 0
     assert count_forwards_of_callers_that_time_out() == ENTRIES_IN_FLIGHT_MAX
 
 
@@ -385,11 +390,11 @@ def test_leader_only_commands_are_not_forwarded() -> None:
     assert sorted(done) == [b"client's, queued", b"client's, sent", b"of the next leader"]
     assert three[1].unknown == ["queued", "sent"]
     assert three[1].answered() == [b"client's, queued", b"client's, sent"]
-    assert three[1].replica.pending_count == 0
+    assert pending_count(three[1].replica) == 0
     three[1].replica.propose(1, b"by a follower", "never", leader_only=True)
     three.tick(5)
     assert three[1].forwards() == []
-    assert three[1].replica.pending_count == 0
+    assert pending_count(three[1].replica) == 0
 
 
 def test_a_restarted_node_ignores_answers_to_its_earlier_process(three: Table) -> None:
@@ -482,7 +487,7 @@ def test_without_a_leader_abandoned_calls_are_forgotten() -> None:
     replica.read("r")
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.pending_count == 1
+    assert pending_count(replica) == 1
     table.elect(1)
     table.tick(2)
     assert table[2].reads == ["r"]
@@ -496,7 +501,7 @@ def test_a_leader_without_a_quorum_forgets_abandoned_reads(three: Table) -> None
         three[1].turn()
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.pending_count == 0
+    assert pending_count(replica) == 0
 
 
 def test_a_leader_that_is_cut_off_serves_no_read(three: Table) -> None:

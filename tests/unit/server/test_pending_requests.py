@@ -30,7 +30,7 @@ async def test_whoever_gives_up_or_runs_out_of_time_is_forgotten() -> None:
     assert callers.idle
     for _ in range(FORGET_TICKS):
         replica.tick()
-    assert replica.pending_count == 0
+    assert len(replica._proposals) == len(replica._reads) == 0
 
 
 class Told:

@@ -433,7 +433,7 @@ def test_those_who_come_and_go_leave_nothing(leader: int) -> None:
     node.leasing.submit_request(7, "the last", renew=True)
     for _ in range(FORGET_TICKS):
         node.leasing.tick()
-    assert node.leasing.pending_count == 1
+    assert len(node.leasing._requests) == 1
 
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["from a follower", "queued on the leader"])

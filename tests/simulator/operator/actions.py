@@ -14,13 +14,13 @@ from raftkv.replica import recovery
 from raftkv.replica.admission import standing
 from raftkv.replica.admission.history import History
 from raftkv.sim.history import InvariantViolation, OperationKind, SimOperation
-from raftkv.sim.operator.node import Directory, OperatedNode, restored
-from raftkv.sim.operator.world import World, keys_of
 from raftkv.state.commands import BUMP_MIN
 from raftkv.state.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import convert_for_new_cluster, read_state_header, replay
 from raftkv.state.store import MemoryStore
+from tests.simulator.operator.node import Directory, OperatedNode, restored
+from tests.simulator.operator.world import World, keys_of
 
 
 def founding_conf(members: Sequence[NodeId]) -> ConfState:

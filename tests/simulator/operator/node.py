@@ -22,13 +22,13 @@ from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.disk import SimLog
 from raftkv.sim.lease_host import SimLeaseHost
 from raftkv.sim.node import DiskImage, NodeOptions, SimNode
-from raftkv.sim.operator.streams import REDIAL_TICKS
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.simulator.operator.streams import REDIAL_TICKS
 
 if TYPE_CHECKING:
-    from raftkv.sim.operator.world import World
+    from tests.simulator.operator.world import World
 
 NO_MEMBERS = ConfState(voters=())
 _COMPARISON_TICK_S = 0.1  # a tick as the comparison sees it, so that a short run has several rounds

@@ -25,11 +25,11 @@ from raftkv.sim.cluster import TRACE_LINES_MAX
 from raftkv.sim.history import Answer, InvariantViolation, Outcome, SimOperation
 from raftkv.sim.lease_host import NodeMessage
 from raftkv.sim.node import NodeOptions, SimNode
-from raftkv.sim.operator.node import NO_MEMBERS, OperatedNode
-from raftkv.sim.operator.streams import Streams
 from raftkv.state.commands import groups_in_context
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.simulator.operator.node import NO_MEMBERS, OperatedNode
+from tests.simulator.operator.streams import Streams
 
 SPARES = 4
 """How many machines can be added to a cluster. A member id is never used twice."""

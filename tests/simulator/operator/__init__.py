@@ -4,5 +4,5 @@ The actions come in any order, whether the cluster can bear them or not. So a ru
 are those of docs/operate/membership.md instead of those of a single log. In the end the operator follows the nodes'
 advice, which must lead to one healthy cluster.
 
-Start reading at `run_operator_seed` in run.py. `python -m raftkv.sim --operator --seed N --trace` replays a seed.
+Start reading at `run_operator_seed` in run.py. `python -m tests.simulator --operator --seed N --trace` replays a seed.
 """

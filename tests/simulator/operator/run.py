@@ -12,10 +12,10 @@ from raftkv.replica.admission.standing import OTHER_HISTORY, Remedy
 from raftkv.sim.cluster import describe_node
 from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, Outcome
-from raftkv.sim.operator.actions import Operator, founding_conf
-from raftkv.sim.operator.node import OperatedNode
-from raftkv.sim.operator.world import World, keys_of
-from raftkv.sim.run import Report, SeedFailed, replay_command
+from tests.simulator.operator.actions import Operator, founding_conf
+from tests.simulator.operator.node import OperatedNode
+from tests.simulator.operator.world import World, keys_of
+from tests.simulator.run import Report, SeedFailed, replay_command
 
 ROUND_TICKS = 30
 """How long the operator waits after each remedy."""
@@ -27,7 +27,7 @@ ROUNDS_MAX = 40
 def run_operator_seed(
     seed: int, *, ticks: float = 200, nodes: int = 0, settings: str = PRODUCTION, trace: bool = False
 ) -> Report:
-    """Run one seed. The arguments and the exception are those of `raftkv.sim.run.run_seed`."""
+    """Run one seed. The arguments and the exception are those of `tests.simulator.run.run_seed`."""
     random = Random(f"{seed}/operator")
     initial = range(1, (nodes or random.choice((1, 2, 3, 3, 3, 3, 5))) + 1)
     options = SimConfig.of(seed, settings).options

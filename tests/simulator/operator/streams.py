@@ -13,7 +13,7 @@ from raftkv.replica.admission.greeting import Greeting, Refusal
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 
 if TYPE_CHECKING:
-    from raftkv.sim.operator.node import OperatedNode
+    from tests.simulator.operator.node import OperatedNode
 
 REDIAL_TICKS = 4
 """A node dials a peer at least this often until it is admitted."""

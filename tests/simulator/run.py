@@ -23,11 +23,11 @@ from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.cluster import SimCluster, describe_node
 from raftkv.sim.config import PRODUCTION, SimConfig
 from raftkv.sim.history import InvariantViolation, OperationKind, Outcome
-from raftkv.sim.idle import check_idle_failover
 from raftkv.sim.network import SNAPSHOT_TICKS
 from raftkv.state.commands import decode_batch
 from raftkv.state.machine import StateMachine
 from raftkv.state.store import MemoryStore
+from tests.simulator.idle import check_idle_failover
 
 RECOVERY_TICKS = 300
 """Within this many ticks after the last fault, every member must serve a write and a read, and every client must get
@@ -123,7 +123,7 @@ def run_seed(
 
 def replay_command(seed: int, ticks: float, nodes: int, settings: str) -> str:
     """Return the command that repeats a run."""
-    command = f"python -m raftkv.sim --seed {seed} --ticks {ticks:g} --settings {settings}"
+    command = f"python -m tests.simulator --seed {seed} --ticks {ticks:g} --settings {settings}"
     return command + f" --nodes {nodes}" * bool(nodes)
 
 

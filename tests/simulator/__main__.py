@@ -8,8 +8,8 @@ from collections import Counter
 from functools import partial
 
 from raftkv.sim.config import PRODUCTION, SMALL, SimConfig
-from raftkv.sim.operator.run import run_operator_seed
-from raftkv.sim.run import Report, SeedFailed, run_seed
+from tests.simulator.operator.run import run_operator_seed
+from tests.simulator.run import Report, SeedFailed, run_seed
 
 
 def main() -> int:
@@ -18,7 +18,7 @@ def main() -> int:
     Returns:
         The exit code: 0 if all seeds passed, otherwise 1. Invalid arguments exit the process with code 2.
     """
-    parser = argparse.ArgumentParser(prog="python -m raftkv.sim", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument("--from", type=int, default=0, dest="first", help="first seed (default 0)")
     parser.add_argument("--count", type=int, default=100, help="number of seeds (default 100)")
