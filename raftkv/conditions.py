@@ -1,4 +1,4 @@
-"""The states of a node or a cluster that need a person, each with its remedy.
+"""The states of a node or a cluster that need an operator, each with its remedy.
 
 A node decides which of them hold (`raftkv.server.runtime.conditions`), and reports them in its status and in the metric
 `raftkv_condition`. The alert rules, the commands and the dashboard all describe them from this table.
@@ -81,12 +81,12 @@ _ROWS: Final = (
     ),
     Condition(
         "no_leader", "critical", "The node knows no leader, so it takes no writes.",
-        "Run `raftkv status`, and start or reconnect the members that are away.",
+        "Run `raftkv status`, and start or reconnect the members that are unreachable.",
         "no-leader", 10, reason="no leader",
     ),
     Condition(
         "no_quorum", "critical", "The leader hears from too few followers to commit writes.",
-        "Run `raftkv status`, and start or reconnect the members that are away.",
+        "Run `raftkv status`, and start or reconnect the members that are unreachable.",
         "no-leader", 60, reason="no quorum",
     ),
     Condition(
@@ -199,7 +199,7 @@ _ROWS: Final = (
     ),
     Condition(
         "backup_overdue", "warning", "No backup has been taken from the node within --backup-max-age.",
-        "Mend the backup job, as with `systemctl status raftkv-backup`. "
+        "Fix the backup job, as with `systemctl status raftkv-backup`. "
         "Meanwhile, run `raftkv snapshot save FILE --endpoints ADDRESS` with the node's address.",
         "backups-have-stopped", 600,
     ),

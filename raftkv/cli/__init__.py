@@ -44,7 +44,7 @@ _COMMANDS = {
     "role": ("Access", "admin.auth:role", "Roles: add, get, list, grant-permission, revoke-permission, delete."),
     "quota": ("Access", "admin.quota:quota", "Limit the keys and bytes under a prefix: set, list, delete."),
     "dashboard": ("Cluster", "local.dashboard:command", "Show the cluster live in a browser."),
-    "doctor": ("Cluster", "admin.doctor:doctor", "Find problems and risks, and say how to mend them."),
+    "doctor": ("Cluster", "admin.doctor:doctor", "Find problems and risks, and say how to fix them."),
     "status": ("Cluster", "admin.endpoint:status", "Show the state of each endpoint."),
     "health": ("Cluster", "admin.endpoint:health", "Check the health of each endpoint."),
     "trace": ("Cluster", "admin.trace:trace", "Show where one put or get spends its time."),

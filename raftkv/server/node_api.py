@@ -145,7 +145,7 @@ class NodeApi:
         self.on_out_of_service: Callable[[str], None] = lambda reason: None
         """Called with the reason when `out_of_service` is set, to end the calls that are open."""
         self.conditions: Callable[[], Sequence[ActiveCondition]] = tuple
-        """Works out the states that need a person."""
+        """Works out the states that need an operator."""
         self.propose, self.submit_with_waiter = consensus.propose, consensus.submit_with_waiter
         self.read_barrier, self.submit_read = consensus.read_barrier, consensus.submit_read
         self.submit_read_with_waiter, self.abandon = consensus.submit_read_with_waiter, consensus.abandon

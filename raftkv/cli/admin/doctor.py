@@ -26,7 +26,7 @@ _MEMBER_COLUMNS = ("name", "endpoint", "role", "version")
 @click.command(cls=ClientCommand)
 @client_command
 def doctor(settings: Settings) -> int:
-    """Ask every member for problems and risks, and say how to mend each.
+    """Ask every member for problems and risks, and say how to fix each.
 
     One endpoint is enough, and no leader is needed. Nothing is changed. While authentication is enabled, run it as the
     user root. The exit code is 1 if anything but a note was found.

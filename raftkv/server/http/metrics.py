@@ -320,7 +320,7 @@ class Metrics:
         yield _gauge("raftkv_serving", "1 while the gRPC health status is SERVING.", not node.not_serving_reasons)
         active = {condition.name for condition in node.conditions()}
         conditions = {name: name in active for name in CONDITIONS}
-        yield _gauge("raftkv_condition", "1 while a state that needs a person holds.", conditions, "condition")
+        yield _gauge("raftkv_condition", "1 while a state that needs an operator holds.", conditions, "condition")
         yield _histogram(
             "raftkv_event_loop_lag_seconds", "How late the event loop ran each Raft tick.", node.measures.loop_lag
         )

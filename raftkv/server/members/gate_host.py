@@ -129,7 +129,7 @@ class NodeGateHost:
     def report_revision_not_raised(self) -> None:
         structlog.get_logger().error(
             "revision_not_raised",
-            detail="the cluster starts from copies, but a member is away or runs an older version. If the originals "
+            detail="the cluster starts from copies, but a member is down or runs an older version. If the originals "
             "took writes after they were copied, their revisions and fencing tokens are given out again",
             way_out="in that case, run `raftkv snapshot save` and restore every node from that file",
         )

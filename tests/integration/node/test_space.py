@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -95,7 +97,7 @@ def test_the_quota_takes_what_fits_and_no_more(raftkv_cluster_factory: Clusters)
 
 
 @pytest.mark.system
-def test_etcds_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> None:
+def test_the_manuals_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> None:
     """The script of docs/operate/configuration.md, with history that raftkv was told to keep."""
     arguments = ("--quota-backend-bytes", str(2 * MIB), "--auto-compaction-retention", "0")
     cluster = raftkv_cluster_factory(nodes=3, arguments=arguments)
@@ -104,6 +106,7 @@ def test_etcds_recipe_for_a_full_database(raftkv_cluster_factory: Clusters) -> N
 
     def run(script: str) -> subprocess.CompletedProcess[str]:
         environment = etcdctl_environment(cluster.endpoints)
+        environment["PATH"] = os.pathsep.join((str(Path(sys.executable).parent), environment["PATH"]))
         return subprocess.run(
             ["bash", "-e", "-c", script], env=environment, capture_output=True, text=True, timeout=90, check=False
         )
