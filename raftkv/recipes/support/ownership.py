@@ -112,9 +112,8 @@ class Ownership:
         must_be_absent = (self._owner_key, self._record_key) if only_if_new else (self._owner_key,)
         reads = Get(self._owner_key), Get(self._record_key)
         put = Put(self._owner_key, self.token, lease=self._worker_lease.lease.id)
-        branches = Branches(
-            when=tuple(Key(key).version == 0 for key in must_be_absent), then=(put, *ops, *reads), otherwise=reads
-        )
+        then = (put, *ops) if only_if_new else (put, *ops, *reads)  # a new record needs no read
+        branches = Branches(when=tuple(Key(key).version == 0 for key in must_be_absent), then=then, otherwise=reads)
         try:
             result = await commit_with_retries(self._client, branches, repeater=self._repeater)
         except BaseException:
@@ -123,6 +122,9 @@ class Ownership:
             self._worker_lease.retired = True
             self.release_in_background()
             raise
+        if only_if_new and result.succeeded:
+            self._claim_revision = result.revision
+            return self
         owner, record = items_from_gets(result)  # one item per `Get`, or None for a missing key
         if owner is None or owner.text != self.token:
             self._mark_released()
