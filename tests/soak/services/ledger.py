@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from raftkv import LockState
 from raftkv._pb.kv_pb2 import CompactionRequest, Compare, RangeRequest, TxnRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv._pb.state_pb2 import LeaseExpire
@@ -20,7 +22,7 @@ from raftkv.state.results import RefusalCode
 from raftkv.state.size import count_steps
 from raftkv.state.steps import finish
 from tests.soak.services.model import COMMANDS, NODE, Login, NodeModel
-from tests.support.virtual.loop import Scheduler
+from tests.support.virtual.loop import Scheduler, running
 from tests.unit.state.driver import SessionCall
 from tests.unit.state.model import Session
 
@@ -50,6 +52,23 @@ class OwnedPayload(bytes):
     is_applied = False
 
 
+class Holder:
+    """A lock that the SDK has acquired on the running loop."""
+
+    def __init__(self, name: bytes, lock: Any) -> None:
+        self.name, self.key, self.fence = name, lock.key, lock.fence
+        self._lock, self._loop = lock, running()
+
+    def state(self) -> LockState:
+        """Return the lock's state by the holder's own clock, whichever process asks."""
+        asking = running()
+        asyncio._set_running_loop(self._loop)
+        try:
+            return self._lock.state
+        finally:
+            asyncio._set_running_loop(asking)
+
+
 class Ledger:
     def __init__(self, scheduler: Scheduler, counts: Counter[str]) -> None:
         self._scheduler = scheduler
@@ -63,6 +82,7 @@ class Ledger:
         self.sent: dict[tuple[int, int], OwnedPayload] = {}  # by (incarnation, sequence number)
         self.expired_at: dict[int, float] = {}  # by lease
         self.withdrawn: set[tuple[bytes, int]] = set()  # (key, fencing token)
+        self.holders: list[Holder] = []
         self._last_tokens: dict[bytes, int] = {}  # of the guarded writes, by the name of the lock
 
     @property
@@ -93,6 +113,17 @@ class Ledger:
             model.end_entry()
             self.index_of.update(dict.fromkeys(range(revision + 1, model.revision + 1), entry.index))
             self.states.append(model.frozen())
+            self._check_holders()
+
+    def _check_holders(self) -> None:
+        """`held` never becomes true again, so it is enough to look whenever the cluster's state changes."""
+        for holder in list(self.holders):
+            head = self.model.oldest(holder.name, self.model.revision)
+            if not head or (head.key, head.create_revision) != (holder.key, holder.fence):
+                state = holder.state()
+                assert state in (LockState.IDLE, LockState.LOST), f"L6: {holder.key!r} is {state}, but {head} leads"
+                self._counts["locks that the SDK has lost"] += state is LockState.LOST
+                self.holders.remove(holder)
 
     def _execute(self, kind: int, payload: bytes, owned: OwnedPayload | None) -> None:
         model, login = self.model, None

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from raftkv import AuthError, Compacted, KeyValue, OutcomeUnknown, Put, RaftkvError, Unauthenticated
 from tests.soak.services.client import LOGIN_ERRORS
 from tests.soak.services.keys import KEYS, KeyClient
+from tests.soak.services.ledger import Holder
 from tests.soak.services.locks import NAME, SHORT_TTL_S
 from tests.support.virtual.loop import running
 from tests.support.virtual.network import Pipe
@@ -122,6 +123,9 @@ class SdkUser(KeyClient):
                 f"L1, L6: the SDK holds {lock.key!r}, which has not been the head of the queue"
             )
             self.counts["SDK locks"] += 1
+            self.ledger.holders.append(Holder(NAME, lock))
+            if self.chance(0.15):  # no callback of the SDK runs meanwhile, so only its clock can tell
+                running().stall(self.random.uniform(1.2, 2) * SHORT_TTL_S)
             await self.pause(3 if self.chance(0.1) else 0.3)
             with self._new_value() as value:
                 result = await self.sdk.put(self.random.choice(KEYS), value, guards=[lock.guard()])
