@@ -47,6 +47,8 @@ ROWS = {
     "puts": Row("puts a second, {} callers, SDK and aetcd", 3.5, "put", "asyncio", "aetcd", True),
     "txns": Row("transactions a second, the same", 3, "txn", "asyncio", "aetcd", True),
     "reads": Row("linearizable reads a second, the same", 5, "read", "asyncio", "aetcd", True),
+    "locks": Row("locks and unlocks of new names a second, SDK on both", 1, "new-lock", "asyncio", "asyncio", True),
+    "once": Row("calls of `once` a second, the same", 1, "once", "asyncio", "asyncio", True),
     "one-put": Row("puts a second, one blocking caller, SDK and pyetcd", 1.25, "put", "blocking", "pyetcd"),
     "one-read": Row("reads a second, the same", 1.25, "read", "blocking", "pyetcd"),
     "one-lock": Row("locks and unlocks a second, the same", 1.25, "lock", "blocking", "pyetcd"),

@@ -1,8 +1,9 @@
-"""raftkv beside etcd, ZooKeeper, PySyncObj and one Valkey: one caller, concurrent puts, and a killed leader.
+"""raftkv beside etcd, ZooKeeper, PySyncObj and one Valkey: one caller, concurrent callers, and a killed leader.
 
 All systems run all the time, and their rounds alternate. Each figure is the median of its rounds, after a warm-up. A
-put writes 256 bytes to a new key, a read repeats one key, and nobody else wants the lock. Clients connect to the
-leader. Settings are the defaults, except for those below.
+put writes 256 bytes to a new key, a read repeats one key, and nobody else wants the lock. Concurrent callers lock
+a new name each time, in threads if the client has no asyncio lock. Clients connect to the leader.
+Settings are the defaults, except for those below.
 
     system      clients                  a write is acknowledged when it is
     raftkv      the SDK                  synced on a majority
@@ -34,6 +35,7 @@ from bench.kit.report import Report
 
 RATES = {
     "puts": "puts a second, {} callers",
+    "locks": "locks and unlocks a second, the same",
     "put": "puts a second, one blocking caller",
     "read": "reads a second, the same",
     "lock": "locks and unlocks a second, the same",
@@ -50,7 +52,7 @@ Rounds = dict[str, list[dict[str, Any]]]  # by system
 
 
 async def rates(work: str, systems: dict[str, System], options: Options) -> Rounds:
-    rounds, is_async = defaultdict(list), work == "puts"
+    rounds, is_async = defaultdict(list), work in ("puts", "locks")
     callers = {name: system.caller(await system.nodes(), is_async) for name, system in systems.items()}
     for number in range(-1, options.rounds):  # the first round warms up, and only its keys count
         for name, caller in alternating(callers.items(), number):

@@ -12,6 +12,7 @@ import importlib
 import json
 import os
 import sys
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from subprocess import PIPE, Popen
@@ -28,6 +29,17 @@ VALUE_BYTES = 256
 KEYS = 1000  # for reads and transactions; each put writes a new key
 TIMEOUT_S = 60.0
 TTL_S = 3600  # etcd's clients never revoke a lock's lease, and its expiry would disturb a later round
+
+
+async def receipt(order: str) -> dict[str, str]:
+    return {"receipt": order}
+
+
+ON_NEW_NAMES = {
+    "new-lock": lambda client: client.lock(lambda order: f"order-{order}")(receipt),
+    "once": lambda client: importlib.import_module("raftkv.recipes").once(client, key="order", name="pay")(receipt),
+}
+"""Each makes a function of an order's id, as a service would have it."""
 
 
 class Driver(Popen[bytes]):
@@ -69,7 +81,11 @@ class Callers:
             # Without retries, the SDK uses etcd's own calls instead of its session stream.
             client = AsyncClient(endpoints) if library == "asyncio" else AsyncClient(endpoints[0], retry=None)
             await stack.enter_async_context(client)
-            self._operation = await stack.enter_async_context(WORKLOADS[work].start([client], keys, TIMEOUT_S))
+            if work in ON_NEW_NAMES:
+                call = ON_NEW_NAMES[work](client)
+                self._operation = lambda _: call(uuid.uuid4().hex)
+            else:
+                self._operation = await stack.enter_async_context(WORKLOADS[work].start([client], keys, TIMEOUT_S))
             return
         if work == "read":
             async with AsyncClient(endpoints, timeout=TIMEOUT_S) as filler:

@@ -9,6 +9,7 @@ import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, NamedTuple
 
 from bench.kit.clusters import aetcd_client
@@ -34,7 +35,9 @@ class Calls(NamedTuple):
     async_put: Callable[[str, bytes], Awaitable[object]] | None = None
     put: Callable[[str, bytes], object] | None = None
     get: Callable[[str], bytes] | None = None
-    lock: Callable[[], contextlib.AbstractContextManager[object]] | None = None
+    async_lock: Callable[[str], contextlib.AbstractAsyncContextManager[object]] | None = None
+    """Without it, concurrent callers use `lock` in threads."""
+    lock: Callable[[str], contextlib.AbstractContextManager[object]] | None = None
     keys: Callable[[], list[str]] | None = None
     status: Callable[[], object] | None = None
 
@@ -53,13 +56,14 @@ async def raftkv(stack: Stack, endpoints: list[str]) -> Calls:
     return Calls(
         put=client.put,
         get=lambda key: client.get(key).value,
-        lock=lambda: client.lock(LOCK, TTL_S),
+        lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [item.key.decode() for item in client.scan("/")],
     )
 
 
 async def async_raftkv(stack: Stack, endpoints: list[str]) -> Calls:
-    return Calls((await stack.enter_async_context(AsyncClient(endpoints, timeout=TIMEOUT_S))).put)
+    client = await stack.enter_async_context(AsyncClient(endpoints, timeout=TIMEOUT_S))
+    return Calls(client.put, async_lock=lambda name: client.lock(name, TTL_S))
 
 
 async def etcd(stack: Stack, endpoints: list[str]) -> Calls:
@@ -70,14 +74,16 @@ async def etcd(stack: Stack, endpoints: list[str]) -> Calls:
     return Calls(
         put=client.put,
         get=lambda key: client.get(key)[0],
-        lock=lambda: client.lock(LOCK, TTL_S),
+        lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [about.key.decode() for _, about in client.get_prefix("/", keys_only=True)],
     )
 
 
 async def async_etcd(stack: Stack, endpoints: list[str]) -> Calls:
     client = await stack.enter_async_context(aetcd_client(endpoints[0]))
-    return Calls(lambda key, value: client.put(key.encode(), value))
+    return Calls(
+        lambda key, value: client.put(key.encode(), value), async_lock=lambda name: client.lock(name.encode(), TTL_S)
+    )
 
 
 async def zookeeper(stack: Stack, endpoints: list[str]) -> Calls:
@@ -93,7 +99,7 @@ async def zookeeper(stack: Stack, endpoints: list[str]) -> Calls:
         ),
         put=client.create,
         get=lambda key: client.get(key)[0],
-        lock=lambda: client.Lock(LOCK),
+        lock=client.Lock,
         keys=lambda: [f"/{name}" for name in client.get_children("/")],
     )
 
@@ -103,11 +109,13 @@ async def valkey(stack: Stack, endpoints: list[str]) -> Calls:
 
     url = f"valkey://{endpoints[0]}"
     client = stack.enter_context(valkey.from_url(url))
+    async_client = await stack.enter_async_context(valkey.asyncio.from_url(url))
     return Calls(
-        async_put=(await stack.enter_async_context(valkey.asyncio.from_url(url))).set,
+        async_put=async_client.set,
         put=client.set,
         get=client.get,
-        lock=lambda: client.lock(LOCK, TTL_S),
+        async_lock=lambda name: async_client.lock(name, TTL_S),
+        lock=lambda name: client.lock(name, TTL_S),
         keys=lambda: [key.decode() for key in client.keys("*")],
     )
 
@@ -122,10 +130,10 @@ async def pysyncobj(stack: Stack, endpoints: list[str], files: str, batches: boo
     node = SyncObj(endpoints[0], endpoints[1:], settings, consumers=[data, locks])
 
     @contextlib.contextmanager
-    def lock() -> Any:
-        assert locks.tryAcquire(LOCK, sync=True, timeout=TIMEOUT_S)
+    def lock(name: str) -> Any:
+        assert locks.tryAcquire(name, sync=True, timeout=TIMEOUT_S)
         yield
-        locks.release(LOCK, sync=True, timeout=TIMEOUT_S)
+        locks.release(name, sync=True, timeout=TIMEOUT_S)
 
     def status() -> object:
         leader = node.getStatus()["leader"]
@@ -173,8 +181,10 @@ class Caller:
         """Operations per second."""
         if work == "read":
             await self._surely(self._put)
-        operation = {"puts": self._async_put, "put": self._put, "read": self._read, "lock": self._lock}[work]
-        calls = await self._surely(operation, callers, seconds)
+        concurrent = {"puts": self._async_put, "locks": self._new_lock}
+        operation = (concurrent | {"put": self._put, "read": self._read, "lock": self._lock})[work]
+        with ThreadPoolExecutor(callers) as self._threads:
+            calls = await self._surely(operation, callers, seconds)
         return self._result(calls.per_second, calls.failed)
 
     async def gap(self, leader_pid: int) -> dict[str, Any]:
@@ -226,8 +236,19 @@ class Caller:
         assert self._calls.get(key) == value
 
     async def _lock(self, _: int) -> None:
-        with self._calls.lock():
+        self._lock_and_unlock(LOCK)
+
+    def _lock_and_unlock(self, name: str) -> None:
+        with self._calls.lock(name):
             pass
+
+    async def _new_lock(self, _: int) -> None:
+        name = LOCK + self._next_item()[0][1:]
+        if self._calls.async_lock is None:
+            await asyncio.wrap_future(self._threads.submit(self._lock_and_unlock, name))
+        else:
+            async with self._calls.async_lock(name):
+                pass
 
 
 if __name__ == "__main__":

@@ -65,7 +65,7 @@ def test_peers_measures_every_system(tmp_path: Path) -> None:
     results = json.loads(file.read_text())
     assert results["left_out"] == {}, "run .ci/install --full"
     replicated = {"raftkv", "etcd", "ZooKeeper", "PySyncObj", "PySyncObj, unbatched"}
-    for row in ("puts", "put", "read", "lock", "gap"):
+    for row in ("puts", "locks", "put", "read", "lock", "gap"):
         measured = {name for name, figures in results[row].items() if figures["median"] > 0}
         assert measured == (replicated if row == "gap" else {*replicated, "Valkey"}), row
     checked = {name for name, keys in results["read_back"].items() if keys["acknowledged"] > 0 == keys["lost"]}
