@@ -99,6 +99,7 @@ class Dispatcher:
         self._executors: dict[tuple[str, int], str] = {}  # of the jobs that wait for one, by job and revision
         self._retry_at: dict[tuple[str, str], float] = {}  # of the jobs that it could not start, by `State.write`
         self._unstartable: set[str] = set()  # those of them for which it has stepped aside
+        self._full_since: dict[str, float] = {}  # of the executors for which due jobs wait; infinite once logged
         self._step_aside_at = 0.0  # the earliest time to do that again
         self._hindrance = ""  # why it steps aside now
         self._lock = threading.RLock()  # for the next two; an executor may report an outcome while it accepts a job
@@ -299,6 +300,7 @@ class Dispatcher:
                     busy.add(job.executor)
                     self._executors[job_id, revision] = job.executor
                     continue
+                self._full_since.pop(job.executor, None)
                 self._claim(job, revision, state, is_manual=is_manual)
                 has_claimed = True
             except Closed:
@@ -310,6 +312,10 @@ class Dispatcher:
                 LOG.exception("Unable to start job %r; it stays in the store", job_id)
                 run = self._group.begin(_history(job_id, state), state.next or datetime.now(UTC), manual=is_manual)
                 self._cannot_start(job_id, [run], f"{type(error).__name__}: {error}")
+        for executor in busy:
+            if time.monotonic() - self._full_since.setdefault(executor, time.monotonic()) > self._ttl_s:
+                LOG.warning("Due jobs wait, because executor %r has had no free worker for %g s", executor, self._ttl_s)
+                self._full_since[executor] = math.inf
         return True
 
     def _cannot_start(self, job_id: str, runs: Iterable[int], error: str) -> None:

@@ -201,7 +201,7 @@ def test_a_process_that_cannot_start_a_job_leaves_it_to_another(start, jobs, cap
     assert "this process resigns" in caplog.text
 
 
-def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path):
+def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
     adder = start(paused=True)
     for number in range(3):
         adder.add_job(wait_for, "date", run_date=PAST + timedelta(number), args=[tmp_path / "go"], id=str(number))
@@ -210,6 +210,7 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path):
         scheduler.add_job(int, executor="other")
         until(lambda: start.ran)
         assert [job.id for job in scheduler.get_jobs()] == ["1", "2"]
+        until(lambda: "executor 'default' has had no free worker" in caplog.text)
     finally:
         (tmp_path / "go").touch()
     until(lambda: len(start.ran) == 4)
