@@ -15,8 +15,8 @@ def version() -> None:
     """Print the versions of raftkv, Python and the main dependencies."""
     click.echo(f"raftkv {__version__}")
     click.echo(f"python {platform.python_version()} ({platform.platform()})")
-    for name in ("grpcio", "protobuf", "plyvel", "plyvel-next"):
+    for name in ("grpcio", "protobuf", "plyvel", "plyvel-ci", "plyvel-next"):
         try:
             click.echo(f"{name} {metadata.version(name)}")
         except metadata.PackageNotFoundError:
-            continue  # for example, plyvel and plyvel-next (LevelDB) are for different Python versions
+            continue  # each binding of LevelDB is for some versions of Python only

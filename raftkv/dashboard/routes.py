@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
-import orjson
+import msgspec
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, JSONResponse, Response
@@ -132,7 +132,11 @@ def simulator_routes(run_simulation: RunSimulation) -> list[Route]:
         query = request.query_params
         if not query["seed"].isdecimal():
             raise ValueError(f"seed: {query['seed']!r} is not a non-negative integer")
-        actions = [(float(at), str(action), str(target)) for at, action, target in orjson.loads(query["actions"])]
+        try:
+            rows = msgspec.json.decode(query["actions"], type=list[tuple[float, str, str | int]])
+        except msgspec.DecodeError as error:
+            raise ValueError(f"actions: {error}") from error
+        actions = [(at, action, str(target)) for at, action, target in rows]
         recording = await asyncio.to_thread(
             run_simulation, query["lesson"], int(query["seed"]), actions, float(query["length"])
         )
@@ -177,7 +181,7 @@ class _Stream(Response):
 
     async def _send_all(self, send: Send) -> None:
         async def send_line(update: dict[str, Any], *, more: bool) -> None:
-            await send({"type": "http.response.body", "body": orjson.dumps(update) + b"\n", "more_body": more})
+            await send({"type": "http.response.body", "body": msgspec.json.encode(update) + b"\n", "more_body": more})
 
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"application/jsonl")]})
         try:

@@ -19,7 +19,6 @@ import sys
 from collections.abc import Sequence
 from dataclasses import replace
 
-import google_crc32c
 import structlog
 import uvloop
 
@@ -83,12 +82,6 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         structlog.get_logger().warning("unknown_variable", detail=text)
     for text in notes:
         structlog.get_logger().info("etcd_setting", detail=text)
-    if google_crc32c.implementation != "c":
-        structlog.get_logger().warning(
-            "slow_checksums",
-            detail="google-crc32c lacks its C extension, so this node is about ten times slower; "
-            "use a Python with glibc, or install the crc32c library and rebuild the package",
-        )
     if warning := split_names_warning(config):
         structlog.get_logger().warning("peer_names_split", detail=warning)
     try:

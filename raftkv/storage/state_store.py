@@ -35,9 +35,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import CorruptRecord
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.engine import (

@@ -34,10 +34,9 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.raft.types import Store, StoreId
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged
 from raftkv.storage.log_marker import marked_batches
 
@@ -132,7 +131,7 @@ def _traits(path: Path, watermark: Path) -> list[int]:
 
 
 def _checksum(fields: dict[str, object]) -> int:
-    return int(crc32c(json.dumps(fields, sort_keys=True).encode()))
+    return crc32c(json.dumps(fields, sort_keys=True).encode())
 
 
 def _read(path: Path) -> _Saved | None:

@@ -22,9 +22,8 @@ import os
 import struct
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.file_sync import sync_descriptor
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, StoreDamaged, StoreForeign, SyncFailed
 
 _SLOT = struct.Struct(">8sQQQ")  # without the checksum, which follows

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from http import HTTPStatus
 from typing import Final
 
-import orjson
+import msgspec
 from grpc import StatusCode
 
 from raftkv._pb.maintenance_pb2 import AlarmRequest
@@ -413,7 +413,7 @@ def respond_with_status(connection: HttpConnection, call_status: CallStatus, *, 
     if is_stream and call_status.trailers:
         body = _stream_error(call_status)
     else:
-        body = orjson.dumps(
+        body = msgspec.json.encode(
             {"error": call_status.reason, "message": call_status.reason, "code": call_status.code.value[0]}
         )
     trailers = dict(call_status.trailers)
@@ -433,7 +433,7 @@ def _stream_error(call_status: CallStatus) -> bytes:
         "http_status": status.phrase,
         "code": code,
     }
-    return orjson.dumps({"error": error}) + b"\n"
+    return msgspec.json.encode({"error": error}) + b"\n"
 
 
 def _http_status(call_status: CallStatus) -> HTTPStatus:

@@ -11,7 +11,7 @@ import json
 import re
 from typing import Any, Final
 
-import orjson
+import msgspec
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -81,7 +81,7 @@ def render(raw: bytes, message_class: type[Message]) -> bytes:
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
     fields.pop("history", None)  # of a member list or a new watch
-    return orjson.dumps(fields)
+    return msgspec.json.encode(fields)
 
 
 def _validate_message(value: object, descriptor: Any, path: str, depth: int) -> dict[str, object]:

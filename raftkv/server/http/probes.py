@@ -16,7 +16,7 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qs
 
-import orjson
+import msgspec
 
 from raftkv._pb.kv_pb2 import RangeRequest
 from raftkv._pb.maintenance_pb2 import CORRUPT, LOST_WRITES, AlarmType
@@ -37,7 +37,7 @@ Check = Callable[[], Awaitable[str]]
 async def version(connection: HttpConnection, request: HttpRequest) -> None:
     """Respond with the etcd version that raftkv is compatible with."""
     versions = dict.fromkeys(("etcdserver", "etcdcluster", "storage"), ETCD_VERSION)
-    connection.respond(HTTPStatus.OK, orjson.dumps(versions), JSON)
+    connection.respond(HTTPStatus.OK, msgspec.json.encode(versions), JSON)
 
 
 class Probes:
@@ -65,7 +65,7 @@ class Probes:
         query = parse_qs(request.query)
         reason = await self._unhealthy_reason(query.get("exclude", []), query.get("serializable") == ["true"])
         self._node.measures.health_checks[not reason] += 1
-        body = orjson.dumps({"health": "false" if reason else "true", "reason": reason})
+        body = msgspec.json.encode({"health": "false" if reason else "true", "reason": reason})
         connection.respond(HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, body, JSON)
 
     async def _unhealthy_reason(self, excluded_alarms: list[str], is_serializable: bool) -> str:

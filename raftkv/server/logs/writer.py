@@ -20,7 +20,6 @@ No line exceeds `LINE_BYTES_MAX`.
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
 import os
 import re
@@ -29,8 +28,10 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Mapping, MutableMapping
+from enum import Enum
 from typing import Any
 
+import msgspec
 import structlog
 
 from raftkv import journal
@@ -244,12 +245,7 @@ def flush() -> None:
 
 def render_json(event: EventDict) -> str:
     """Return the event as a JSON object, beginning with `_FIRST_FIELDS`."""
-    ordered = _ordered(event)
-    try:
-        import orjson
-    except ImportError:
-        return json.dumps(ordered, default=_as_text)
-    return orjson.dumps(ordered, default=_as_text, option=orjson.OPT_NON_STR_KEYS).decode()
+    return msgspec.json.encode(_as_json(_ordered(event))).decode()
 
 
 def console_renderer(colors: bool) -> Renderer:
@@ -286,6 +282,17 @@ def _truncate(value: object, length_max: int) -> object:
         return value
     text = value if isinstance(value, str) else _as_text(value)
     return text if len(text) <= length_max else f"{text[:length_max]}... ({len(text)} characters)"
+
+
+def _as_json(value: object) -> object:
+    """Return `value` with text in place of what JSON cannot represent. msgspec itself would write bytes as base64."""
+    if value is None or isinstance(value, str | int | float | Enum):
+        return value
+    if isinstance(value, dict):
+        return {name: _as_json(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json(item) for item in value]
+    return _as_text(value)
 
 
 def _as_text(value: object) -> str:

@@ -30,13 +30,13 @@ from pathlib import Path
 from typing import Final
 
 import grpc
-from google_crc32c import value as crc32c
 
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import Term
 from raftkv.rpc.call import Call, CallStatus
 from raftkv.server.peers import codec
 from raftkv.server.tasks import to_thread_uncancellable
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.assembly import AssembledSnapshot, Want
 from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile

@@ -33,9 +33,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.storage.checksum import crc32c
 
 _BLOCK_BYTES = 32768
 _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, type

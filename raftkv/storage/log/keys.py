@@ -35,11 +35,9 @@ import struct
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from google_crc32c import extend as crc32c_extend
-from google_crc32c import value as crc32c
-
 from raftkv.raft.types import ConfState, Entry, EntryKind, NodeId, SnapshotMeta, StoreRecord, TermStart
 from raftkv.raft.values import value_class
+from raftkv.storage.checksum import crc32c
 
 FORMAT_VERSION = 3
 PREVIOUS_FORMAT_VERSION = 2
@@ -123,7 +121,7 @@ class Tail:
 
 def append_checksum(key: bytes, body: bytes) -> bytes:
     """Return `body` followed by the checksum of key and body."""
-    return body + _pack_checksum(crc32c_extend(crc32c(key), body))
+    return body + _pack_checksum(crc32c(body, crc32c(key)))
 
 
 def verify_checksum(key: bytes, value: bytes) -> bytes:
@@ -132,7 +130,7 @@ def verify_checksum(key: bytes, value: bytes) -> bytes:
     Raises:
         BadRecord: the checksum does not match.
     """
-    if len(value) < CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != CRC_RESIDUE:
+    if len(value) < CHECKSUM_BYTES or crc32c(value, crc32c(key)) != CRC_RESIDUE:
         raise BadRecord("checksum does not match")
     return value[:-CHECKSUM_BYTES]
 
@@ -164,7 +162,7 @@ def encode_entry(entry: Entry, prev_term: int) -> tuple[bytes, bytes]:
     """Return the key and value for an entry."""
     data = entry.data
     prefix = _pack_entry_prefix(KEY_ENTRY, entry.index, prev_term, entry.term, entry.kind)
-    checksum = crc32c_extend(crc32c(prefix), data)
+    checksum = crc32c(data, crc32c(prefix))
     return prefix[:_ENTRY_KEY_BYTES], b"".join((prefix[_ENTRY_KEY_BYTES:], data, _pack_checksum(checksum)))
 
 
@@ -174,7 +172,7 @@ def decode_entry(index: int, key: bytes, value: bytes) -> tuple[int, Entry]:
     Raises:
         BadRecord: the checksum or the kind is wrong.
     """
-    if len(value) < _ENTRY_HEADER_BYTES + CHECKSUM_BYTES or crc32c_extend(crc32c(key), value) != CRC_RESIDUE:
+    if len(value) < _ENTRY_HEADER_BYTES + CHECKSUM_BYTES or crc32c(value, crc32c(key)) != CRC_RESIDUE:
         raise BadRecord("checksum does not match")
     prev_term, term, kind = _unpack_entry_header(value)
     if kind not in _KINDS:

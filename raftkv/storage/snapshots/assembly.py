@@ -26,9 +26,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.raft.types import SnapshotMeta
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, CorruptRecord, SnapshotFailed
 from raftkv.storage.snapshots.blocks import Pieces, SnapshotBlock, block_digest, decode_block_list
 from raftkv.storage.snapshots.format import BLOCK_HEADER, Records, pack_block, pack_payload

@@ -29,8 +29,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from google_crc32c import value as crc32c
-
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.format import (
     BLOCK_HEADER,

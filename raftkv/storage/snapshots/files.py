@@ -34,10 +34,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
 from raftkv.file_sync import sync_descriptor
 from raftkv.raft.types import SnapshotMeta
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots.blocks import list_blocks, make_recipe
 from raftkv.storage.snapshots.format import BLOCK_HEADER, DIGEST_BYTES, Records, write_snapshot

@@ -28,9 +28,8 @@ import time
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
-from google_crc32c import value as crc32c
-
 from raftkv.raft.types import SnapshotMeta
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.log.keys import BadRecord, pack_meta, unpack_meta
 
@@ -121,7 +120,7 @@ def _ends_block(key: bytes, record_bytes: int) -> bool:
     The block ends if `CRC32C(key) / 2**32 < record_bytes / BLOCK_BYTES_MIN`. The left side acts as a random number
     between 0 and 1. On average, a block thus grows by another BLOCK_BYTES_MIN, to twice the minimum size.
     """
-    return bool(crc32c(key) * BLOCK_BYTES_MIN < record_bytes << 32)
+    return crc32c(key) * BLOCK_BYTES_MIN < record_bytes << 32
 
 
 def _pack_block_parts(parts: list[bytes]) -> bytes:

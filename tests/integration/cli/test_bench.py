@@ -36,7 +36,7 @@ SHORT = ("--prefix=app/", "--callers=3", "--duration=0.1", "--warmup=0")
 BASE_INSTALL = """
 import sys
 sys.modules.update(dict.fromkeys(
-    "plyvel plyvel_next uvloop structlog grpc_health grpc_reflection google_crc32c orjson psutil h11 prometheus_client "
+    "plyvel plyvel_next uvloop structlog grpc_health grpc_reflection fastcrc psutil h11 prometheus_client "
     "bcrypt jwt cryptography yaml starlette uvicorn".split()
 ))
 from raftkv.bench import workloads

@@ -13,8 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from google_crc32c import value as crc32c
-
 from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, TermStart
 from raftkv.server.disk.log_compaction import LogCompaction
@@ -27,6 +25,7 @@ from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import replay
 from raftkv.state.store import KeyValueStore, MemoryStore
 from raftkv.storage import set_aside
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.log.store import LogStore
 from raftkv.storage.snapshots.assembly import AssembledSnapshot
 from raftkv.storage.snapshots.files import IncomingSnapshot, SnapshotFile, SnapshotSpool

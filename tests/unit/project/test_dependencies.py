@@ -15,7 +15,7 @@ REQUIREMENTS = [
 SHARED_NAMES = {
     "google": "protobuf",
     "opentelemetry": "opentelemetry-api",
-    "plyvel": "plyvel",
+    "plyvel": "plyvel-ci",
     "plyvel_next": "plyvel-next",
 }
 FOR_THE_USER = {"opentelemetry-sdk"}  # docs/operate/monitoring.md uses it

@@ -6,8 +6,7 @@ import struct
 from collections.abc import Iterable
 from pathlib import Path
 
-from google_crc32c import value as crc32c
-
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.log.keys import append_checksum
 
 _BLOCK_BYTES = 32768

@@ -12,12 +12,11 @@ from collections.abc import Iterator
 from contextlib import suppress
 from random import Random
 
-from google_crc32c import value as crc32c
-
 from raftkv.raft.types import ConfState, SnapshotMeta, StoreRecord
 from raftkv.server.recovery.restore import RestoreFailed, export, inspect
 from raftkv.state.restoring import BUMP_MIN, BumpOverflow, convert_for_new_cluster
 from raftkv.state.store import MemoryStore, StateDamaged
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.log.keys import pack_meta, unpack_meta
 from raftkv.storage.snapshots import blocks

@@ -14,12 +14,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 
-from google_crc32c import value as crc32c
-
 from raftkv.raft.types import ConfState, Entry, EntryKind, HardState, SnapshotMeta, StoreRecord, TermStart
 from raftkv.replica.admission.history import History, history_at_start
 from raftkv.state.store import StateDamaged
 from raftkv.storage import store_identity
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import Engine
 from raftkv.storage.log import keys

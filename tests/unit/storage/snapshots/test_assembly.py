@@ -13,12 +13,12 @@ from random import Random
 from typing import Any
 
 import pytest
-from google_crc32c import value as crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.store import MemoryStore
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed
 from raftkv.storage.snapshots import format as snapshot_format
 from raftkv.storage.snapshots import received_file

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from google_crc32c import value as crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta
 from raftkv.state.store import MemoryStore
+from raftkv.storage.checksum import crc32c
 from raftkv.storage.data_dir import remove_leftovers
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed, SyncFailed
 from raftkv.storage.snapshots import files as snapshots
