@@ -1,4 +1,4 @@
-# The calls that raftkv.storage uses, and no others.
+# The calls that raftkv.storage uses, and no others. raftkv/storage/leveldb/c_api.py must offer the same.
 from collections.abc import Iterator as _Iterator
 from typing import Literal, Protocol
 
@@ -22,9 +22,7 @@ class RawIterator:
     def close(self) -> None: ...
 
 class _Readable(Protocol):
-    def get(
-        self, key: bytes, default: bytes | None = None, verify_checksums: bool = False, fill_cache: bool = True
-    ) -> bytes | None: ...
+    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None: ...
     def iterator(
         self,
         *,
@@ -41,25 +39,21 @@ class Snapshot(_Readable): ...
 
 class DB(_Readable):
     closed: bool
-    name: str
     def __init__(
         self,
         name: str,
         *,
-        create_if_missing: bool = True,
-        error_if_exists: bool = False,
+        create_if_missing: bool = False,
         paranoid_checks: bool | None = None,
         write_buffer_size: int | None = None,
         max_open_files: int | None = None,
         lru_cache_size: int | None = None,
         block_size: int | None = None,
-        block_restart_interval: int | None = None,
-        max_file_size: int | None = None,
         compression: str | None = "snappy",
         bloom_filter_bits: int = 0,
     ) -> None: ...
-    def write_batch(self, transaction: bool = False, sync: bool = False) -> WriteBatch: ...
+    def write_batch(self, *, sync: bool = False) -> WriteBatch: ...
     def snapshot(self) -> Snapshot: ...
-    def compact_range(self, start: bytes | None = None, stop: bytes | None = None) -> None: ...
+    def compact_range(self, *, start: bytes, stop: bytes) -> None: ...
     def approximate_size(self, start: bytes, stop: bytes) -> int: ...
     def get_property(self, name: bytes) -> bytes | None: ...

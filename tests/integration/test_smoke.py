@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 
@@ -38,7 +39,10 @@ def test_a_cluster_outlives_its_leader_and_a_full_restart(raftkv_fresh_cluster: 
 
 
 def test_the_database_is_the_one_meant_for_this_python() -> None:
-    assert leveldb.__name__.split(".")[0] == ("plyvel_next" if sys.version_info >= (3, 12) else "plyvel")
+    if os.environ.get("RAFTKV_LEVELDB") or sys.version_info >= (3, 15):
+        assert leveldb.__name__ == "raftkv.storage.leveldb.c_api"
+    else:
+        assert leveldb.__name__ == ("plyvel_next" if sys.version_info >= (3, 12) else "plyvel")
 
 
 def test_the_command_line_is_installed() -> None:

@@ -31,7 +31,7 @@ _CLIENT_VARIABLES = ("ENDPOINTS", "OUTPUT", "TIMEOUT", "CACERT", "CERT", "KEY", 
 # `raftkv lock` sets LOCK_KEY, FENCE (the fencing token) and GUARD (key and token combined) for its child command.
 # `raftkv cron` sets these too, and JOB and JOB_TIME.
 _CHILD_VARIABLES = ("LOCK_KEY", "FENCE", "GUARD", "JOB", "JOB_TIME")
-_NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LIFELINE", *_CHILD_VARIABLES)
+_NON_NODE_VARIABLES = (*_CLIENT_VARIABLES, "CLUSTER_DIR", "DEBUG", "LEVELDB", "LIFELINE", *_CHILD_VARIABLES)
 # These variables hold keys or passwords, in which quotes may be part of the value.
 _VERBATIM_VARIABLES = ("RAFTKV_LOCK_KEY", "RAFTKV_GUARD", "RAFTKV_JOB", "RAFTKV_PASSWORD", "ETCDCTL_PASSWORD")
 # Kubernetes services and Docker links generate variables such as RAFTKV_SERVICE_HOST.

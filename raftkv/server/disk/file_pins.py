@@ -1,6 +1,6 @@
 """Keeps LevelDB's files open, so that deleting them does not block the event loop.
 
-LevelDB 1.22, which plyvel ships, deletes obsolete files while it holds the lock that every read and write needs.
+LevelDB 1.22, unlike 1.23, deletes obsolete files while it holds the lock that every read and write needs.
 Freeing the blocks of those files can take 100 ms. But the kernel frees a deleted file only when its last descriptor is
 closed. So this module *pins* each recent file by holding an extra descriptor. LevelDB's deletion then only removes the
 name. The blocks are freed later, when a background thread closes the descriptor.

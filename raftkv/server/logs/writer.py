@@ -20,6 +20,7 @@ No line exceeds `LINE_BYTES_MAX`.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 import re
@@ -292,6 +293,8 @@ def _as_json(value: object) -> object:
         return {name: _as_json(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [_as_json(item) for item in value]
+    if dataclasses.is_dataclass(value):
+        return {field.name: _as_json(getattr(value, field.name)) for field in dataclasses.fields(value)}
     return _as_text(value)
 
 

@@ -1,18 +1,32 @@
-"""The LevelDB binding: plyvel-next if installed, otherwise plyvel. Always import `leveldb` from here.
+"""The LevelDB binding. Always import `leveldb` from here.
 
-Both have the same API. The fallback is needed because plyvel-next has wheels only for Python 3.12 and later.
+It is plyvel-next or plyvel if one is installed, and otherwise `c_api`, which calls the system's library. All three
+have the API in typings/plyvel.pyi. Setting RAFTKV_LEVELDB selects `c_api` even if plyvel is installed.
+
+Importing this module raises `LevelDbMissing` if there is no LevelDB at all.
 """
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING
 
+import raftkv.storage.checksum  # noqa: F401 - if the whole extra `server` is missing, report that instead of LevelDB
+from raftkv.storage.leveldb.library import VARIABLE
+
 if TYPE_CHECKING:
-    import plyvel as leveldb  # typed by typings/plyvel.pyi
+    import plyvel as leveldb
+elif os.environ.get(VARIABLE):
+    from raftkv.storage.leveldb import c_api as leveldb
 else:
     try:
         import plyvel_next as leveldb
     except ImportError:
-        import plyvel as leveldb
+        try:
+            import plyvel as leveldb
+        except ImportError:
+            leveldb = None
+    if leveldb is None:  # outside the handlers, so that its error does not appear to be caused by theirs
+        from raftkv.storage.leveldb import c_api as leveldb
 
 __all__ = ["leveldb"]

@@ -337,7 +337,7 @@ def is_locked(path: Path) -> bool:
 
 
 def error_text(error: BaseException) -> str:
-    """Return an error's message as a string. The LevelDB binding, plyvel, provides messages as bytes."""
+    """Return an error's message as a string. The LevelDB binding provides messages as bytes."""
     if isinstance(error, leveldb.Error) and error.args and isinstance(error.args[0], bytes):
         return error.args[0].decode("utf-8", "replace")
     return str(error) or type(error).__name__

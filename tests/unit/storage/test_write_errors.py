@@ -72,7 +72,7 @@ os._exit(70)
     assert run(script, tmp_path) == "failed\nacknowledged\n"
     command = (
         "import sys; from raftkv.storage.leveldb.binding import leveldb\n"
-        "try: print(sum(1 for _ in leveldb.DB(sys.argv[1])))\n"
+        "try: db = leveldb.DB(sys.argv[1]); print(sum(db.get(b'%08d' % i) is not None for i in range(200)))\n"
         "except leveldb.Error: print(0)"
     )
     result = subprocess.run(

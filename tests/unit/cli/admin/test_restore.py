@@ -191,11 +191,10 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
     assert list(tmp_path.iterdir()) == [file]
 
 
-@pytest.mark.parametrize("package", ["plyvel", "google_crc32c"])
-def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path, package: str) -> None:
+def test_without_the_server_packages_it_says_how_to_get_them(tmp_path: Path) -> None:
     """As after `pip install raftkv`, without [server]."""
     file = write(tmp_path / "backup")
-    missing = f"sys.modules[{package!r}] = None\nsys.modules['plyvel_next'] = None"
+    missing = "sys.modules.update(fastcrc=None, plyvel=None, plyvel_next=None)\nimport ctypes; ctypes.CDLL = None"
     for words in (["status", file], ["restore", file, *options(tmp_path / "data")]):
         done = run_process("snapshot", *words, prelude=missing)
         assert done.returncode == 1

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.raft.types import HardState
 from raftkv.server.logs.writer import LogWriter, console_renderer, flush, render_json
 
 PROGRAM = """
@@ -145,6 +146,19 @@ def test_a_pipe_that_another_process_has_made_non_blocking_gets_all_lines() -> N
     with os.fdopen(reader) as lines:
         assert [json.loads(lines.readline())["number"] for _ in range(100)] == list(range(100))
     assert writer.flush(30)
+
+
+def test_values_that_json_lacks_are_readable() -> None:
+    event = {
+        "event": "é",
+        "by_id": {7: [b"a\xff", (1.5, None)]},
+        "set": {1},
+        "nan": float("nan"),
+        "at": HardState(1, 2, 3),
+    }
+    assert render_json(event) == (
+        r'{"event":"é","by_id":{"7":["a\\xff",[1.5,null]]},"set":"{1}","nan":null,"at":{"term":1,"vote":2,"commit":3}}'
+    )
 
 
 def test_a_reader_that_has_gone_is_no_error() -> None:

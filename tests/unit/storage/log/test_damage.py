@@ -469,7 +469,9 @@ def test_any_prefix_of_a_log_file_reads_as_a_prefix(tmp_path: Path) -> None:
 def test_a_malformed_record_with_a_right_checksum(tmp_path: Path, key: bytes) -> None:
     log = new_log(tmp_path)
     body = (log._engine.get(key) or b"")[: -keys.CHECKSUM_BYTES]
-    log._engine.handle.put(key, keys.append_checksum(key, body + b"\xff"))
+    batch = log._engine.batch(sync=False)
+    batch.put(key, keys.append_checksum(key, body + b"\xff"))
+    batch.write()
     log.close()
     refused(tmp_path)
 

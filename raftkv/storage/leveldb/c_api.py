@@ -1,0 +1,410 @@
+"""The part of plyvel's API that raftkv uses (typings/plyvel.pyi), on the system's LevelDB library.
+
+LevelDB requires that iterators and snapshots are released before their database, and that nothing is used afterwards.
+Python finalizes objects in any order and in any thread. So a database's `_Handle` owns all of these pointers, and every
+call that uses one goes through the handle. As in plyvel, using a closed object raises `RuntimeError`.
+
+An iterator or a batch is for one thread at a time. A snapshot must not be closed while another thread reads it.
+
+See: LevelDB include/leveldb/c.h.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from ctypes import POINTER, c_char, c_char_p, c_int, c_size_t, c_uint8, c_uint64, c_void_p
+from typing import Any, Literal
+
+from raftkv.storage.leveldb import library
+
+_LIBRARY = library.load()
+_Buffer = POINTER(c_char)  # unlike `c_char_p`, it may contain zero bytes
+_SizeOut = POINTER(c_size_t)
+_ErrorOut = POINTER(c_char_p)
+_SLICE = (c_char_p, c_size_t)
+
+
+def _function(name: str, result: Any, *parameters: Any, blocks: bool = False) -> Any:
+    """Declare a function. Only one that `blocks` releases the GIL, because getting it back can take milliseconds."""
+    prototype = ctypes.CFUNCTYPE if blocks else ctypes.PYFUNCTYPE
+    return prototype(result, *parameters)((f"leveldb_{name}", _LIBRARY))
+
+
+_free = _function("free", None, c_void_p)
+_open = _function("open", c_void_p, c_void_p, c_char_p, _ErrorOut, blocks=True)
+_close = _function("close", None, c_void_p, blocks=True)
+_get = _function("get", _Buffer, c_void_p, c_void_p, *_SLICE, _SizeOut, _ErrorOut, blocks=True)
+_write = _function("write", None, c_void_p, c_void_p, c_void_p, _ErrorOut, blocks=True)
+_compact_range = _function("compact_range", None, c_void_p, *_SLICE, *_SLICE, blocks=True)
+_property_value = _function("property_value", _Buffer, c_void_p, c_char_p, blocks=True)
+_approximate_sizes = _function(
+    "approximate_sizes", None, c_void_p, c_int, *(POINTER(c_char_p), _SizeOut) * 2, POINTER(c_uint64), blocks=True
+)
+_create_snapshot = _function("create_snapshot", c_void_p, c_void_p, blocks=True)
+_release_snapshot = _function("release_snapshot", None, c_void_p, c_void_p, blocks=True)
+
+_create_iterator = _function("create_iterator", c_void_p, c_void_p, c_void_p, blocks=True)
+_iter_destroy = _function("iter_destroy", None, c_void_p, blocks=True)
+_iter_seek = _function("iter_seek", None, c_void_p, *_SLICE, blocks=True)
+_iter_seek_to_last = _function("iter_seek_to_last", None, c_void_p, blocks=True)
+_iter_next = _function("iter_next", None, c_void_p, blocks=True)
+_iter_prev = _function("iter_prev", None, c_void_p, blocks=True)
+_iter_valid = _function("iter_valid", c_uint8, c_void_p)
+_iter_key = _function("iter_key", _Buffer, c_void_p, _SizeOut)
+_iter_value = _function("iter_value", _Buffer, c_void_p, _SizeOut)
+_iter_get_error = _function("iter_get_error", None, c_void_p, _ErrorOut)
+
+_batch_create = _function("writebatch_create", c_void_p)
+_batch_destroy = _function("writebatch_destroy", None, c_void_p)
+_batch_put = _function("writebatch_put", None, c_void_p, *_SLICE, *_SLICE)
+_batch_delete = _function("writebatch_delete", None, c_void_p, *_SLICE)
+
+_create_cache = _function("cache_create_lru", c_void_p, c_size_t)
+_destroy_cache = _function("cache_destroy", None, c_void_p)
+_create_filter = _function("filterpolicy_create_bloom", c_void_p, c_int)
+_destroy_filter = _function("filterpolicy_destroy", None, c_void_p)
+
+
+class _Options:
+    """One of LevelDB's three kinds of options, with the C type of each setting."""
+
+    def __init__(self, kind: str, **settings: Any) -> None:
+        self._create = _function(f"{kind}_create", c_void_p)
+        self._setters = {name: _function(f"{kind}_set_{name}", None, c_void_p, each) for name, each in settings.items()}
+        self.destroy = _function(f"{kind}_destroy", None, c_void_p)
+
+    def create(self, **values: int | None) -> int:
+        """Return a pointer to new options. None keeps LevelDB's default."""
+        pointer: int = self._create()
+        for name, value in values.items():
+            if value is not None:
+                self._setters[name](pointer, value)
+        return pointer
+
+
+_OPEN_OPTIONS = _Options(
+    "options",
+    create_if_missing=c_uint8,
+    paranoid_checks=c_uint8,
+    write_buffer_size=c_size_t,
+    max_open_files=c_int,
+    block_size=c_size_t,
+    compression=c_int,
+    cache=c_void_p,
+    filter_policy=c_void_p,
+)
+_READ_OPTIONS = _Options("readoptions", verify_checksums=c_uint8, fill_cache=c_uint8, snapshot=c_void_p)
+_WRITE_OPTIONS = _Options("writeoptions", sync=c_uint8)
+_WRITE_OPTIONS_BY_SYNC = {sync: _WRITE_OPTIONS.create(sync=sync) for sync in (False, True)}
+_COMPRESSIONS = {None: 0, "snappy": 1}
+
+
+class Error(Exception):
+    """An error that LevelDB reports. Its argument is LevelDB's message, as bytes."""
+
+
+class IOError(Error, OSError):
+    """A system call has failed."""
+
+
+class CorruptionError(Error):
+    """A file is damaged."""
+
+
+def _take_error(error: c_char_p) -> Error:
+    """Free a message that LevelDB has allocated, and return its exception."""
+    message = error.value or b""
+    _free(error)
+    error.value = None
+    if message.startswith(b"Corruption: "):
+        return CorruptionError(message)
+    return IOError(message) if message.startswith(b"IO error: ") else Error(message)
+
+
+class _Handle:
+    """An open database, and the pointers that must not outlive it. It is closed when nothing refers to it any more."""
+
+    def __init__(self, pointer: int, close: Callable[[], None]) -> None:
+        self.pointer = pointer
+        self.closed = False
+        self._process = os.getpid()
+        self._releases: dict[int, Callable[[int], None]] = {pointer: lambda _: close()}  # oldest first
+        self._calls: list[None] = []  # an item for each running call; a lock would make reads wait for writes
+
+    def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function, and keep the database open until it returns."""
+        try:
+            self._calls.append(None)  # inside the `try`, because a signal's handler may raise right after it
+            if self.closed:
+                raise RuntimeError("the database is closed")
+            return function(*arguments)
+        finally:
+            self._calls.pop()
+
+    def own(self, pointer: int, release: Callable[[int], None]) -> int:
+        """Release `pointer` before the database, at the latest. Use this within a `call`."""
+        self._releases[pointer] = release
+        return pointer
+
+    def release(self, pointer: int) -> None:
+        """Release a pointer, unless `close` is responsible for it."""
+        try:
+            self._calls.append(None)
+            if not self.closed and self._is_usable():
+                self._releases.pop(pointer)(pointer)
+        finally:
+            self._calls.pop()
+
+    def close(self) -> None:
+        """Wait for the calls of other threads, and release everything."""
+        was_closed, self.closed = self.closed, True
+        if was_closed or not self._is_usable():
+            return
+        while self._calls:
+            time.sleep(0.001)
+        while self._releases:
+            pointer, release = self._releases.popitem()
+            release(pointer)
+
+    __del__ = close
+
+    def _is_usable(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> bool:
+        """In a forked child and during the interpreter's last cleanup, LevelDB could wait for a thread that is gone."""
+        return not is_finalizing() and self._process == os.getpid()
+
+
+class WriteBatch:
+    """Writes that are applied atomically."""
+
+    def __init__(self, handle: _Handle, sync: bool) -> None:
+        self._pointer = c_void_p(_batch_create())
+        self._handle = handle
+        self._sync = sync
+
+    def put(self, key: bytes, value: bytes) -> None:
+        _batch_put(self._pointer, key, len(key), value, len(value))
+
+    def delete(self, key: bytes) -> None:
+        _batch_delete(self._pointer, key, len(key))
+
+    def write(self) -> None:
+        error = c_char_p()
+        self._handle.call(_write, self._handle.pointer, _WRITE_OPTIONS_BY_SYNC[self._sync], self._pointer, error)
+        if error.value is not None:
+            raise _take_error(error)
+
+    def __del__(self, destroy: Any = _batch_destroy) -> None:  # at exit, the module's names may be gone already
+        destroy(self._pointer)
+
+
+class RawIterator:
+    """A cursor. Every move raises the error of a block that LevelDB could not read, and has therefore skipped."""
+
+    def __init__(self, handle: _Handle, options: int) -> None:
+        self._handle = handle
+        self._pointer = 0  # 0 if closed
+        self._key: bytes | None = None  # None if not at a record
+        self._size, self._error = c_size_t(), c_char_p()
+        handle.call(self._create, options)
+
+    def valid(self) -> bool:
+        return self._key is not None
+
+    def seek(self, target: bytes) -> None:
+        self._handle.call(self._move, _iter_seek, target, len(target))
+
+    def seek_to_last(self) -> None:
+        self._handle.call(self._move, _iter_seek_to_last)
+
+    def next(self) -> None:
+        self.key()  # LevelDB would crash if not at a record
+        self._handle.call(self._move, _iter_next)
+
+    def prev(self) -> None:
+        self.key()
+        self._handle.call(self._move, _iter_prev)
+
+    def key(self) -> bytes:
+        if self._key is None:
+            raise Error(b"the iterator is not at a record") if self._pointer else RuntimeError("the iterator is closed")
+        return self._key
+
+    def value(self) -> bytes:
+        self.key()
+        value: bytes = self._handle.call(self._copy_value)
+        return value
+
+    def close(self) -> None:
+        pointer, self._pointer, self._key = self._pointer, 0, None
+        if pointer:
+            self._handle.release(pointer)
+
+    __del__ = close
+
+    def _create(self, options: int) -> None:
+        self._pointer = self._handle.own(_create_iterator(self._handle.pointer, options), _iter_destroy)
+        self._move(lambda _: None)  # raises if a table cannot be opened
+
+    def _move(self, move: Callable[..., None], *arguments: object) -> None:
+        pointer = self._pointer
+        if not pointer:
+            raise RuntimeError("the iterator is closed")
+        self._key = None
+        move(pointer, *arguments)
+        _iter_get_error(pointer, self._error)
+        if self._error.value is not None:
+            raise _take_error(self._error)
+        if _iter_valid(pointer):
+            self._key = _iter_key(pointer, self._size)[: self._size.value]
+
+    def _copy_value(self) -> Any:
+        return _iter_value(self._pointer, self._size)[: self._size.value]
+
+
+class _Readable:
+    """What a database and its snapshots have in common."""
+
+    def __init__(self, handle: _Handle, snapshot: int | None) -> None:
+        self._handle = handle
+        self._snapshot = snapshot
+        self._options: dict[tuple[bool, bool], int] | None = {}  # None if this is a closed snapshot
+
+    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
+        options = self._read_options(verify_checksums, fill_cache)
+        size, error = c_size_t(), c_char_p()
+        buffer = self._handle.call(_get, self._handle.pointer, options, key, len(key), size, error)
+        if error.value is not None:
+            raise _take_error(error)
+        if not buffer:
+            return None
+        value: bytes = buffer[: size.value]
+        _free(buffer)
+        return value
+
+    def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
+        return RawIterator(self._handle, self._read_options(verify_checksums, fill_cache))
+
+    def iterator(
+        self,
+        *,
+        start: bytes,
+        stop: bytes | None,
+        include_value: Literal[False],
+        verify_checksums: bool,
+        fill_cache: bool,
+    ) -> Iterator[bytes]:
+        return _keys(self.raw_iterator(verify_checksums=verify_checksums, fill_cache=fill_cache), start, stop)
+
+    def _read_options(self, verify_checksums: bool, fill_cache: bool) -> int:
+        if self._options is None:
+            raise RuntimeError("the snapshot is closed")
+        pointer = self._options.get((verify_checksums, fill_cache))
+        if pointer is None:
+            new = _READ_OPTIONS.create(
+                verify_checksums=verify_checksums, fill_cache=fill_cache, snapshot=self._snapshot
+            )
+            pointer = self._options[verify_checksums, fill_cache] = self._handle.call(
+                self._handle.own, new, _READ_OPTIONS.destroy
+            )
+        return pointer
+
+
+def _keys(cursor: RawIterator, start: bytes, stop: bytes | None) -> Iterator[bytes]:
+    cursor.seek(start)
+    while (key := cursor._key) is not None and (stop is None or key < stop):
+        yield key
+        cursor.next()
+
+
+class Snapshot(_Readable):
+    """The database as it was at one time."""
+
+    def close(self) -> None:
+        options, self._options = self._options, None
+        if options is not None and self._snapshot:
+            for pointer in (*options.values(), self._snapshot):
+                self._handle.release(pointer)
+
+    __del__ = close
+
+
+class DB(_Readable):
+    """An open database."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        create_if_missing: bool = False,
+        paranoid_checks: bool | None = None,
+        write_buffer_size: int | None = None,
+        max_open_files: int | None = None,
+        lru_cache_size: int | None = None,
+        block_size: int | None = None,
+        compression: str | None = "snappy",
+        bloom_filter_bits: int = 0,
+    ) -> None:
+        cache = None if lru_cache_size is None else _create_cache(lru_cache_size)
+        bloom_filter = _create_filter(bloom_filter_bits) if bloom_filter_bits else None
+        options = _OPEN_OPTIONS.create(
+            create_if_missing=create_if_missing,
+            paranoid_checks=paranoid_checks,
+            write_buffer_size=write_buffer_size,
+            max_open_files=max_open_files,
+            block_size=block_size,
+            compression=_COMPRESSIONS[compression],
+            cache=cache,
+            filter_policy=bloom_filter,
+        )
+        error = c_char_p()
+        pointer = _open(options, os.fsencode(name), error)
+        _OPEN_OPTIONS.destroy(options)
+
+        def close() -> None:
+            for destroy, each in ((_close, pointer), (_destroy_cache, cache), (_destroy_filter, bloom_filter)):
+                if each:
+                    destroy(each)
+
+        if error.value is not None:
+            close()
+            raise _take_error(error)
+        super().__init__(_Handle(pointer, close), snapshot=None)
+
+    @property
+    def closed(self) -> bool:
+        return self._handle.closed
+
+    def close(self) -> None:
+        self._handle.close()
+
+    def write_batch(self, *, sync: bool = False) -> WriteBatch:
+        return WriteBatch(self._handle, sync)
+
+    def snapshot(self) -> Snapshot:
+        handle, database = self._handle, self._handle.pointer  # if `release` referred to the handle, it would never end
+
+        def release(snapshot: int) -> None:
+            _release_snapshot(database, snapshot)
+
+        return Snapshot(handle, handle.call(lambda: handle.own(_create_snapshot(database), release)))
+
+    def compact_range(self, *, start: bytes, stop: bytes) -> None:
+        self._handle.call(_compact_range, self._handle.pointer, start, len(start), stop, len(stop))
+
+    def approximate_size(self, start: bytes, stop: bytes) -> int:
+        size = c_uint64()
+        bounds = c_char_p(start), c_size_t(len(start)), c_char_p(stop), c_size_t(len(stop))
+        self._handle.call(_approximate_sizes, self._handle.pointer, 1, *bounds, size)
+        return size.value
+
+    def get_property(self, name: bytes) -> bytes | None:
+        buffer = self._handle.call(_property_value, self._handle.pointer, name)
+        if not buffer:
+            return None
+        value = ctypes.string_at(buffer)
+        _free(buffer)
+        return value
