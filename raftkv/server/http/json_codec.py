@@ -138,7 +138,7 @@ def _parse_integer(value: object, valid_range: range, path: str) -> int:
 
 
 def _normalize_base64(text: str, path: str) -> str:
-    """Validate base64 text, and return it without padding or line breaks.
+    """Validate base64 text, and return it in the URL-safe alphabet, without padding or line breaks.
 
     Both the standard and the URL-safe alphabet are accepted, and padding is optional. Line breaks are allowed because
     the `base64` command inserts them.
@@ -150,4 +150,4 @@ def _normalize_base64(text: str, path: str) -> str:
         raise InvalidJson(
             f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {path}"
         )
-    return unpadded
+    return unpadded.replace("+", "-").replace("/", "_")  # protobuf uses `urlsafe_b64decode`, which warns from 3.15

@@ -1,5 +1,7 @@
 """A node on the system's LevelDB library, and on a machine that has none."""
 
+import re
+
 import pytest
 
 import raftkv
@@ -62,8 +64,9 @@ def test_node_and_restore_say_how_to_get_the_library(tmp_path, without_leveldb):
 
 @pytest.mark.parametrize("words", [("cluster", "up", "--nodes=1"), ("demo", "--nodes=3")], ids=["cluster", "demo"])
 def test_local_clusters_say_how_to_get_the_library(tmp_path, without_leveldb, words):
-    with Terminal(tmp_path / "cluster", **without_leveldb) as terminal:
-        assert_advises(terminal.run(*words, "--base-port=0", code=1))
+    with Terminal(tmp_path / "cluster", TMPDIR=str(tmp_path), **without_leveldb) as terminal:
+        errors = terminal.run(*words, "--base-port=0", code=1)
+    assert_advises(re.sub(r"\Astarting the nodes .*\n", "", errors))
 
 
 def test_local_cluster_says_how_to_get_the_library(without_leveldb):
