@@ -133,10 +133,9 @@ def simulator_routes(run_simulation: RunSimulation) -> list[Route]:
         if not query["seed"].isdecimal():
             raise ValueError(f"seed: {query['seed']!r} is not a non-negative integer")
         try:
-            rows = msgspec.json.decode(query["actions"], type=list[tuple[float, str, str | int]])
+            actions = msgspec.json.decode(query["actions"], type=list[tuple[float, str, str]])
         except msgspec.DecodeError as error:
             raise ValueError(f"actions: {error}") from error
-        actions = [(at, action, str(target)) for at, action, target in rows]
         recording = await asyncio.to_thread(
             run_simulation, query["lesson"], int(query["seed"]), actions, float(query["length"])
         )
