@@ -32,12 +32,15 @@ jobs:
 
   macos:
     runs-on: macos-latest
+    strategy: {fail-fast: false, matrix: {python: ["3.13", "3.15"]}}
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}  # tests run the code of earlier releases
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version: "${{ matrix.python }}"}
+      - if: matrix.python == '3.15'
+        run: brew install leveldb
       - run: scripts/demo
       - run: scripts/test
 

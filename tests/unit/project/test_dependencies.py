@@ -15,10 +15,10 @@ REQUIREMENTS = [
 SHARED_NAMES = {
     "google": "protobuf",
     "opentelemetry": "opentelemetry-api",
-    "plyvel": "plyvel-ci",
+    "plyvel": "plyvel",
     "plyvel_next": "plyvel-next",
 }
-FOR_THE_USER = {"opentelemetry-sdk"}  # docs/operate/monitoring.md uses it
+NOT_IMPORTED = {"opentelemetry-sdk", "plyvel-ci"}  # docs/operate/monitoring.md uses the first; the second is `plyvel`
 HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import them, and they need not be installed
 
 
@@ -36,4 +36,4 @@ def test_exactly_what_is_imported_is_declared():
     names = {module.partition(".")[0] for module in imported_modules()} - {"raftkv", "pytest", *sys.stdlib_module_names}
     distributions = packages_distributions()
     imported = {(SHARED_NAMES.get(name) or distributions[name][0]).lower().replace("_", "-") for name in names}
-    assert imported | FOR_THE_USER == {re.match(r"([\w-]+)>=", line)[1] for line in REQUIREMENTS}
+    assert imported | NOT_IMPORTED == {re.match(r"([\w-]+)>=", line)[1] for line in REQUIREMENTS}

@@ -15,6 +15,7 @@ WORKFLOWS = sorted((ROOT / ".github" / "workflows").iterdir())
 def test_workflows_run_only_our_scripts():
     jobs = [job for path in WORKFLOWS for job in yaml.safe_load(path.read_text())["jobs"].values()]
     commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
+    commands.remove("brew install leveldb")  # what a user of that Python would do
     assert commands == {
         ".ci/run",
         ".ci/run --full",
