@@ -11,7 +11,7 @@ import json
 import re
 from typing import Any, Final
 
-import orjson
+import msgspec
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -81,7 +81,7 @@ def render(raw: bytes, message_class: type[Message]) -> bytes:
     for name in ("leader", "steps"):
         fields.get("header", {}).pop(name, None)
     fields.pop("history", None)  # of a member list or a new watch
-    return orjson.dumps(fields)
+    return msgspec.json.encode(fields)
 
 
 def _validate_message(value: object, descriptor: Any, path: str, depth: int) -> dict[str, object]:
@@ -138,7 +138,7 @@ def _parse_integer(value: object, valid_range: range, path: str) -> int:
 
 
 def _normalize_base64(text: str, path: str) -> str:
-    """Validate base64 text, and return it without padding or line breaks.
+    """Validate base64 text, and return it in the URL-safe alphabet, without padding or line breaks.
 
     Both the standard and the URL-safe alphabet are accepted, and padding is optional. Line breaks are allowed because
     the `base64` command inserts them.
@@ -150,4 +150,4 @@ def _normalize_base64(text: str, path: str) -> str:
         raise InvalidJson(
             f"illegal base64 data at input byte {invalid_match.start() if invalid_match else len(unpadded)} of {path}"
         )
-    return unpadded
+    return unpadded.replace("+", "-").replace("/", "_")  # protobuf uses `urlsafe_b64decode`, which warns from 3.15
