@@ -76,7 +76,8 @@ def hook_driver(command: Sequence[str]) -> Driver:
                 *words, stdin=asyncio.subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
             )
             try:
-                exit_code = await asyncio.wait_for(process.wait(), _HOOK_TIMEOUT_S)
+                async with asyncio.timeout(_HOOK_TIMEOUT_S):
+                    exit_code = await process.wait()
             except TimeoutError:
                 os.killpg(process.pid, signal.SIGKILL)
                 await process.wait()

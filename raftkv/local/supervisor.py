@@ -588,7 +588,8 @@ class AsyncLocalCluster:
         """Return whether the node accepts connections on its client port."""
         node = next(node for node in self.layout.nodes if node.name == name)
         try:
-            _, writer = await asyncio.wait_for(asyncio.open_connection(self._host, node.client_port), timeout=1.0)
+            async with asyncio.timeout(1.0):
+                _, writer = await asyncio.open_connection(self._host, node.client_port)
         except (OSError, TimeoutError):
             return False
         writer.close()

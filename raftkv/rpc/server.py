@@ -205,7 +205,8 @@ class Server:
         if self._connections and grace_s:
             self._all_closed.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_closed.wait(), grace_s)
+                async with asyncio.timeout(grace_s):
+                    await self._all_closed.wait()
         self.close()
         for task in self._tasks:
             task.cancel()

@@ -181,7 +181,8 @@ class _Runner:
         loop.add_signal_handler(signal.SIGTSTP, say, "Warning: not suspended, because the command is running")
         try:
             try:
-                exit_code = await asyncio.wait_for(child.wait(), self._limits.runtime_s)
+                async with asyncio.timeout(self._limits.runtime_s):
+                    exit_code = await child.wait()
             except TimeoutError:
                 await child.terminate(self._limits.grace_s)
                 return None

@@ -298,6 +298,19 @@ def test_a_forked_child_leaves_the_cluster_to_its_parent() -> None:
     assert (ended_with, parent) == ("child ended with 0", "parent: True running")
 
 
+async def test_a_start_is_cancelled_just_as_a_node_refuses_its_connection(tmp_path, monkeypatch) -> None:
+    async def refuse(*_: object) -> None:
+        asyncio.get_running_loop().call_soon(starting.cancel)
+        monkeypatch.undo()
+        raise ConnectionRefusedError
+
+    monkeypatch.setattr(asyncio, "open_connection", refuse)
+    cluster = AsyncLocalCluster(1, directory=tmp_path / "c", command=("sh", "-c", "exec sleep 600"))
+    starting = asyncio.create_task(cluster.start())
+    with pytest.raises(asyncio.CancelledError):
+        await starting
+
+
 def test_memory_is_measured_without_proc_and_without_a_command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A command would stall the event loop, and the demo would report that as the time of a failover."""
     node = process.NodeProcess("n1", ["sleep", "600"], tmp_path / "log")
