@@ -4,7 +4,7 @@ LevelDB requires that iterators and snapshots are released before their database
 Python finalizes objects in any order and in any thread. So a database's `_Handle` owns all of these pointers, and every
 call that uses one goes through the handle. As in plyvel, using a closed object raises `RuntimeError`.
 
-An iterator or a batch is for one thread at a time. A snapshot must not be closed while another thread reads it.
+An iterator or a batch is for one thread at a time.
 
 See: LevelDB include/leveldb/c.h.
 """
@@ -17,10 +17,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from ctypes import POINTER, c_char, c_char_p, c_int, c_size_t, c_uint8, c_uint64, c_void_p
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 from raftkv.storage.leveldb import library
 
+_T = TypeVar("_T")
 _LIBRARY = library.load()
 _Buffer = POINTER(c_char)  # unlike `c_char_p`, it may contain zero bytes
 _SizeOut = POINTER(c_size_t)
@@ -271,7 +272,7 @@ class _Readable:
     def __init__(self, handle: _Handle, snapshot: int | None) -> None:
         self._handle = handle
         self._snapshot = snapshot
-        self._options: dict[tuple[bool, bool], int] | None = {}  # None if this is a closed snapshot
+        self._options: dict[tuple[bool, bool], int] = {}
 
     def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
         options = self._read_options(verify_checksums, fill_cache)
@@ -300,8 +301,6 @@ class _Readable:
         return _keys(self.raw_iterator(verify_checksums=verify_checksums, fill_cache=fill_cache), start, stop)
 
     def _read_options(self, verify_checksums: bool, fill_cache: bool) -> int:
-        if self._options is None:
-            raise RuntimeError("the snapshot is closed")
         pointer = self._options.get((verify_checksums, fill_cache))
         if pointer is None:
             new = _READ_OPTIONS.create(
@@ -321,15 +320,39 @@ def _keys(cursor: RawIterator, start: bytes, stop: bytes | None) -> Iterator[byt
 
 
 class Snapshot(_Readable):
-    """The database as it was at one time."""
+    """The database as it was at one time. If it is closed while other threads read it, the last of them releases it."""
+
+    def __init__(self, handle: _Handle, snapshot: int) -> None:
+        super().__init__(handle, snapshot)
+        self._is_closed = False
+        self._reads: list[None] = []  # an item for each running read
+
+    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
+        return self._read(super().get, key, verify_checksums=verify_checksums, fill_cache=fill_cache)
+
+    def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
+        return self._read(super().raw_iterator, verify_checksums=verify_checksums, fill_cache=fill_cache)
 
     def close(self) -> None:
-        options, self._options = self._options, None
-        if options is not None and self._snapshot:
-            for pointer in (*options.values(), self._snapshot):
+        self._is_closed = True
+        if not self._reads:
+            options, self._options = self._options, {}
+            snapshot, self._snapshot = self._snapshot, None
+            for pointer in filter(None, (*options.values(), snapshot)):
                 self._handle.release(pointer)
 
     __del__ = close
+
+    def _read(self, read: Callable[..., _T], *arguments: bytes, **options: bool) -> _T:
+        try:
+            self._reads.append(None)
+            if self._is_closed:
+                raise RuntimeError("the snapshot is closed")
+            return read(*arguments, **options)
+        finally:
+            self._reads.pop()
+            if self._is_closed:
+                self.close()
 
 
 class DB(_Readable):

@@ -164,6 +164,23 @@ def test_closing_waits_for_the_calls_of_other_threads(c_api, database, monkeypat
     assert (was_waiting, found) == (True, [b"1"])
 
 
+@pytest.mark.parametrize(
+    ("function", "read"),
+    [("_get", lambda snapshot: snapshot.get(b"a")), ("_create_iterator", lambda snapshot: records(snapshot)[0][1])],
+)
+def test_a_snapshot_that_is_closed_during_a_read_is_released_after_it(c_api, database, monkeypatch, function, read):
+    snapshot, call, release, released = database.snapshot(), getattr(c_api, function), c_api._release_snapshot, []
+
+    def close_first(*arguments):
+        snapshot.close()  # as another thread could
+        assert not released
+        return call(*arguments)
+
+    monkeypatch.setattr(c_api, function, close_first)
+    monkeypatch.setattr(c_api, "_release_snapshot", lambda *arguments: released.append(release(*arguments)))
+    assert (read(snapshot), len(released)) == (b"1", 1)
+
+
 FORK_AND_EXIT = """
 import os, sys
 from raftkv.storage.leveldb import c_api
