@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
@@ -83,7 +84,9 @@ async def in_stoppable_thread(stop: Callable[[], None], call: Callable[P, T], *a
         return await shield(thread_task)
     except asyncio.CancelledError:
         stop()
-        await asyncio.wait((thread_task,))
+        while not thread_task.done():
+            with contextlib.suppress(asyncio.CancelledError):  # the caller would close what the thread is using
+                await asyncio.wait((thread_task,))
         error = None if thread_task.cancelled() else thread_task.exception()
         if error is not None and not isinstance(error, SnapshotFailed):
             raise error from None
