@@ -287,10 +287,12 @@ def _truncate(value: object, length_max: int) -> object:
 
 def _as_json(value: object) -> object:
     """Return `value` with text in place of what JSON cannot represent. msgspec itself would write bytes as base64."""
-    if value is None or isinstance(value, str | int | float | Enum):
+    if isinstance(value, str):
+        return value.encode("utf-8", "backslashreplace").decode()  # a file name may contain lone surrogates
+    if value is None or isinstance(value, int | float | Enum):
         return value
     if isinstance(value, dict):
-        return {name: _as_json(item) for name, item in value.items()}
+        return {str(_as_json(name)): _as_json(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
         return [_as_json(item) for item in value]
     if dataclasses.is_dataclass(value):

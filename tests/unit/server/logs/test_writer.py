@@ -158,6 +158,11 @@ def test_values_that_json_lacks_are_readable() -> None:
     )
 
 
+def test_no_key_or_file_name_loses_the_line() -> None:
+    event = {"path": os.fsdecode(b"/caf\xe9"), "counts": {None: 1, b"key": 2, (1, 2): 3}}
+    assert json.loads(render_json(event)) == {"path": r"/caf\udce9", "counts": {"None": 1, "key": 2, "[1, 2]": 3}}
+
+
 def test_a_reader_that_has_gone_is_no_error() -> None:
     reader, writer_end = os.pipe()
     os.close(reader)
