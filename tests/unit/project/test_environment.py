@@ -5,6 +5,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import venv
 
 import pytest
 
@@ -53,7 +54,8 @@ def test_only_the_tools_without_a_wheel_are_left_out(monkeypatch):
 
 @pytest.mark.slow
 def test_missing_wheels_are_named_without_the_output_of_pip(tmp_path):
-    no_index = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PYTHON": sys.executable}
+    venv.create(tmp_path / "venv", symlinks=True)  # outdated and activated: its own interpreter has to replace it
+    no_index = {"PIP_NO_INDEX": "1", "PIP_FIND_LINKS": str(tmp_path), "PYTHON": str(tmp_path / "venv/bin/python")}
     command = ["bash", "-c", '. scripts/environment; make_environment "$0" ""', tmp_path / "venv"]
     done = subprocess.run(command, cwd=ROOT, env=os.environ | no_index, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (1, "")
