@@ -178,6 +178,7 @@ def run(arguments: list[str] | None = None) -> int:
         print_error(error.format_message())
         return 1
     except (click.Abort, KeyboardInterrupt):
+        exec("")  # if Ctrl-C met the `exec` of a dataclass, Python would end by SIGINT; another `exec` clears that
         return 130
     except BrokenPipeError:
         # The reader, such as `head`, has exited. Discard the remaining output, or Python's flush at exit would fail.
