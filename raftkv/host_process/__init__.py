@@ -1,7 +1,8 @@
 """All that the SDK, the recipes and the adapters do to the process in which they run.
 
 No other module of theirs may handle a signal, hook into a fork or the exit, or change the environment. The manual lists
-the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, the signal in `sigterm`.
+the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, signals in `sigterm` and
+`ctrl_c`.
 """
 
 from __future__ import annotations

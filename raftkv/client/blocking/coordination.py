@@ -42,6 +42,7 @@ from raftkv.client.keys import Text  # str or bytes
 from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_seconds
 from raftkv.client.results import Event, KeyValue, WatchBatch
 from raftkv.client.txn import Guard
+from raftkv.host_process import ctrl_c
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -207,7 +208,7 @@ class BlockingBaseLock(Block, twin=BaseLock):
         self._loop_thread = call
         # Recipes may replace this hook. It runs in the loop thread, and can abort an acquisition by raising an error.
         self._before_acquire: Callable[[], object] = lambda: None
-        self.lost: threading.Event = threading.Event()
+        self.lost: threading.Event = ctrl_c.Event()
         """Set when the lock is lost; each acquisition has its own event."""
 
     @property

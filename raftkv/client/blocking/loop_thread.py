@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 from raftkv import host_process
 from raftkv.client.callbacks import LOG
 from raftkv.client.errors import Closed, RaftkvError
+from raftkv.host_process import ctrl_c
 
 if TYPE_CHECKING:
     from raftkv.client.client import AsyncClient
@@ -104,7 +105,11 @@ class _Call(Generic[T]):
 
     def result(self) -> T:
         """Wait for the result."""
-        self._completion_lock.acquire()
+        if ctrl_c.NEEDS_SLICES:
+            while not self._completion_lock.acquire(timeout=ctrl_c.slice_of(threading.TIMEOUT_MAX)):
+                pass
+        else:
+            self._completion_lock.acquire()
         error, self._error = self._error, None
         if error is None:
             return self._results[0]
@@ -125,7 +130,7 @@ class _SharedThread:
         # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
         # marks the running thread as stopped.
         self.has_ended = False
-        self.loop: Final = asyncio.new_event_loop()
+        self.loop: Final = ctrl_c.new_background_loop()
         self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
         self.is_threadless = False  # if so, the loop runs in its caller's thread, and only during calls
         try:
@@ -165,10 +170,16 @@ class _SharedThread:
         jobs = self.exit_jobs = SimpleQueue()
         future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
         future.add_done_callback(lambda _: jobs.put(None))
-        try:
-            while (job := jobs.get(timeout=timeout_s)) is not None:
-                job()
-        except Empty:
+
+        def next_jobs(wait_s: float | None) -> list[Callable[[], object] | None]:
+            try:
+                return [jobs.get(timeout=wait_s)]
+            except Empty:
+                return []
+
+        while (found := ctrl_c.wait(next_jobs, timeout_s)) and (job := found[0]) is not None:
+            job()
+        if not found:
             future.cancel()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join(EXIT_TIMEOUT_S)

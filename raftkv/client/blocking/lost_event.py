@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.coordination.base_lock import Acquisition, LockState
+from raftkv.host_process import ctrl_c
 
 CHECK_INTERVAL_MIN_S: Final = 0.01  # the minimum time between two checks for expiry
 
 
-class LostEvent(threading.Event):
+class LostEvent(ctrl_c.Event):
     """An event that is set when a lease or lock is lost.
 
     Normally the client's event loop thread sets the event. But a slow callback or CPU starvation can stall that thread,

@@ -15,6 +15,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 from urllib.parse import quote
 
@@ -24,7 +25,7 @@ from torch.distributed.elastic import rendezvous
 from raftkv import Client, Closed, Comparison, ConfigError, Delete, Json, Key, LeaseNotFound, Op, Put, RaftkvError
 from raftkv.client.connections.credentials import user_and_password_from_environment
 from raftkv.client.connections.tls import tls_from_environment
-from raftkv.host_process import at_exit
+from raftkv.host_process import at_exit, ctrl_c
 from raftkv.integrations.torch.keeping import LOG, KeptLease, persist
 from raftkv.integrations.torch.rounds import AGENTS, ROUND, Agent, Round, View
 from raftkv.integrations.torch.store import TTL_S, Store, below
@@ -216,7 +217,7 @@ class Handler(rendezvous.RendezvousHandler):
         """Wait for a view other than `seen`, at most until `deadline`."""
         timeout_s = None if deadline == math.inf else deadline - time.monotonic()
         with self._changed, _connection_errors():
-            self._changed.wait_for(lambda: self._view is not seen or self._failure, timeout_s)
+            ctrl_c.wait(partial(self._changed.wait_for, lambda: self._view is not seen or self._failure), timeout_s)
             if isinstance(self._failure, ValueError):
                 problem = f"the keys under {self._client.namespace!r} are not those of a run: {self._failure}"
                 raise rendezvous.RendezvousStateError(problem) from self._failure

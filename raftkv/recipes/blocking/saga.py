@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from queue import Empty, SimpleQueue
@@ -20,7 +21,7 @@ from raftkv.client import Client, Closed, Duration, LockLost, Text
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.host_process import sigterm
+from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.resilience.deadlines import raise_if_expired, remaining_s
 from raftkv.recipes.support.names import check_count
 from raftkv.recipes.support.shared_leases import in_background  # starts a task that may outlive its caller
@@ -215,11 +216,14 @@ class Saga(Wrapper):
 
 def _next_job(jobs: SimpleQueue[_Job | None], *, min_wait_s: float) -> _Job | None:
     """Return the next entry of `jobs`. Raise TimeIsUp once both the caller's deadline and `min_wait_s` have passed."""
+    wait_until = time.monotonic() + min_wait_s
     while True:
+        wait_s = max(remaining_s(), wait_until - time.monotonic(), 0.0)
         try:
-            return jobs.get(timeout=min(max(remaining_s(), min_wait_s), POLL_MAX_S))
+            return jobs.get(timeout=ctrl_c.slice_of(min(wait_s, POLL_MAX_S)))
         except Empty:
-            raise_if_expired()
+            if time.monotonic() >= wait_until:
+                raise_if_expired()
 
 
 class _Job:

@@ -28,7 +28,7 @@ from raftkv.client import (
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.host_process import sigterm
+from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
@@ -152,7 +152,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         self._was_stop_seen = False
         self._was_aborted = False  # whether `check` has raised in the work, only because the task was stopped
         self._is_stopping = False  # a signal handler cannot safely set an event, so the loop thread sets `_stopped`
-        self._stopped = threading.Event()
+        self._stopped = ctrl_c.Event()
         self._thread: threading.Thread | None = None  # runs the task during a `with` block
 
     def __enter__(self) -> Self:
@@ -180,7 +180,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         assert self._thread is not None
         try:
             self.stop()
-            self._thread.join()
+            ctrl_c.join(self._thread)
         finally:
             sigterm.uninstall(self)
 

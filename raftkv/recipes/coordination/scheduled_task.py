@@ -56,6 +56,7 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
+from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import DAMAGE, OVERDUE_AFTER, JobFailed, JobKeys, JobRun, Record
@@ -100,7 +101,7 @@ class ScheduledRun(_Attached):
     def lost(self) -> threading.Event:
         """Set when the work should end. `run.lost.wait(5)` is a sleep that ends early in that case."""
         if not hasattr(self, "_lost"):
-            object.__setattr__(self, "_lost", threading.Event())
+            object.__setattr__(self, "_lost", ctrl_c.Event())
         return self._lost
 
     @property
@@ -275,7 +276,7 @@ class Shift:
             self._leadership.check()  # the next leader may have begun this run meanwhile
         run = ScheduledRun(time, self._guard)
         object.__setattr__(run, "_leadership", self._leadership)
-        object.__setattr__(run, "_lost", lost or threading.Event())
+        object.__setattr__(run, "_lost", lost or ctrl_c.Event())
         return run
 
     def begin_run(self, run: ScheduledRun, stop: Callable[[], object]) -> None:

@@ -1,0 +1,72 @@
+"""Keeps Ctrl-C working on Windows while the main thread waits.
+
+There, a signal does not end a wait for a lock, and so neither one for an event, a queue or a thread. Python runs the
+handler only afterwards. Every long wait of the SDK therefore goes through `wait`, which cuts it into slices.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+T = TypeVar("T")
+NEEDS_SLICES: Final = sys.platform.startswith("win")
+SLICE_S: Final = 0.1
+
+
+def _is_at_risk() -> bool:
+    return NEEDS_SLICES and threading.current_thread() is threading.main_thread()
+
+
+def slice_of(timeout_s: float) -> float:
+    """Return how much of `timeout_s` to wait in one piece, for a caller that has its own loop."""
+    return min(timeout_s, SLICE_S) if _is_at_risk() else timeout_s
+
+
+def wait(wait_once: Callable[[float | None], T], timeout_s: float | None = None) -> T:
+    """Return `wait_once(timeout_s)`. It must return something false after a timeout, as `Event.wait` does."""
+    if not _is_at_risk():
+        return wait_once(timeout_s)
+    deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    while True:
+        result = wait_once(max(0.0, min(SLICE_S, deadline - time.monotonic())))
+        if result or time.monotonic() >= deadline:
+            return result
+
+
+def join(thread: threading.Thread) -> None:
+    """Wait for the thread to end."""
+
+    def has_ended(timeout_s: float | None) -> bool:
+        thread.join(timeout_s)
+        return not thread.is_alive()
+
+    wait(has_ended)
+
+
+class Event(threading.Event):
+    """An event whose `wait` ends at Ctrl-C."""
+
+    def wait(self, timeout: float | None = None) -> bool:
+        """Wait up to `timeout` seconds for the event. Return whether it is set."""
+        return wait(super().wait, timeout)
+
+
+def new_background_loop() -> asyncio.AbstractEventLoop:
+    """Create an event loop for another thread.
+
+    On Windows, a new loop takes over the socket through which a signal wakes the application's own loop.
+    """
+    if not _is_at_risk():
+        return asyncio.new_event_loop()
+    wakeup_fd = signal.set_wakeup_fd(-1)
+    try:
+        return asyncio.new_event_loop()
+    finally:
+        signal.set_wakeup_fd(wakeup_fd)
