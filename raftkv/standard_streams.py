@@ -1,5 +1,6 @@
-"""Replaces closed standard streams with /dev/null. Some init scripts start a process with closed streams.
+"""Makes the standard streams of a command behave the same wherever it was started.
 
+Some init scripts start a process with closed streams, which are replaced with /dev/null.
 If descriptor 0, 1 or 2 stayed closed, the next new file or socket would reuse that number. Printed text could
 then corrupt that file. In addition, libuv (the library behind a node's event loop) aborts the process if it has to
 close a descriptor with one of these numbers. Every command therefore calls `reopen_closed_streams` first.
@@ -9,9 +10,14 @@ To keep startup fast, this module imports only the standard library.
 
 from __future__ import annotations
 
+import errno
+import io
 import os
+import stat
 import sys
 
+_IS_WINDOWS = sys.platform.startswith("win")
+_ESCAPE_SEQUENCES = 4  # ENABLE_VIRTUAL_TERMINAL_PROCESSING
 _closed_at_startup: set[int] = set()
 
 
@@ -36,3 +42,42 @@ def reopen_closed_streams() -> None:
             stream = open(fd, "w", encoding="utf-8", errors="backslashreplace", closefd=False)  # noqa: SIM115
             setattr(sys, name, stream)
             setattr(sys, f"__{name}__", stream)
+
+
+def adapt_to_windows() -> None:
+    """On Windows, write UTF-8 with Unix line ends to files and pipes, as etcdctl does. Let a console show colours."""
+    if not _IS_WINDOWS:
+        return
+    for fd, stream in enumerate((sys.stdin, sys.stdout, sys.stderr)):
+        if not isinstance(stream, io.TextIOWrapper) or _is_console(fd, add_mode=_ESCAPE_SEQUENCES if fd else 0):
+            continue
+        if fd:
+            stream.reconfigure(encoding="utf-8", errors="backslashreplace", newline="\n")
+        for layer in stream, stream.buffer:  # NUL claims to be a terminal, and a prompt would wait there forever
+            vars(layer)["isatty"] = lambda: False
+
+
+def is_terminal(fd: int) -> bool:
+    """Like `os.isatty`, but false for NUL on Windows."""
+    return _is_console(fd) if sys.platform == "win32" else os.isatty(fd)
+
+
+def _is_console(fd: int, add_mode: int = 0) -> bool:
+    """Return whether `fd` is a console of Windows. If so, try to set the flags `add_mode` on it."""
+    if sys.platform == "win32" and os.isatty(fd):
+        import ctypes
+        import msvcrt
+
+        kernel, handle, mode = ctypes.WinDLL("kernel32"), ctypes.c_void_p(msvcrt.get_osfhandle(fd)), ctypes.c_ulong()
+        if kernel.GetConsoleMode(handle, ctypes.byref(mode)):
+            if add_mode:
+                kernel.SetConsoleMode(handle, mode.value | add_mode)
+            return True
+    return False
+
+
+def is_broken_pipe(error: Exception) -> bool:
+    """Return whether `error` says that the reader of stdout has gone. Windows reports that as EINVAL."""
+    if sys.platform == "win32" and type(error) is OSError and error.errno == errno.EINVAL and error.filename is None:
+        return stat.S_ISFIFO(os.fstat(1).st_mode)
+    return isinstance(error, BrokenPipeError)

@@ -12,14 +12,13 @@ import logging
 import os
 import sys
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Any, NoReturn
 
 import click
 
 from raftkv import __version__, process_title, standard_streams
 from raftkv.cli.common import environment
-from raftkv.cli.common.errors import print_error
+from raftkv.cli.common.errors import print_error, refuse_on_windows
 from raftkv.cli.common.options import SuggestingGroup, client_options, write_options
 
 # Command name -> (help section, "module:attribute" of the command, help line). The help lines are kept here so that
@@ -70,21 +69,8 @@ _COMMANDS = {
     "completion": ("On this machine", "completion:command", "Print a shell completion script."),
     "version": ("On this machine", "version:version", "Print the versions of raftkv and its dependencies."),
 }
-# Commands that run nodes, read their data, use file locks, or send signals. These need POSIX system calls.
-_NOT_ON_WINDOWS = {
-    "lock",
-    "elect",
-    "cron",
-    "snapshot",
-    "recover",
-    "lost-writes",
-    "demo",
-    "chaos",
-    "dashboard",
-    "sim",
-    "cluster",
-    "node",
-}
+# Commands that run or control nodes, read their data, or stop a child with signals. These need POSIX system calls.
+_NOT_ON_WINDOWS = {"cron", "recover", "lost-writes", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
 EXIT_OUTCOME_UNKNOWN = 3
 _ALIASES = {"compaction": "compact", "delete": "del"}  # accepted, but not listed in the help
 
@@ -103,9 +89,8 @@ class LazyGroup(SuggestingGroup):
         entry = _COMMANDS.get(self.aliases.get(cmd_name, cmd_name))
         if entry is None:
             return None
-        if cmd_name in _NOT_ON_WINDOWS and find_spec("fcntl") is None:  # only POSIX systems have this module
-            text = f"`raftkv {cmd_name}` needs Linux or macOS; on Windows, run it in WSL or Docker"
-            raise click.ClickException(text)
+        if cmd_name in _NOT_ON_WINDOWS:
+            refuse_on_windows(cmd_name)
         _, location, _ = entry
         module, _, attribute = location.partition(":")
         command: click.Command = getattr(import_module(f"raftkv.cli.{module}"), attribute)
@@ -151,6 +136,7 @@ def cli() -> None:
 def main(arguments: list[str] | None = None) -> NoReturn:
     """Run the CLI and exit with its code."""
     standard_streams.reopen_closed_streams()  # opens /dev/null in place of a closed stdin, stdout or stderr
+    standard_streams.adapt_to_windows()
     logging.getLogger("raftkv").addHandler(logging.NullHandler())  # a command reports its own errors, in one line
     if arguments is None:
         process_title.hide_arguments()  # keeps keys and passwords out of `ps`
@@ -168,7 +154,8 @@ def run(arguments: list[str] | None = None) -> int:
             completion.print_completions(cli)  # exits the process
     try:
         # click returns the exit code if the command sets one, and otherwise the command's return value.
-        outcome: Any = cli.main(args=arguments, prog_name="raftkv", standalone_mode=False)
+        # On Windows, it would expand $, %, ~ and * in keys and values.
+        outcome: Any = cli.main(arguments, prog_name="raftkv", standalone_mode=False, windows_expand_args=False)
         sys.stdout.flush()
         return outcome if isinstance(outcome, int) else 0
     except click.UsageError as error:
@@ -179,11 +166,11 @@ def run(arguments: list[str] | None = None) -> int:
         return 1
     except (click.Abort, KeyboardInterrupt):
         return 130
-    except BrokenPipeError:
-        # The reader, such as `head`, has exited. Discard the remaining output, or Python's flush at exit would fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
     except Exception as error:  # any other error is shown to the user as one line, not as a traceback
+        if standard_streams.is_broken_pipe(error):
+            # The reader, such as `head`, has exited. Discard the remaining output, or the flush at exit would fail.
+            os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+            return 1
         if os.environ.get("RAFTKV_DEBUG"):
             raise
         print_error(_format_error(error))

@@ -11,9 +11,9 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import signal
 import string
 import sys
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, ClassVar, NoReturn
@@ -29,6 +29,8 @@ from click.shell_completion import (
     get_completion_class,
     shell_complete,
 )
+
+from raftkv.cli.common.ranges import argument_bytes, argument_text
 
 VARIABLE = "_RAFTKV_COMPLETE"  # the environment variable that requests completion
 LIMIT_S = 1.0
@@ -74,8 +76,7 @@ def print_completions(root: click.Command) -> NoReturn:
     devnull_fd = os.open(os.devnull, os.O_WRONLY)
     os.dup2(devnull_fd, 2)
     os.close(devnull_fd)
-    signal.signal(signal.SIGALRM, lambda *_: os._exit(1))
-    signal.setitimer(signal.ITIMER_REAL, LIMIT_S)
+    threading.Timer(LIMIT_S, os._exit, [1]).start()
     exit_code = 1
     with contextlib.suppress(Exception):
         exit_code = shell_complete(root, {}, "raftkv", VARIABLE, os.environ[VARIABLE])
@@ -121,7 +122,7 @@ def words_of(line: str, breaks: str) -> list[Word]:
             if character == quote[-1]:
                 quote = ""
             else:
-                text += os.fsencode(character)
+                text += argument_bytes(character)
         elif character == "\\":
             if quote == "$'":
                 match = _ESCAPE.match(line, position)
@@ -131,18 +132,18 @@ def words_of(line: str, breaks: str) -> list[Word]:
                 hex_digits, octal_digits, letter = match.groups()
                 byte_value = int(hex_digits, 16) if hex_digits else int(octal_digits, 8) if octal_digits else None
                 text += (
-                    os.fsencode(_LETTER_ESCAPES.get(letter, letter))
+                    argument_bytes(_LETTER_ESCAPES.get(letter, letter))
                     if byte_value is None
                     else bytes([byte_value & 255])
                 )
             else:
                 escaped = line[position : position + 1]
                 position += 1
-                text += os.fsencode(escaped if not quote or escaped in '"\\$`' else f"\\{escaped}")
+                text += argument_bytes(escaped if not quote or escaped in '"\\$`' else f"\\{escaped}")
             in_word = True
         elif character in " \t\n":
             if in_word:
-                words.append(Word(os.fsdecode(text)))
+                words.append(Word(argument_text(text)))
             text, kept_prefix, in_word = b"", b"", False
             continue
         elif character in "'\"":
@@ -151,11 +152,11 @@ def words_of(line: str, breaks: str) -> list[Word]:
             quote, kept_prefix = "$'", text
             position += 1
         else:
-            text += os.fsencode(character)
+            text += argument_bytes(character)
             if character in breaks:
                 kept_prefix = text
         in_word = True
-    return [*words, Word(os.fsdecode(text), quote, os.fsdecode(kept_prefix))]
+    return [*words, Word(argument_text(text), quote, argument_text(kept_prefix))]
 
 
 def quoted(text: str, quote: str = "") -> str | None:
@@ -189,7 +190,7 @@ def _escaped(character: str) -> str:
     if character.isprintable():
         return character
     # Use octal, because a \x escape could absorb a following hex digit.
-    return "".join(f"\\{byte:03o}" for byte in os.fsencode(character))
+    return "".join(f"\\{byte:03o}" for byte in argument_bytes(character))
 
 
 class _Bash(BashComplete):

@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable, Coroutine, Iterator
+import sys
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from types import FrameType
 from typing import Any, NoReturn, TypeVar
 
 R = TypeVar("R")
 
-_TERMINATING = (signal.SIGTERM, signal.SIGHUP) if hasattr(signal, "SIGHUP") else (signal.SIGTERM,)  # Windows has none
+# Windows has no SIGHUP, and only Windows has SIGBREAK, which is Ctrl-Break.
+_TERMINATING = tuple(getattr(signal, name) for name in ("SIGTERM", "SIGHUP", "SIGBREAK") if hasattr(signal, name))
 SIGNALS = (signal.SIGINT, *_TERMINATING)
 
 
@@ -29,12 +31,18 @@ def exit_on_signals() -> Iterator[None]:
     def raise_system_exit(signum: int, _: FrameType | None) -> NoReturn:
         raise SystemExit(128 + signum)
 
-    old_handlers = [(signum, signal.signal(signum, raise_system_exit)) for signum in _not_ignored(*_TERMINATING)]
+    with _handled(_TERMINATING, raise_system_exit):
+        yield
+
+
+@contextlib.contextmanager
+def _handled(signums: Sequence[signal.Signals], handler: Callable[[int, FrameType | None], object]) -> Iterator[None]:
+    old_handlers = [(signum, signal.signal(signum, handler)) for signum in _not_ignored(*signums)]
     try:
         yield
     finally:
-        for signum, handler in old_handlers:
-            signal.signal(signum, handler)
+        for signum, old_handler in old_handlers:
+            signal.signal(signum, old_handler)
 
 
 def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
@@ -68,11 +76,20 @@ def run_until_signal(main: Coroutine[Any, Any, R]) -> R:
 @contextlib.contextmanager
 def signals_delayed() -> Iterator[None]:
     """Block `SIGNALS` in the calling thread during the `with` body. Other threads can still receive them."""
-    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
+    if sys.platform == "win32":  # it has no signal masks
+        received: list[int] = []
+        try:
+            with _handled(SIGNALS, lambda signum, _: received.append(signum)):
+                yield
+        finally:
+            for signum in received:
+                signal.raise_signal(signum)
+    else:
+        old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, SIGNALS)
+        try:
+            yield
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
 
 def _not_ignored(*signums: signal.Signals) -> list[signal.Signals]:
@@ -101,6 +118,10 @@ class Signals:
     def handlers_installed(self) -> Iterator[None]:
         """Install this object's signal handlers for the duration of the `with` body."""
         loop = asyncio.get_running_loop()
+        if sys.platform == "win32":  # its event loop has no `add_signal_handler`
+            with _handled(SIGNALS, lambda signum, _: loop.call_soon_threadsafe(self._handle, signum)):
+                yield
+            return
         handled_signals = _not_ignored(*SIGNALS)
         for signum in handled_signals:
             loop.add_signal_handler(signum, self._handle, signum)

@@ -171,6 +171,8 @@ class Maintenance:
     ) -> SavedSnapshot:
         """Save a snapshot to a file that only its owner can read. The file appears once it is complete and on disk.
 
+        On Windows, the file has the permissions of its directory instead.
+
         Raises:
             FileExistsError: `path` exists already; nothing is overwritten.
             SnapshotDamaged, Unavailable: as in `snapshot`; no file is left.

@@ -4,6 +4,9 @@ The data for FILE is first written to `FILE.part`. That file is locked with `flo
 the file and renames it to FILE. `discard` deletes the file.
 
 If the writing process is killed, the system releases the lock, and the next writer of FILE reuses `FILE.part`.
+
+Windows has neither `flock` nor modes. There, an open file cannot be deleted or renamed, which serves as the lock, and
+the file has the permissions of its directory.
 """
 
 from __future__ import annotations
@@ -12,15 +15,14 @@ import contextlib
 import errno
 import os
 import stat
+import sys
 import threading
 from pathlib import Path
 
 from raftkv.file_sync import sync_descriptor, sync_directory
 
-try:
-    import fcntl
-except ImportError:  # on Windows
-    fcntl = None  # type: ignore[assignment]
+_IS_WINDOWS = sys.platform.startswith("win")
+O_BINARY: int = getattr(os, "O_BINARY", 0)  # without it, Windows writes "\r\n" for "\n"
 
 
 class NewFile:
@@ -46,7 +48,8 @@ class NewFile:
         if replace and self._path.exists() and not self._path.is_file():
             raise FileExistsError(errno.EEXIST, "is not a file, so it cannot be replaced", str(path))
         self._part_path = self._path.with_name(self._path.name + ".part")
-        self._descriptor = _open_locked(self._part_path)  # -1 once the file is closed
+        open_part = _open_on_windows if _IS_WINDOWS else _open_locked
+        self._descriptor = open_part(self._part_path)  # -1 once the file is closed
 
     def write(self, data: bytes) -> None:
         """Append all of `data`. Raises OSError, for instance if the disk is full."""
@@ -57,6 +60,9 @@ class NewFile:
         """Sync the file, move it to its final name, and sync the directory, so that the file survives a crash."""
         with self._lock:
             sync_descriptor(self._descriptor)
+            if _IS_WINDOWS:
+                self._finish_on_windows()
+                return
             if self._replace:
                 self._part_path.replace(self._path)
             else:
@@ -67,10 +73,30 @@ class NewFile:
     def discard(self) -> None:
         """Delete the unfinished file. Does nothing after `finish`."""
         with self._lock:
-            if self._descriptor >= 0:
+            if self._descriptor >= 0 and _IS_WINDOWS:
+                self._close()
+                self._delete_closed_part()
+            elif self._descriptor >= 0:
                 # Delete the file before unlocking it. Otherwise we could delete it after another process has reused it.
                 self._part_path.unlink(missing_ok=True)
                 self._close()
+
+    def _finish_on_windows(self) -> None:
+        self._close()
+        try:
+            if self._replace:
+                self._part_path.replace(self._path)
+            else:
+                self._part_path.rename(self._path)  # never overwrites there
+        except BaseException as error:
+            self._delete_closed_part()
+            if isinstance(error, FileExistsError):
+                raise FileExistsError(errno.EEXIST, "already exists and was not overwritten", str(self._path)) from None
+            raise
+
+    def _delete_closed_part(self) -> None:
+        with contextlib.suppress(FileNotFoundError, PermissionError):  # another process has taken the name
+            self._part_path.unlink()
 
     def _close(self) -> None:
         os.close(self._descriptor)
@@ -84,13 +110,25 @@ def write_all(descriptor: int, data: bytes) -> None:
         unwritten = unwritten[os.write(descriptor, unwritten) :]
 
 
+def _open_on_windows(part: Path) -> int:
+    """Create the `.part` file anew, and return its descriptor."""
+    if part.is_dir():
+        raise FileExistsError(errno.EEXIST, "already exists and is not a file", str(part))
+    with contextlib.suppress(FileNotFoundError, PermissionError):  # the latter if it is open
+        part.unlink()
+    try:
+        return os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL | O_BINARY, 0o600)
+    except FileExistsError:
+        raise FileExistsError(errno.EEXIST, "is being written by another process", str(part)) from None
+
+
 def _open_locked(part: Path) -> int:
     """Open, lock and truncate the `.part` file, and return its descriptor.
 
     Another process may rename or delete the file between `open` and `flock`. In that case, start again.
     """
-    if fcntl is None:
-        raise OSError(errno.ENOTSUP, "only Linux and macOS can save snapshots and other new files", str(part))
+    import fcntl  # not on Windows
+
     while True:
         descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, 0o600)
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 import ssl
 from collections.abc import Callable, Sequence
@@ -112,7 +111,7 @@ def connect_error_text(error: OSError | ValueError, *, uses_tls: bool) -> str:
             "it may not speak TLS, or may require a client certificate" if uses_tls else "it may require TLS"
         )
     if isinstance(error, ConnectionRefusedError) and error.errno:
-        return os.strerror(error.errno)  # asyncio's own text names only the address
+        return "Connection refused"  # asyncio's own text names only the address
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
 

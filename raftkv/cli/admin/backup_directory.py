@@ -6,6 +6,7 @@ import contextlib
 import os
 import re
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -16,6 +17,7 @@ import click
 
 from raftkv import journal
 from raftkv.cli.printing.output import format_size
+from raftkv.client.new_file import NewFile
 from raftkv.client.snapshot_check import SnapshotCheck
 
 FREE_BYTES: Final = 1 << 30
@@ -37,22 +39,30 @@ class BackupDirectory:
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
         """Keep other runs out, and delete what interrupted ones have left."""
-        import fcntl  # not on Windows
-
-        descriptor = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
-        try:
+        with contextlib.ExitStack() as stack:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
+                self._lock(stack)
+            except (BlockingIOError, FileExistsError):
                 raise click.ClickException(f"{self._path}: another backup is being saved there") from None
-            except OSError:
-                pass  # NFS cannot lock a directory
             for path in self._path.glob("*.part"):
                 if _NAME.fullmatch(path.stem):
                     path.unlink()
             yield
-        finally:
-            os.close(descriptor)
+
+    def _lock(self, stack: contextlib.ExitStack) -> None:
+        if sys.platform == "win32":  # it cannot lock a directory, but an unfinished file has only one writer
+            stack.callback(NewFile(self._path / ".raftkv-lock", replace=True).discard)
+        else:
+            import fcntl
+
+            descriptor = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
+            stack.callback(os.close, descriptor)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise
+            except OSError:
+                pass  # NFS cannot lock a directory
 
     def make_room(self, size_bytes: int) -> None:
         """Delete the oldest backups until `size_bytes` more fit, but never the newest one that is intact.

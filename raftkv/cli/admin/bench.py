@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import shlex
 import signal
 from collections.abc import Callable
@@ -181,15 +180,9 @@ async def _execute(settings: Settings, run: Run) -> int:
 
     signals = Signals()
     signals.on_signal = on_signal
-    with contextlib.ExitStack() as stack:
-        with contextlib.suppress(NotImplementedError):  # on Windows, where Ctrl-C cancels this task instead
-            stack.enter_context(signals.handlers_installed())
+    with signals.handlers_installed():
         async with bench_report.showing_progress(run, settings):
-            try:
-                await asyncio.wait([load])
-            except asyncio.CancelledError:
-                on_signal(signal.SIGINT)
-                await asyncio.wait([load])
+            await asyncio.wait([load])
             cleanup = asyncio.create_task(run.clean_up())
             await asyncio.wait([cleanup])
         try:

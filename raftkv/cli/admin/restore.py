@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.common.errors import explain_missing_package, refuse_on_windows
 from raftkv.cli.common.options import output_option, resolve_output_format
 from raftkv.cli.printing import fields  # etcdctl's "fields" output format
 from raftkv.cli.printing.answers import print_answer
@@ -70,6 +70,7 @@ def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
 
     The hash is a prefix of the backup's SHA-256. The key count excludes deleted keys.
     """
+    refuse_on_windows("snapshot status")
     with explain_missing_package("reading a snapshot"):
         from raftkv.server.recovery.restore import inspect
     from raftkv.cli.admin.backup_input import seekable_backup
@@ -123,6 +124,7 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
 
     A snapshot of etcd keeps its revision and history. If etcd has accepted writes since, give --bump-revision.
     """
+    refuse_on_windows("snapshot restore")
     with explain_missing_package("restoring a snapshot"):
         from raftkv.server.recovery.restore import RestoreConfig
         from raftkv.server.recovery.restore import restore as restore_node
@@ -168,6 +170,7 @@ def export(backup: Path, file: Path, overwrite: bool) -> None:
     Keys, history, revisions, leases, users and roles carry over. Whatever etcd cannot hold is reported on stderr. Use
     "-" for stdin or stdout.
     """
+    refuse_on_windows("snapshot export")
     with explain_missing_package("exporting a snapshot"):
         from raftkv.server.recovery.restore import export as export_backup
     from raftkv.cli.admin.backup_input import seekable_backup

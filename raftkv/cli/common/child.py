@@ -8,6 +8,9 @@ group, so that they also reach the child's subprocesses. The same goes for a chi
 
 On Linux, the kernel sends SIGTERM to the child if raftkv dies. Without that signal, the child of `raftkv lock` would
 keep running after the lock has expired.
+
+Windows has neither process groups nor SIGTERM, so a child cannot be asked to stop. Only `raftkv watch`, which never has
+to ask, runs one there. Ctrl-C reaches the child through the console.
 """
 
 from __future__ import annotations
@@ -101,14 +104,19 @@ class Child:
             inherit_terminal: if false, the child gets its own session, which has no controlling terminal.
             stderr: a file descriptor to use instead of raftkv's stderr.
         """
+        stdin, environment = None if inherit_stdin else asyncio.subprocess.DEVNULL, {**os.environ, **environment}
+        if sys.platform == "win32":
+            program = shutil.which(command[0]) or command[0]  # Windows itself would find only an .exe
+            start = asyncio.create_subprocess_exec(program, *command[1:], stdin=stdin, stderr=stderr, env=environment)
+            return cls(await start, has_own_group=False)
         has_own_group = not (inherit_terminal and _is_in_foreground())
         process = await asyncio.create_subprocess_exec(
             sys.executable,
             *("-I", "-S", "-c", _LAUNCHER, str(os.getpid())),  # -I and -S: ignore PYTHON* variables and site-packages
             *command,
-            stdin=None if inherit_stdin else asyncio.subprocess.DEVNULL,
+            stdin=stdin,
             stderr=stderr,
-            env={**os.environ, **environment},
+            env=environment,
             start_new_session=not inherit_terminal,  # and with it a new group
             process_group=0 if has_own_group and inherit_terminal else None,  # 0 creates a new group
         )
@@ -151,7 +159,7 @@ class Child:
     def kill(self) -> None:
         """Send SIGKILL, unless the child has already exited."""
         if self._process.returncode is None:
-            self.send(signal.SIGKILL)
+            self.send(signal.SIGTERM if sys.platform == "win32" else signal.SIGKILL)  # there, SIGTERM kills
 
     def _group_exists(self) -> bool:
         """Return whether the child has its own process group and any process in that group is still alive."""

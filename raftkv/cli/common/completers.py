@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Iterable
 from functools import wraps
 from typing import TYPE_CHECKING
 
 import click
+
+from raftkv.cli.common.ranges import argument_text
 
 if TYPE_CHECKING:
     from raftkv.cli.common.options import Settings
@@ -50,7 +51,7 @@ def complete_keys(ctx: click.Context, incomplete: str) -> Iterable[str]:
     response = call_cluster(_settings(ctx), RANGE, request, RoutingPurpose.STALE_READ)
     if response.more:
         return []
-    return [os.fsdecode(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
+    return [argument_text(kv.key) for kv in response.kvs if b"\0" not in kv.key]  # shell arguments cannot contain NUL
 
 
 @_completer

@@ -6,6 +6,7 @@ import contextlib
 import re
 import sys
 from collections.abc import Iterator
+from importlib.util import find_spec
 
 import click
 
@@ -16,6 +17,12 @@ def print_error(reason: str) -> None:
     if sys.stderr.isatty():  # the reason may quote a key
         line = re.sub("[\x00-\x1f\x7f-\x9f]", lambda match: "".join(map("\\x{:02x}".format, match[0].encode())), line)
     click.echo(f"Error: {line}", err=True)
+
+
+def refuse_on_windows(command: str) -> None:
+    """On Windows, raise an error that says where `command` can run."""
+    if find_spec("fcntl") is None:  # only POSIX systems have this module
+        raise click.ClickException(f"`raftkv {command}` needs Linux or macOS; on Windows, run it in WSL or Docker")
 
 
 @contextlib.contextmanager

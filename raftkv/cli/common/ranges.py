@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
-import os
+import sys
 
 import click
 
 
 def argument_bytes(text: str) -> bytes:
     """Return the bytes that the user typed for this argument, even if they are not UTF-8."""
-    return os.fsencode(text)
+    return text.encode(sys.getfilesystemencoding(), "surrogateescape")
+
+
+def argument_text(data: bytes) -> str:
+    """Reverse `argument_bytes`. Unlike `os.fsdecode`, this accepts any bytes on Windows too."""
+    return data.decode(sys.getfilesystemencoding(), "surrogateescape")
 
 
 def parse_key_range(key: str, range_end: str | None, *, prefix: bool, from_key: bool) -> tuple[bytes, bytes]:

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from raftkv.cli.common.errors import refuse_on_windows
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
 
@@ -89,6 +90,7 @@ def lock(
         from raftkv.cli.coordination.lock_runner import hold_until_signal
 
         return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
+    refuse_on_windows("lock NAME -- COMMAND")  # COMMAND could not be stopped in good order if the lock is lost
     from raftkv.cli.common.child import check_command
 
     exit_code = check_command(command[0])  # prints an error and returns nonzero if the program cannot be run

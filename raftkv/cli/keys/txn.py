@@ -15,7 +15,6 @@ succeed, and the operations to run otherwise. Trailing sections may be omitted. 
 from __future__ import annotations
 
 import io
-import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from typing import TYPE_CHECKING, BinaryIO, cast
 import click
 
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
-from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.common.ranges import argument_bytes, argument_text
 from raftkv.cli.common.user_input import stdin_bytes
 from raftkv.cli.keys import kv
 from raftkv.cli.keys.guards import commit_guarded, guard_option
@@ -112,7 +111,7 @@ def read_txn(source: BinaryIO, *, interactive: bool = False) -> kv_pb2.TxnReques
         if interactive:
             click.echo(prompt)
         for line in iter(source.readline, b""):
-            text = os.fsdecode(line.rstrip(b"\r\n"))
+            text = argument_text(line.rstrip(b"\r\n"))
             if not text.strip():
                 return
             yield text
@@ -221,12 +220,12 @@ def words(line: str) -> list[str]:
     for word in raw_words:
         if word[0] in "\"'`" and not _QUOTED_WORD.fullmatch(word):
             raise click.UsageError(f"malformed request: {line}; the quote before {word[1:]!r} is not closed")
-    return [os.fsdecode(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
+    return [argument_text(unquoted(word)) if word[0] in "\"'`" else word for word in raw_words]
 
 
 def unquoted(text: str) -> bytes:
     """Strip the quotes from a word and return its bytes. In double quotes, decode Go escapes such as \\xNN."""
-    body = os.fsencode(text[1:-1])
+    body = argument_bytes(text[1:-1])
     return body if text[0] in "'`" else _ESCAPE.sub(_unescape, body)
 
 
@@ -253,7 +252,7 @@ def _parse_int64(value: bytes, line: str, base: int) -> int:
         number = int(value, base)
     except ValueError:
         raise click.UsageError(
-            f"malformed comparison: {line}; {shlex.quote(os.fsdecode(value))} is not a number"
+            f"malformed comparison: {line}; {shlex.quote(argument_text(value))} is not a number"
         ) from None
     if not -(1 << 63) <= number < 1 << 63:
         raise click.UsageError(f"malformed comparison: {line}; {number} does not fit in 64 bits")

@@ -23,7 +23,7 @@ import click
 
 from raftkv import standard_streams
 from raftkv.cli.signals import signals_delayed
-from raftkv.client.new_file import NewFile, write_all
+from raftkv.client.new_file import O_BINARY, NewFile, write_all
 
 WriteFunction = Callable[[bytes], None]
 
@@ -40,7 +40,7 @@ def file_writer(path: Path, *, overwrite: bool, noun: str = "backup") -> Iterato
     stream = _stream_context(path, noun)
     if stream is not None:
         with _translate_os_errors(path, noun), stream as descriptor:
-            if os.isatty(descriptor):
+            if standard_streams.is_terminal(descriptor):
                 raise click.UsageError(
                     f"cannot write a {noun} to a terminal; name a file or use a pipe: … | gzip > FILE"
                 )
@@ -90,7 +90,7 @@ def _stdout_descriptor(noun: str) -> int:
 
 @contextlib.contextmanager
 def _open_stream(path: Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_WRONLY)  # for a named pipe, this blocks until a reader opens the pipe
+    descriptor = os.open(path, os.O_WRONLY | O_BINARY)  # for a named pipe, this blocks until a reader opens the pipe
     try:
         yield descriptor
     finally:

@@ -19,6 +19,7 @@ SHARED_NAMES = {
     "plyvel_next": "plyvel-next",
 }
 FOR_THE_USER = {"opentelemetry-sdk"}  # docs/operate/monitoring.md uses it
+FOR_THE_STDLIB = {"tzdata"}  # zoneinfo imports it
 HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import them, and they need not be installed
 
 
@@ -36,4 +37,4 @@ def test_exactly_what_is_imported_is_declared():
     names = {module.partition(".")[0] for module in imported_modules()} - {"raftkv", "pytest", *sys.stdlib_module_names}
     distributions = packages_distributions()
     imported = {(SHARED_NAMES.get(name) or distributions[name][0]).lower().replace("_", "-") for name in names}
-    assert imported | FOR_THE_USER == {re.match(r"([\w-]+)>=", line)[1] for line in REQUIREMENTS}
+    assert imported | FOR_THE_USER | FOR_THE_STDLIB == {re.match(r"([\w-]+)>=", line)[1] for line in REQUIREMENTS}
