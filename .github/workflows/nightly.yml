@@ -30,6 +30,29 @@ jobs:
         with: {fetch-depth: 0, persist-credentials: false}
       - run: .ci/guest
 
+  emulated:
+    runs-on: ubuntu-latest
+    container: {image: "python:3.11-bookworm", options: --init}
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/emulated
+
+  # No node runs on Windows, so these are only the checks that need none.
+  windows:
+    runs-on: windows-latest
+    strategy: {fail-fast: false, matrix: {python: ["3.11", "3.14"]}}
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: actions/setup-python@v5
+        with: {python-version: "${{ matrix.python }}"}
+      - run: python -m pip install -c constraints/pinned.txt .
+      - run: python tests/platforms/windows.py
+
   # A failure here is a flaky test. Its report lists the freezes that it met.
   stalled:
     runs-on: ubuntu-latest

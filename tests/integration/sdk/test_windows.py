@@ -1,4 +1,4 @@
-"""The SDK without what Windows lacks. A process takes it out of the standard library before it imports raftkv."""
+"""The SDK and the commands in a process that imitates Windows. `.ci/emulated` has the real Python for Windows."""
 
 from __future__ import annotations
 
@@ -8,18 +8,21 @@ import sys
 import pytest
 
 from raftkv.local import LocalCluster
+from tests.support import ROOT
+from tests.support.commands import environment
 
 pytestmark = pytest.mark.integration
 
 IMITATION = """
 import asyncio, concurrent.futures, logging, multiprocessing.util, os, random, signal, subprocess, sys, tempfile, time
-import grpc.aio  # works on Windows
+import threading, types, unittest.mock, uuid, zoneinfo
+import click.core, grpc.aio  # they work on Windows
 
 MISSING = {
     os: "register_at_fork fork geteuid getuid killpg setsid fchmod uname sysconf O_NOFOLLOW O_NONBLOCK O_CLOEXEC "
     "O_DIRECTORY pread pwrite sched_getaffinity getloadavg statvfs",
     time: "CLOCK_BOOTTIME CLOCK_MONOTONIC CLOCK_REALTIME clock_gettime",
-    signal: "SIGKILL SIGHUP SIGUSR1 SIGUSR2 SIGCHLD SIGSTOP SIGCONT pthread_sigmask",
+    signal: "SIGKILL SIGHUP SIGUSR1 SIGUSR2 SIGCHLD SIGSTOP SIGCONT SIGALRM pthread_sigmask setitimer",
 }
 for module, names in MISSING.items():
     for name in names.split():
@@ -27,53 +30,67 @@ for module, names in MISSING.items():
             delattr(module, name)
 for name in ("fcntl", "pwd", "grp", "resource", "termios", "uvloop"):
     sys.modules[name] = None
+
+class ProactorLike(asyncio.SelectorEventLoop):
+    add_signal_handler = asyncio.AbstractEventLoop.add_signal_handler
+
+    def __init__(self):
+        super().__init__()
+        if threading.current_thread() is threading.main_thread():
+            signal.set_wakeup_fd(self._csock.fileno())
+
+    def close(self):
+        if threading.current_thread() is threading.main_thread():
+            signal.set_wakeup_fd(-1)
+        super().close()
+
+asyncio.new_event_loop = asyncio.events.new_event_loop = ProactorLike
+os.fsdecode = lambda data: data.decode(errors="surrogatepass") if isinstance(data, bytes) else os.fspath(data)
+click.core.os = types.SimpleNamespace(**{**vars(os), "name": "nt"})
+sys.platform = "win32"
 """
 
-CLIENT = """
-import raftkv
-from raftkv.recipes.blocking import Counter
-
-with raftkv.Client(sys.argv[1], namespace="windows/") as client:
-    with client.lock("l") as lock, client.watch("a") as watch:
-        assert lock.remaining() > 0
-        client.put("a", "1", guards=[lock.guard()])
-        assert watch.get(60).value == b"1"
-    assert Counter(client, "c").add(2) == 2
-    try:
-        client.maintenance.save_snapshot("s.db")
-    except OSError as error:
-        print(error.strerror)
+CHECKS = """
+import runpy
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
-NODES = """
-import raftkv.testing.plugin  # pytest imports it wherever raftkv is installed
-try:
-    raftkv.testing.LocalCluster
-except ImportError as error:
-    print(error)
-from raftkv.cli import run
-for command in ("node", "cluster", "lock", "elect"):
-    assert run([command, "--help"]) == 1
-assert run(["--endpoints", "127.0.0.1:1", "--timeout", "0.1s", "get", "a"]) == 1
+COMMAND = """
+from raftkv.launcher import main
+main()
 """
 
 
-def run(code: str, *arguments: str) -> tuple[str, str]:
-    """Run code under the imitation. Returns what it wrote to stdout and stderr."""
-    done = subprocess.run(
-        [sys.executable, "-c", IMITATION + code, *arguments], capture_output=True, text=True, timeout=100, check=False
-    )
-    assert done.returncode == 0, done.stderr
-    return done.stdout, done.stderr
+def run(code, *arguments, **options):
+    """Run code under the imitation, and return its stdout."""
+    command = [sys.executable, "-c", IMITATION + code, *arguments]
+    done = subprocess.run(command, capture_output=True, timeout=100, check=False, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
 
 
-def test_a_client_works(raftkv_cluster: LocalCluster) -> None:
-    out, _ = run(CLIENT, ",".join(raftkv_cluster.endpoints))
-    assert out == "only Linux and macOS can save snapshots and other new files\n"
+def test_ctrl_c_refusals_and_the_sdk():
+    with LocalCluster(1) as cluster:
+        checks = "ctrl_c", "imports", "refusals", "sdk", "waits"
+        run(CHECKS, ROOT / "tests/platforms/windows.py", "--endpoints", cluster.endpoints[0], *checks)
 
 
-def test_nodes_say_what_they_need() -> None:
-    out, errors = run(NODES)
-    assert "the nodes of raftkv need Linux or macOS" in out
-    assert "`raftkv node` needs Linux or macOS" in errors
-    assert "no endpoint could be reached" in errors
+def test_pytest_can_load_the_plugin():
+    run("import raftkv.testing.plugin")  # it does so wherever raftkv is installed
+
+
+def test_keys_and_values_pass_unchanged(raftkv_cluster, tmp_path):
+    def command(*arguments, **options):
+        variables = environment(PYTHONIOENCODING="cp1252")
+        endpoint = raftkv_cluster.endpoints[0]
+        return run(COMMAND, "--endpoints", endpoint, *arguments, cwd=tmp_path, env=variables, **options).decode()
+
+    for name in "windows.toml", "windows.yaml":
+        (tmp_path / name).touch()
+    command("put", "windows.url", "~/$PATH 日本")
+    assert command("del", "windows.*") == "0\n"
+    assert "~/$PATH 日本" in command("get", "windows.url", "-o", "table")
+    command("txn", input=b'\nput windows.bytes "\\xff"\n')
+    command("export", "windows.", "keys.jsonl")
+    assert b"/w==" in (tmp_path / "keys.jsonl").read_bytes()

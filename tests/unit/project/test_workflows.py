@@ -10,12 +10,16 @@ from tests.compat.installed import installed
 from tests.support import ROOT
 
 WORKFLOWS = sorted((ROOT / ".github" / "workflows").iterdir())
+WITHOUT_BASH = {"python -m pip install -c constraints/pinned.txt .", "python tests/platforms/windows.py"}
 
 
 def test_workflows_run_only_our_scripts():
     jobs = [job for path in WORKFLOWS for job in yaml.safe_load(path.read_text())["jobs"].values()]
     commands = {step["run"] for job in jobs for step in job["steps"] if "run" in step}
+    assert commands >= WITHOUT_BASH
+    commands -= WITHOUT_BASH
     assert commands == {
+        ".ci/emulated",
         ".ci/run",
         ".ci/run --full",
         ".ci/guest",
