@@ -18,7 +18,8 @@ SHARED_NAMES = {
     "plyvel": "plyvel",
     "plyvel_next": "plyvel-next",
 }
-NOT_IMPORTED = {"opentelemetry-sdk", "plyvel-ci"}  # docs/operate/monitoring.md uses the first; the second is `plyvel`
+# docs/operate/monitoring.md uses the first, the second is imported as plyvel, and zoneinfo imports the third.
+NOT_IMPORTED = {"opentelemetry-sdk", "plyvel-ci", "tzdata"}
 HOSTS = {"apscheduler", "celery", "kombu", "torch"}  # only adapters may import them, and they need not be installed
 
 
