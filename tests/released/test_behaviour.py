@@ -87,7 +87,8 @@ def run_tests(folder: Path, tests: list[str], report: Path, variables: dict[str,
     done = subprocess.run(
         [*ISOLATED, sys.executable, "-m", "pytest", *options, *tests],
         cwd=folder,
-        env=inherited | variables,
+        # Or eventlet imports httpx2, which today's tests need, and prints a traceback as it patches that.
+        env=inherited | variables | {"EVENTLET_NO_GREENDNS": "yes"},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
