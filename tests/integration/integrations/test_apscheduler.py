@@ -217,8 +217,13 @@ def test_jobs_wait_in_the_store_while_the_pool_is_full(start, tmp_path, caplog):
 
 
 @pytest.mark.full
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)
 def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
+    def wait_for_runs(count):
+        """However slow the machine is, it must make progress."""
+        while (done := len(start.ran)) < count:
+            until(lambda: len(start.ran) >= min(count, done + 100), f"more than {done} runs")
+
     start(paused=True).add_job(int, "cron", year="2020,2100", next_run_time=PAST, id="model")
     model = blocking_client.get("app/.group/state/model").decode(Json())
     job = pickle.loads(base64.b64decode(model["job"]))
@@ -227,10 +232,10 @@ def test_ten_thousand_jobs_run_and_change_hands(start, blocking_client, caplog):
         states = {id: json.dumps(model | {"job": base64.b64encode(data).decode()}) for id, data in pickles.items()}
         blocking_client.txn().then(*(Put(f"app/.group/state/{id}", state) for id, state in states.items())).commit()
     old = start(ttl=10)
-    until(lambda: len(start.ran) > 3000, timeout_s=400)
+    wait_for_runs(3000)
     start(ttl=10)
     old.shutdown()
-    until(lambda: len(start.ran) >= 10_001, timeout_s=400)
+    wait_for_runs(10_001)
     assert len(start.ran) == len(set(start.ran)) == 10_001
     assert "leadership has ended" not in caplog.text
 
