@@ -6,8 +6,8 @@ table after about 400 charges. These "seek compactions" cannot be disabled. With
 rewrite all tables in the searched key range after every memtable flush. The filter prevents most searches for missing
 keys.
 
-The filter also holds each key's *top directory*, which is the key up to its first slash. Looking into an empty directory
-would make LevelDB step over all deleted keys that follow it, and every released lock leaves such a key.
+The filter also holds each key's *top directory*, which is the key up to its first slash. Looking into an empty
+directory would make LevelDB step over all deleted keys that follow it, and every released lock leaves such a key.
 
 The existing keys are loaded incrementally by `step`. Until that is complete, every key is reported as "may exist".
 
