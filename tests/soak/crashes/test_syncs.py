@@ -78,6 +78,8 @@ REASONS = {
     "file_sync.py sync_descriptor F_FULLFSYNC": "on macOS, fsync leaves the data in the drive's cache",
     "local/layout.py save sync_descriptor": "a local cluster's description must never be empty",
     "server/disk/log_compaction.py _compact _sync_state": "runs `_sync_state`, which is needed, in a thread",
+    "storage/leveldb/c_api.py  _Options": "declares LevelDB's option",
+    "storage/leveldb/c_api.py  create": "makes the options with which a batch passes on its sync",
     "storage/leveldb/engine.py batch write_batch": "passes on the sync of each batch above",
     "storage/leveldb/engine.py open sync_directory": "needed after a kill and then a power cut; see test_interruptions",
     "storage/leveldb/files.py _truncate_logs sync_directory": "a discarded log must not return behind an emptied one",
