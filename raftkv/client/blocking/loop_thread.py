@@ -101,6 +101,12 @@ class _Call(Generic[T]):
         if self._task is not None:
             await asyncio.wait((self._task,))
 
+    def fail_in_child(self) -> None:
+        """End the wait of a caller that a fork has copied."""
+        if self._completion_lock.locked():
+            self._error = Closed("this call belongs to the process from which this one was forked")
+            self._completion_lock.release()
+
     # --- called in the waiting thread -------------------------------------------------------------------------------
 
     def result(self) -> T:
@@ -139,6 +145,15 @@ class _SharedThread:
             if "interpreter shutdown" not in str(error):  # Python 3.12 starts no thread in an `atexit` function
                 raise
             self.is_threadless = True
+        host_process.register_for_fork(self)
+
+    def _after_fork(self) -> None:
+        """Under gevent, threads survive a fork. The loop must not touch the parent's sockets, nor its callers wait."""
+        if isinstance(loop := self.loop, asyncio.BaseEventLoop):  # gevent cannot run another
+            vars(loop)["_process_events"] = lambda _: threading.Event().wait()
+            queued = [getattr(handle._callback, "__self__", None) for handle in vars(loop)["_ready"]]
+            for call in {*self.running_calls, *(each for each in queued if isinstance(each, _Call))}:
+                call.fail_in_child()
 
     @property
     def is_current(self) -> bool:

@@ -159,6 +159,9 @@ class JobStore(BaseJobStore):
             monkey = sys.modules.get("gevent.monkey")
             if monkey and monkey.is_module_patched("threading"):  # the scheduler's greenlet lives on in the child
                 _thread.start_new_thread(self._dispatch, ())  # unlike `Thread.start`, it does not switch greenlets
+            else:  # if the scheduler's thread held one of these, `add_job` would wait for ever
+                for name in ("_jobstores_lock", "_executors_lock", "_listeners_lock"):
+                    setattr(self._scheduler, name, self._scheduler._create_lock())
 
     def _connection(self) -> Client:
         if self._client.loop_thread.is_inherited:  # as in a worker of `gunicorn --preload`

@@ -156,6 +156,8 @@ class Dispatcher:
             with contextlib.suppress(Closed):
                 for moment in firing.times:
                     firing.runs[moment.timestamp()] = self._group.begin(firing.history, moment, manual=not firing.undo)
+            if job.id not in self._claimed:
+                return  # under gevent, a fork has copied this call, and the parent runs the job
             self._started.setdefault(job.id, []).append(firing)
             try:
                 self._scheduler._lookup_executor(firing.executor).submit_job(job, run_times)

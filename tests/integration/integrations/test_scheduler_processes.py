@@ -337,6 +337,39 @@ def test_gunicorn_with_preload_and_gevent(raftkv_fresh_cluster, tmp_path, patch)
         server.terminate()
         assert server.wait(60) == 0
         assert patch == "early" or "Traceback" not in site.log()  # gevent reports the greenlets that a fork has copied
+        assert "asyncio/" not in site.log(), "the master's event loop has run in a worker"
+
+
+FORKING_AS_A_JOB_STARTS = """
+import os, threading
+from apscheduler.executors.debug import DebugExecutor
+from apscheduler.schedulers.background import BackgroundScheduler
+
+def wait():
+    has_begun.set()
+    has_forked.wait()
+
+has_begun, has_forked = threading.Event(), threading.Event()
+# This executor runs the job while the scheduler's thread holds its lock.
+scheduler = BackgroundScheduler(jobstores={"default": {"type": "raftkv"}}, executors={"default": DebugExecutor()})
+scheduler.add_job("__main__:wait", misfire_grace_time=None)
+scheduler.start()
+has_begun.wait()
+if not (child := os.fork()):
+    scheduler.add_job(int, "date", run_date="2100-01-01", id="of the child")
+    os._exit(0)
+has_forked.set()
+os.waitpid(child, 0)
+assert scheduler.get_job("of the child")
+"""
+
+
+def test_a_worker_that_was_forked_as_a_job_started_can_add_jobs(raftkv_fresh_cluster, tmp_path):
+    with (
+        Client(raftkv_fresh_cluster.endpoints, timeout=60) as client,
+        Site("apscheduler", tmp_path, client, AS_CELERY_APP="") as site,
+    ):
+        assert site.run(sys.executable, "-c", FORKING_AS_A_JOB_STARTS).wait(60) == 0
 
 
 @pytest.mark.parametrize("host", ["celery", "apscheduler"])

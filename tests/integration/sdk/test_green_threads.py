@@ -76,3 +76,35 @@ def test_a_claim_in_asyncio_starts_no_second_loop_in_its_thread(raftkv_cluster, 
     done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
     assert (done.returncode, done.stdout.split()) == (0, ["item", "None"]), done.stderr
     assert "Traceback" not in done.stderr
+
+
+FORKING_DURING_A_CALL = """
+import os, sys, gevent, raftkv
+
+def wait():
+    try:
+        with client.lock("forked-during-a-call"):
+            return "held"
+    except raftkv.Closed:
+        return "closed"
+
+with raftkv.Client(sys.argv[1], timeout=30) as client:
+    with client.lock("forked-during-a-call"):
+        waiter = spawn(wait)
+        while client.range("forked-during-a-call/", prefix=True).count < 2:
+            pass
+        if not (child := os.fork()):
+            print(waiter.get(timeout=30), flush=True)
+            gevent.sleep(1)  # the parent's loop would wake up meanwhile
+            os._exit(0)
+        while not os.waitpid(child, os.WNOHANG)[0]:
+            client.get("traffic")
+    print(waiter.get(timeout=30))
+"""
+
+
+def test_a_forked_child_leaves_the_parents_calls_alone(raftkv_cluster):
+    command = [sys.executable, "-c", PATCHES["gevent"] + FORKING_DURING_A_CALL, ",".join(raftkv_cluster.endpoints)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    assert (done.returncode, done.stdout.split()) == (0, ["closed", "held"]), done.stderr
+    assert "Traceback" not in done.stderr
