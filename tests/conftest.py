@@ -14,6 +14,7 @@ import gc
 import inspect
 import os
 import random
+import resource
 import shutil
 import signal
 import sys
@@ -56,6 +57,9 @@ def pytest_configure(config: pytest.Config) -> None:
     seed = getattr(config, "workerinput", {}).get("stall_seed", config.getoption("stall_seed"))
     if seed is not None or config.getoption("stall"):
         config.pluginmanager.register(Stalls(random.randrange(1_000_000) if seed is None else seed))
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < 1024:  # macOS has 256, and a node inside a test cannot raise it as a node process does
+        resource.setrlimit(resource.RLIMIT_NOFILE, (1024 if hard < 0 else min(1024, hard), hard))
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell ignores it for what it runs in the background, and every process that tests start would inherit that.
         signal.signal(signal.SIGINT, signal.default_int_handler)

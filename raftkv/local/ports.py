@@ -28,7 +28,7 @@ _LOWEST_PORT = 10240  # most registered services use lower ports
 _HIGHEST_PORT = 65535  # exclusive
 # The kernel takes the local ports of outgoing connections from this range.
 _EPHEMERAL_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_EPHEMERAL_DEFAULT = (32768, 60999)  # Linux's default, if the file cannot be read
+_EPHEMERAL_DEFAULT = (32768, 65535)  # if the file cannot be read; this covers the defaults of Linux and macOS
 
 # POSIX record locks belong to the process, which has two consequences:
 # - Closing any descriptor of the file releases all locks. So the file is opened once and never closed.

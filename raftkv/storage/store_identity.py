@@ -172,7 +172,10 @@ def birth_time_ns(path: Path) -> int:
     if sys.platform == "linux":
         return _statx_birth_time_ns(path)
     else:
-        return int(getattr(path.stat(), "st_birthtime", 0) * 1_000_000_000)
+        try:
+            return int(getattr(path.stat(), "st_birthtime", 0) * 1_000_000_000)
+        except OSError:
+            return 0
 
 
 def _statx_birth_time_ns(path: Path) -> int:

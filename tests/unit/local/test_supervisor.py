@@ -254,6 +254,8 @@ def test_no_node_outlives_its_launcher_not_even_a_paused_one(number: signal.Sign
         assert not any(gone(pid) for pid in pids)
         launcher.send_signal(number)
         launcher.wait(30)
+    if sys.platform != "linux" and number != signal.SIGINT:  # only Linux can end a paused process with its parent
+        os.kill(pids[2], signal.SIGCONT)
     wait_gone(pids)
 
 

@@ -32,8 +32,9 @@ def test_a_process_that_has_ended_is_not_alive_but_its_successor_may_be() -> Non
     assert is_alive({**gone, "successor": of_this_process(None)})
 
 
-def test_an_older_versions_record_counts_while_its_socket_answers(tmp_path: Path) -> None:
-    path = tmp_path / "s"
+def test_an_older_versions_record_counts_while_its_socket_answers(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)  # the whole path may be too long for a socket
+    path = Path("s")
     old = {"pid": os.getpid(), "socket": str(path)}
     assert not is_alive(old)
     with socket.socket(socket.AF_UNIX) as control:
