@@ -30,7 +30,7 @@ OLD = LAST if LAST != NEW else list(VERSIONS)[-2]
 AS_SHOP = "--cacert ca.pem --cert shop.pem --key shop-key.pem --endpoints https://$N1:2379"
 # Python runs this line of a .pth file at each start.
 NOTE_WORKERS = (
-    "import os, sys; 'raftkv.storage.snapshot_worker' in sys.orig_argv and "
+    "import os, sys; sys.orig_argv[1:3] == ['-P', '-m'] and "
     "os.write(2, f'worker of {sys.prefix} imports from {os.environ[\"PYTHONPATH\"]}\\n'.encode())\n"
 )
 
