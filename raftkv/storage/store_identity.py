@@ -127,7 +127,8 @@ def _traits(path: Path, watermark: Path) -> list[int]:
     """Return what a copy of the two files would not share: birth times, then inode numbers. 0 is unknown."""
     files = (path, watermark)
     # Tools on macOS preserve birth times. On Linux, some file systems renumber their inodes at every mount.
-    return [*map(birth_time_ns, files), *(0 if sys.platform == "linux" else file.stat().st_ino for file in files)]
+    inodes = (file.stat().st_ino if sys.platform != "linux" and file.exists() else 0 for file in files)
+    return [*map(birth_time_ns, files), *inodes]
 
 
 def _checksum(fields: dict[str, object]) -> int:
