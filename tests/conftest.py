@@ -25,8 +25,11 @@ from typing import Any
 import hypothesis
 import pytest
 
+from raftkv.rpc import grpc_library
 from tests.support.patience import starting_nodes
 from tests.support.stalls import Stalls
+
+grpc_library.load()  # before a test module imports grpc with its fork handlers, which crash forked children
 
 # Fixed examples and no time limit for each, on every machine. `--hypothesis-profile default` tries new examples.
 hypothesis.settings.load_profile("ci")

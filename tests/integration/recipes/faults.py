@@ -78,4 +78,6 @@ def is_closed_after_a_fork(call: Callable[[], object]) -> bool:
             os._exit(0)
         finally:
             os._exit(1)
-    return os.waitpid(child, 0)[1] == 0
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    assert code >= 0, f"the child died of signal {-code}"
+    return code == 0
