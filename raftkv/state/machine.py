@@ -58,7 +58,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state import free_locks, hashing, leases, txn, unfinished
+from raftkv.state import hashing, leases, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
@@ -496,11 +496,9 @@ class StateMachine:
                 return PutDone(overlay.revision + 1)  # the revision that `close_revision` is about to complete
             steps = txn.apply_put(overlay, put, compact_revision, lease_exists, quotas, filler)
         elif kind == CommandKind.TXN:
-            request = TxnRequest.FromString(payload)
-            may_be_lock = len(payload) <= free_locks.COMMAND_BYTES_MAX and not quotas.prefixes
-            if may_be_lock and (response := free_locks.acquire(overlay, request, lease_exists)) is not None:
-                return response
-            steps = txn.apply_txn(overlay, request, compact_revision, lease_exists, quotas, filler)
+            steps = txn.apply_txn(
+                overlay, TxnRequest.FromString(payload), compact_revision, lease_exists, quotas, filler
+            )
         elif kind == CommandKind.DELETE_RANGE:
             steps = txn.apply_delete(overlay, DeleteRangeRequest.FromString(payload), compact_revision, filler)
         elif kind == CommandKind.LEASE_REVOKE:
