@@ -34,3 +34,10 @@ def test_the_first_signal_that_is_not_ignored_ends_the_command_with_its_code(sta
         [sys.executable, "-c", PROGRAM, start], capture_output=True, text=True, timeout=30, check=False
     )
     assert (done.returncode, done.stdout, done.stderr) == (128 + number, "cleaned up\n", "")
+
+
+def test_ctrl_c_inside_an_exec_gives_exit_code_130(tmp_path):
+    """Dataclasses use `exec` while they are imported. Only `python -m` would then end by the signal."""
+    program = "from raftkv import cli\ncli.cli.main = lambda *_, **__: exec('raise KeyboardInterrupt')\ncli.main([])"
+    (tmp_path / "interrupted.py").write_text(program)
+    assert subprocess.run([sys.executable, "-m", "interrupted"], cwd=tmp_path, check=False).returncode == 130

@@ -146,3 +146,8 @@ def test_without_times_of_birth_a_copy_passes(directory: Path, monkeypatch: pyte
     copy = directory.with_name("copy")
     shutil.copytree(directory, copy)
     assert claimed(copy) == first
+
+
+def test_on_macos_a_missing_watermark_is_unknown_rather_than_an_error(tmp_path, monkeypatch):
+    monkeypatch.setattr(store_identity, "sys", SimpleNamespace(platform="darwin"))
+    assert store_identity._traits(tmp_path, tmp_path / "missing")[1::2] == [0, 0]
