@@ -7,7 +7,6 @@ import contextlib
 import logging
 import random
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -222,7 +221,7 @@ class Cluster:
         name, host = f"n{number}", f"127.0.0.{number}"
         config = NodeConfig(
             name=name,
-            data_dir=self._directory / name,
+            data_dir=Path(name),
             listen_peer=f"{host}:2380",
             listen_client=f"{host}:2379",
             **({"initial_cluster": addresses} if addresses else {}),
@@ -261,7 +260,6 @@ class Cluster:
     def __enter__(self) -> Self:
         """Take over what the process has only once: its logs, and the clocks and randomness of the SDK and `rpc`."""
         stack = self._exit_stack
-        self._directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))  # for the files of backups
         patch = stack.enter_context(pytest.MonkeyPatch.context())
         patch.setattr(time, "monotonic", _on_virtual_loops(time.monotonic, Loop.time))
         patch.setattr(time, "clock_gettime", _on_virtual_loops(time.clock_gettime, lambda loop, _: loop.time()))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import tempfile
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -100,7 +101,13 @@ class Served:
 @contextlib.asynccontextmanager
 async def serve(**settings: Any) -> AsyncIterator[Served]:
     """Run a cluster of one node, whose client port is a free one. Its peer port stays closed."""
-    config = NodeConfig(name="n1", data_dir=Path("n1"), **settings)
+    with tempfile.TemporaryDirectory() as directory:  # for the files of backups
+        async with _serve(NodeConfig(name="n1", data_dir=Path(directory), **settings)) as served:
+            yield served
+
+
+@contextlib.asynccontextmanager
+async def _serve(config: NodeConfig) -> AsyncIterator[Served]:
     storage, tls, published, done = Storage(config, Disk(Store(1))), NodeTls(config), asyncio.Event(), asyncio.Event()
     exit_fatal = storage.exit_fatal = mock.Mock()  # instead of ending the test's own process
     node = assembly.Node(config, Environment.real(tls), storage, tls)
