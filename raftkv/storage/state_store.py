@@ -247,6 +247,8 @@ class StateStore:
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the current state like `StateView.iterate`. The iterator does not see later writes."""
+        if start and start[:1] == self._filter_prefix and not self._filter.may_have_range(start, stop):
+            return iter(())
         return _iterate(self._handle, self.path, start, stop, reverse, fill_cache=True)
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:

@@ -6,6 +6,9 @@ table after about 400 charges. These "seek compactions" cannot be disabled. With
 rewrite all tables in the searched key range after every memtable flush. The filter prevents most searches for missing
 keys.
 
+The filter also holds each key's *top directory*, which is the key up to its first slash. Looking into an empty
+directory would make LevelDB step over all deleted keys that follow it, and every released lock leaves such a key.
+
 The existing keys are loaded incrementally by `step`. Until that is complete, every key is reported as "may exist".
 
 The filter is an array of 64-bit words. A key sets up to three bits in one word. The low bits of the key's hash select
@@ -18,7 +21,7 @@ halves have the bits of all existing keys, so no key has to be added again.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import islice
 
 WORDS_MIN = 1 << 16
@@ -68,10 +71,10 @@ class KeyFilter:
                 self._unread_keys = None
         return self._unread_keys is not None
 
-    def add_all(self, keys: Iterable[bytes]) -> None:
+    def add_all(self, keys: list[bytes]) -> None:
         """Add keys to the filter. Call this for every key that is created in the database."""
         words, mask, count = self._words, self._mask, self._count
-        for key in keys:
+        for key in (*keys, *{key[: key.find(b"/") + 1] for key in keys}):
             key_hash = hash(key)
             bits = _BIT_PATTERNS[key_hash >> _PATTERN_SHIFT & _PATTERN_MASK]
             index = key_hash & mask
@@ -92,3 +95,8 @@ class KeyFilter:
         key_hash = hash(key)
         bits = _BIT_PATTERNS[key_hash >> _PATTERN_SHIFT & _PATTERN_MASK]
         return self._words[key_hash & self._mask] & bits == bits
+
+    def may_have_range(self, start: bytes, stop: bytes | None) -> bool:
+        """Return False if [start, stop) is a top directory that definitely has no key."""
+        is_top_directory = start.find(b"/") == len(start) - 1 and stop == start[:-1] + b"0"
+        return not is_top_directory or self.may_have(start)

@@ -123,3 +123,15 @@ def test_new_keys_make_leveldb_merge_nothing_before_its_levels_are_full(
     messages = (tmp_path / "state" / "LOG").read_text()
     assert len(re.findall(r"Level-0 table #\d+: \d+ bytes OK", messages)) >= 3
     assert ("Compacting" in messages) is merges
+
+
+def test_an_unused_top_directory_is_not_searched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with closing(StateStore.open(tmp_path / "state", create=True, filter_prefix=b"c")) as store:
+        store.write([(b"cold/deep/key", b""), (b"c/", b""), (b"cplain", b""), (b"hother/key", b"")], ())
+    with closing(StateStore.open(tmp_path / "state", create=False, filter_prefix=b"c")) as store:
+        store.write([(b"cnew/key", b"")], ())
+        for start in (b"cold/", b"cold/deep/", b"c/", b"cnew/", b"hother/"):
+            assert len(list(store.iterate(start, start[:-1] + b"0"))) == 1
+        assert len(list(store.iterate(b"cfree/", b"cz"))) == 3
+        monkeypatch.setattr(state_store, "_iterate", None)
+        assert not list(store.iterate(b"cfree/", b"cfree0"))
