@@ -58,7 +58,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
     SessionOpened,
 )
-from raftkv.state import hashing, leases, txn, unfinished
+from raftkv.state import hashing, leases, simple_txns, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
@@ -144,8 +144,6 @@ _PLAIN_PUT_OVERHEAD_MAX = 5
 The tags and length prefixes of the key and value take at least 4 bytes. Any other field adds at least 2 more.
 A plain put with a long key or value may exceed the limit. `txn.apply_put` then applies it, with the same result.
 """
-_SWAP_BYTES_MAX = 64 << 10
-"""A larger command is not tried as a swap, because it would be parsed twice if it is none."""
 
 FILLED_BYTES_MAX = 64 << 10
 """A result with more bytes of keys and values is an outline, so that its response can wait for a slow client."""
@@ -388,7 +386,7 @@ class StateMachine:
             _, kind, payload = command  # the first field matters only to the node that proposed the command
             revision_before = overlay.revision
             try:
-                result: Result | None = self._apply_swap(overlay, kind, payload)
+                result: Result | None = self._apply_simple_txn(overlay, kind, payload)
                 if result is None:
                     result = yield from self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
@@ -405,12 +403,12 @@ class StateMachine:
             overlay.spill_if_full()
             yield 4 + len(payload) // BYTES_PER_COST
 
-    def _apply_swap(self, overlay: Overlay, kind: int, payload: bytes) -> TxnResponse | None:
-        """Apply a command if it is a compare-and-swap that nothing restricts; see `txn.apply_swap`.
+    def _apply_simple_txn(self, overlay: Overlay, kind: int, payload: bytes) -> TxnResponse | None:
+        """Apply a command if it is a simple transaction that nothing restricts; see `simple_txns`.
 
         Otherwise return None, after only such steps as `_apply_with_rights` can repeat.
         """
-        if self.auth.enabled or self.alarms or self.quotas.prefixes or len(payload) > _SWAP_BYTES_MAX:
+        if self.auth.enabled or self.alarms or self.quotas.prefixes or len(payload) > simple_txns.COMMAND_BYTES_MAX:
             return None
         if is_call := kind == _SESSION_CALL:
             session, seq, first_incomplete, kind, payload = decode_session_call(payload)
@@ -420,11 +418,9 @@ class StateMachine:
             request = TxnRequest.FromString(payload)
         except DecodeError:
             return None  # a session must store this refusal
-        if len(request.success) > 1:  # as when a lock is taken
-            return None
         if is_call and self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None:
             return None
-        response = txn.apply_swap(overlay, request, self._lease_exists)
+        response = simple_txns.apply(overlay, request, self._lease_exists)
         if is_call and response is not None:
             self._sessions.store_answer(overlay, session, seq, response, self.compact_revision)
         return response

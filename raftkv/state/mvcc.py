@@ -163,6 +163,19 @@ class Reader:
             return iter(((listing, 1 + len(listing) // 2),))
         return _in_steps((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, live_key_bound(stop)))
 
+    def is_empty(self, start: bytes, stop: bytes) -> bool:
+        """Return whether a directory has no live key. A crowded one costs no more than a small one."""
+        listings = self.listings
+        assert listings is not None, "only the state machine asks, whose readers have the cache"
+        if (line := listings.by_creation.lines.get(start)) is not None:
+            return not line.order
+        if (listing := self._cached_listing(listings, start, stop)) is not None:
+            return not listing
+        if next(self.iterate(b"c" + start, b"c" + stop), None) is not None:
+            return False
+        listings.add_listing(start, stop, [])
+        return True
+
     def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
         """Return how many keys `scan` would yield."""
         if stop is not None and start >= stop:

@@ -53,10 +53,6 @@ _Comparable = TypeVar("_Comparable", int, bytes)
 
 _META_FIELD = {Compare.VERSION: 3, Compare.CREATE: 2, Compare.MOD: 0, Compare.LEASE: 4}
 """For each compare target, the index of its field in the result of KEY_META.unpack."""
-_MISSING_KEY = (0, 0, 0, 0, 0)
-"""The metadata that a missing key has in compares."""
-_SWAP_VALUE_BYTES_MAX = 16 * BYTES_PER_COST
-"""Comparing a larger value is left to `apply_txn`, which counts the cost, so that the event loop can pause."""
 
 
 class Branch(NamedTuple):
@@ -180,55 +176,6 @@ def apply_txn(
     return response
 
 
-def apply_swap(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> TxnResponse | None:
-    """Apply a *swap*: a transaction that compares one key, and then only puts or deletes that key without options.
-
-    For anything else, and for a swap that must be refused, change nothing and return None. No quota may be set.
-
-    This takes half the time of `apply_txn`, and must have the same effects to the byte, because nodes of other versions
-    use that function. tests/unit/state/test_swaps.py compares the two.
-    """
-    compares = request.compare
-    if len(compares) != 1 or request.guards or (compare := compares[0]).range_end:
-        return None
-    key = compare.key
-    key_meta = overlay.get(LIVE_KEY_PREFIX + key)
-    if compare.target != Compare.VALUE:
-        succeeded = _compare_field(compare, _MISSING_KEY if key_meta is None else KEY_META.unpack(key_meta))
-    else:
-        value = None if key_meta is None else overlay.reader(compact_revision=-1).value(key, key_meta)
-        if value is not None and len(value) > _SWAP_VALUE_BYTES_MAX:
-            return None
-        succeeded = value is not None and _compare(compare, value, compare.value)
-    ops = request.success if succeeded else request.failure
-    if len(ops) != 1:
-        return None
-    op, response = ops[0], TxnResponse()
-    if op.HasField("request_put"):
-        put = op.request_put
-        if put.key != key or put.prev_kv or _requires_key(put) or ((lease := put.lease) and not lease_exists(lease)):
-            return None
-        overlay.put(key, put.value, lease, key_meta)
-        overlay.operations.puts += 1
-        op_header = response.responses.add().response_put.header
-    elif op.HasField("request_delete_range"):
-        delete = op.request_delete_range
-        if delete.key != key or delete.prev_kv or delete.range_end:
-            return None
-        delete_response = response.responses.add().response_delete_range
-        if key_meta is not None:
-            overlay.delete(key, key_meta)
-            delete_response.deleted = 1
-        overlay.operations.deletes += 1
-        op_header = delete_response.header
-    else:
-        return None
-    overlay.operations.ranges += 1
-    response.header.revision = op_header.revision = overlay.read_revision
-    response.succeeded = succeeded
-    return response
-
-
 def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnResponse]:
     """Run a read-only transaction.
 
@@ -304,8 +251,7 @@ def _choose_branch(reader: Reader, request: TxnRequest) -> Steps[Branch]:
         if compare.range_end or compare.target == Compare.VALUE:
             succeeded = yield from _evaluate_compare(reader, compare)
         else:
-            key_meta = reader.get(LIVE_KEY_PREFIX + compare.key)
-            succeeded = _compare_field(compare, _MISSING_KEY if key_meta is None else KEY_META.unpack(key_meta))
+            succeeded = compare_meta(compare, reader.get(LIVE_KEY_PREFIX + compare.key))
             yield 1
         if not succeeded:
             break
@@ -332,18 +278,24 @@ def _evaluate_compare(reader: Reader, compare: Compare) -> Steps[bool]:
             if compare.target == Compare.VALUE:
                 value = reader.value(key, key_meta)
                 yield 1 + len(value) // BYTES_PER_COST
-                passed = _compare(compare, value, compare.value)
+                passed = compare_value(compare, value)
             else:
-                passed = _compare_field(compare, KEY_META.unpack(key_meta))
+                passed = compare_meta(compare, key_meta)
             if not passed:
                 return False
     if is_range_empty:
         # A compare cannot express "no value", so a value compare always fails for a missing key.
-        return compare.target != Compare.VALUE and _compare_field(compare, _MISSING_KEY)
+        return compare.target != Compare.VALUE and compare_meta(compare, None)
     return True
 
 
-def _compare_field(compare: Compare, meta_fields: tuple[int, ...]) -> bool:
+def compare_value(compare: Compare, value: bytes) -> bool:
+    """Return whether a compare of values holds for a key with this value."""
+    return _compare(compare, value, compare.value)
+
+
+def compare_meta(compare: Compare, key_meta: bytes | None) -> bool:
+    """Return whether any other compare holds for a key with this metadata. None stands for a missing key."""
     target = compare.target
     field = _META_FIELD.get(target)
     if field is None:
@@ -357,7 +309,7 @@ def _compare_field(compare: Compare, meta_fields: tuple[int, ...]) -> bool:
         if target == Compare.VERSION
         else compare.lease
     )
-    return _compare(compare, meta_fields[field], expected)
+    return _compare(compare, 0 if key_meta is None else KEY_META.unpack(key_meta)[field], expected)
 
 
 def _compare(compare: Compare, actual: _Comparable, expected: _Comparable) -> bool:
