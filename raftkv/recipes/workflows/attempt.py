@@ -9,6 +9,8 @@ A `Guard` is a condition on a write. It allows the write only while a particular
 
 from __future__ import annotations
 
+import functools
+import uuid
 from typing import Any
 
 from raftkv.client import Comparison, ConfigError, Guard, Op
@@ -25,16 +27,21 @@ class Attempt:
 
     Attributes:
         id: stays the same when the function is retried. Pass it to other services as an idempotency key.
-        scoped_id: like `id`, but a UUID that also differs between functions that get the same request id.
     """
 
-    def __init__(self, id: str, guard: Guard) -> None:
-        self.id = self.scoped_id = id
+    def __init__(self, id: str, guard: Guard, scope: bytes | None = None) -> None:
+        self.id = id
+        self._scope = scope  # None if `id` is unique already
         self._guard = guard  # holds while this worker owns the saga or request
         self._queued_ops: list[Op] = []
         self._conditions: list[Comparison | Guard] = []
         self._locks: list[BaseLock[Any] | BlockingBaseLock] = []
         self._has_ended = False
+
+    @functools.cached_property
+    def scoped_id(self) -> str:
+        """Like `id`, but a UUID that also differs between functions that get the same request id."""
+        return self.id if self._scope is None else str(uuid.uuid5(uuid.NAMESPACE_OID, f"{self._scope.hex()}/{self.id}"))
 
     def write(self, *ops: Op) -> None:
         """Queue operations to be committed after the function returns. If the function raises, they are discarded."""

@@ -23,7 +23,6 @@ import inspect
 import json
 import logging
 import sys
-import uuid
 import warnings
 import weakref
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -44,7 +43,7 @@ from raftkv.client import (
 )
 from raftkv.client.codecs import check_decodable, to_plain
 from raftkv.client.coordination.lease import check_ttl
-from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline, enforce_deadline
+from raftkv.client.deadline_scope import TimeIsUp, cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import id_as_text, recipe_key_prefix
@@ -241,9 +240,7 @@ class Request:
 
     def _start_attempt(self, ownership: Ownership) -> None:
         # A write with `ownership.guard` takes effect only while this worker owns the id.
-        self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard)
-        scope = f"{(self._config.client.namespace + self._config.prefix).hex()}/{self._id}"
-        self._attempt.scoped_id = str(uuid.uuid5(uuid.NAMESPACE_OID, scope))
+        self._ownership, self._attempt = ownership, Attempt(self._id, ownership.guard, scope=self._identity[1])
         self._must_release = True
 
     @contextlib.contextmanager
@@ -300,8 +297,7 @@ class Request:
         # `_queued_ops` are the function's buffered writes. `_conditions` come from `Attempt.require` and `hold`.
         if wait or self._attempt._queued_ops or self._attempt._conditions or not self._ownership.recently_renewed:
             try:
-                async with enforce_deadline():
-                    await shield(store_task)
+                await _wait_for(store_task)
             except (TimeIsUp, asyncio.CancelledError):
                 self._detach(store_task)
                 raise
@@ -348,6 +344,11 @@ class Request:
     def _release(self) -> asyncio.Task[None] | None:
         self._attempt._close_and_release_locks()
         return self._ownership.release_in_background()
+
+
+@cancel_on_caller_deadline
+async def _wait_for(task: asyncio.Task[None]) -> None:
+    await shield(task)
 
 
 def _default_name(function: Callable[..., object]) -> str:
