@@ -14,7 +14,7 @@ import pytest
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300), pytest.mark.failover]
 
 BESIDE_ETCD = {"etcd"}
-NEED_PROGRAMS = {"dashboard", "kubernetes", *BESIDE_ETCD}
+NEED_PROGRAMS = {"kubernetes", *BESIDE_ETCD}
 APART = {"peers", "work"}  # these have tests of their own
 NO_FIGURES = {"benchmark", "settings", "machine", "goals", "took_s"}
 
@@ -36,7 +36,7 @@ NAMES = re.findall(r"^  (\w+) +\S", bench().stdout, re.MULTILINE)
 def test_the_list_has_every_benchmark_of_the_manual() -> None:
     page = (Path(__file__).parents[2] / "docs" / "start" / "performance.md").read_text()
     named = set(re.findall(r"(?:\| |`, )`(\w+)[^`|]*`(?= \|$|, `)", page, re.MULTILINE))
-    assert {"failover", "cache_and_limits"} <= named <= set(NAMES)
+    assert {"failover", "etcd"} <= named <= set(NAMES)
 
 
 def test_an_unknown_name_is_an_error() -> None:
