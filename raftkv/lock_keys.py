@@ -1,10 +1,21 @@
-"""Tells the keys of a lock's contenders from other keys below its name. The SDK and the nodes share this rule."""
+"""The keys in a lock's queue, and the transaction that adds one. The SDK and the nodes share these rules."""
 
 from __future__ import annotations
 
 import re
 
+from raftkv._pb.kv_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
+
 _LIKE_A_LEASE_ID = re.compile(rb"-?[0-9a-f]{14,16}")
+# Filling in a copy is several times as fast as building the messages.
+_OLDEST = RequestOp(
+    request_range=RangeRequest(sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1)
+)
+_JOIN = TxnRequest(
+    compare=[Compare(target=Compare.CREATE, create_revision=0)],
+    success=[RequestOp(), _OLDEST],
+    failure=[RequestOp(), _OLDEST],
+)
 
 
 def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
@@ -19,3 +30,29 @@ def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
     if b"/." in path:
         return False
     return (lease != 0 and last_segment == b"%x" % lease) or _LIKE_A_LEASE_ID.fullmatch(last_segment) is not None
+
+
+def oldest_key_request(prefix: bytes) -> RangeRequest:
+    """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
+    request = RangeRequest()
+    request.CopyFrom(_OLDEST.request_range)
+    request.key, request.range_end = prefix, prefix[:-1] + b"0"
+    return request
+
+
+def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequest:
+    """Return a transaction that puts a contender's key, or else reads it, and then reads the oldest key.
+
+    The key is put if it does not exist yet. With `if_free`, the whole directory must be empty.
+    """
+    key, start, stop = b"%s/%x" % (name, lease), name + b"/", name + b"0"
+    request = TxnRequest()
+    request.CopyFrom(_JOIN)
+    compare, success, failure = request.compare[0], request.success, request.failure
+    compare.key, compare.range_end = (start, stop) if if_free else (key, b"")
+    put = success[0].request_put
+    put.key, put.value, put.lease = key, value, lease
+    failure[0].request_range.key = key
+    for oldest in (success[1].request_range, failure[1].request_range):
+        oldest.key, oldest.range_end = start, stop
+    return request

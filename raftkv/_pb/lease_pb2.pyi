@@ -32,21 +32,35 @@ class LeaseGrantRequest(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    LOCK_NAME_FIELD_NUMBER: _builtins.int
+    LOCK_VALUE_FIELD_NUMBER: _builtins.int
+    LOCK_IF_FREE_FIELD_NUMBER: _builtins.int
     TTL: _builtins.int
     ID: _builtins.int
     """0 lets the server choose."""
     ttl_ms: _builtins.int
     """In milliseconds, before TTL where it is set; not of etcd."""
+    lock_name: _builtins.bytes
+    """Also join the queue of this lock with the new lease. Only the session stream tries that, and only with an ID;
+    not of etcd.
+    """
+    lock_value: _builtins.bytes
+    """The value of the lock's key; not of etcd."""
+    lock_if_free: _builtins.bool
+    """Join only if the queue is empty; not of etcd."""
     def __init__(
         self,
         *,
         TTL: _builtins.int = ...,
         ID: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
+        lock_name: _builtins.bytes = ...,
+        lock_value: _builtins.bytes = ...,
+        lock_if_free: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "lock_if_free", b"lock_if_free", "lock_name", b"lock_name", "lock_value", b"lock_value", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -61,12 +75,18 @@ class LeaseGrantResponse(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
+    FENCE_FIELD_NUMBER: _builtins.int
+    JOINED_FIELD_NUMBER: _builtins.int
     ID: _builtins.int
     TTL: _builtins.int
     """What was granted; may be more than asked."""
     error: _builtins.str
     ttl_ms: _builtins.int
     """The same in milliseconds; not of etcd."""
+    fence: _builtins.int
+    """The fencing token, if the lock `lock_name` was free; not of etcd."""
+    joined: _builtins.bytes
+    """Otherwise, the serialized TxnResponse of joining its queue. Without either, the outcome is unknown; not of etcd."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     def __init__(
@@ -77,10 +97,12 @@ class LeaseGrantResponse(_message.Message):
         TTL: _builtins.int = ...,
         error: _builtins.str = ...,
         ttl_ms: _builtins.int = ...,
+        fence: _builtins.int = ...,
+        joined: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "error", b"error", "header", b"header", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "error", b"error", "fence", b"fence", "header", b"header", "joined", b"joined", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -5,8 +5,8 @@ the lock, and every other contender waits until its predecessor's key is deleted
 fencing token (`fence`). The key format is etcd's, so `etcdctl lock`, `etcdctl elect` and the Lock and Election services
 share the same queue.
 
-Acquiring a free lock takes one round trip, because two requests are sent together. The first grants the lease. The
-second is a transaction that puts the contender's key and reads the oldest key. On etcd, the second waits for the first.
+Joining the queue takes one request, because the lease grant names the lock. If its response lacks the outcome, as on
+etcd and on older nodes, the client sends the transaction `join_txn` itself.
 
 If another contender holds the lock, the client calls the `raftkv.v1.Lock` RPC. That RPC returns when our contender is
 first in the queue. If the cluster runs etcd, the client watches the predecessor's key instead. The `Lock` RPC of etcd
@@ -33,7 +33,7 @@ from raftkv.client.calls.turns import Turns
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.base_lock import KEY_GONE_REASON, Acquisition, LockState
-from raftkv.client.coordination.lease import Lease
+from raftkv.client.coordination.lease import Lease, LockToJoin
 from raftkv.client.coordination.repeatable import TimeoutBudget, call_repeatable
 from raftkv.client.coordination.watch import WATCH_ID, Watch
 from raftkv.client.coordination.watch_stream import WatchStream
@@ -50,7 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.lock_keys import is_contender
+from raftkv.lock_keys import is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
@@ -63,17 +63,7 @@ LEASE_GONE_REASON: Final = "its lease expired or was revoked"
 BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` RPC
 # This many seconds before its wait times out, a contender checks that the cluster still responds.
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
-
-
-def oldest_key_request(prefix: bytes) -> kv_pb2.RangeRequest:
-    """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
-    return RangeRequest(
-        key=prefix,
-        range_end=prefix_end(prefix),
-        sort_order=RangeRequest.ASCEND,
-        sort_target=RangeRequest.CREATE,
-        limit=1,
-    )
+IN_GRANT_BYTES_MAX: Final = 4096  # the node's transaction holds the name and the value several times
 
 
 async def read_contenders(
@@ -300,51 +290,31 @@ class Contender(Acquisition):
             pass
 
     async def _join_queue(self, budget: TimeoutBudget, *, if_free: bool = False) -> bool:
-        """Request the lease and put our key, concurrently. Returns whether our key is the oldest.
+        """Request the lease and put our key. Returns whether our key is the oldest.
 
         Args:
             budget: the timeout shared by all requests.
             if_free: put the key only if the queue is empty.
         """
-        if not self._context.pool.view.is_raftkv:
-            # Otherwise, late copies of both requests could put us into the queue again after the release.
-            await self.lease._grant(budget)
-            self.key = self.prefix + b"%x" % self.lease.id
-            return await self._put_key(budget, if_free)
-        grant_task = asyncio.ensure_future(self.lease._grant(budget, is_id_fixed=True))  # our key names the id
-        try:
-            await asyncio.sleep(0)  # let the grant go first: requests on one stream stay in order
-            try:
-                is_first = await self._put_key(budget, if_free)
-            except LeaseNotFound:  # the put overtook the grant, or the grant failed
-                await grant_task
-                is_first = await self._put_key(budget, if_free)
-            await grant_task
-        finally:
-            if not grant_task.done() or grant_task.cancelled() or grant_task.exception() is not None:
-                grant_task.cancel()
-                await asyncio.gather(grant_task, return_exceptions=True)
-        return is_first
+        name, lock = self.prefix[:-1], None
+        if not self._context.pool.view.is_etcd and len(name) + len(self.value) <= IN_GRANT_BYTES_MAX:
+            lock = LockToJoin(name, self.value, if_free)
+        granted = await self.lease._grant(budget, lock)
+        self.key, self.fence = self.prefix + b"%x" % self.lease.id, granted.fence
+        if self.fence:
+            return True
+        if granted.joined:
+            return await self._on_joined(kv_pb2.TxnResponse.FromString(granted.joined), budget)
+        return await self._put_key(budget, if_free)
 
     async def _put_key(self, budget: TimeoutBudget, if_free: bool) -> bool:
         """Put our key and read the oldest key in one transaction. Return whether our key is the oldest."""
-        # With `if_free`, require an empty queue. Otherwise, only require that our key does not exist yet.
-        absence_check = kv_pb2.Compare(
-            key=self.prefix if if_free else self.key,
-            range_end=prefix_end(self.prefix) if if_free else b"",
-            target=kv_pb2.Compare.CREATE,
-            result=kv_pb2.Compare.EQUAL,
-            create_revision=0,
-        )
-        put = kv_pb2.PutRequest(key=self.key, value=self.value, lease=self.lease.chosen)
-        read_oldest = kv_pb2.RequestOp(request_range=oldest_key_request(self.prefix))
-        request = kv_pb2.TxnRequest(
-            compare=[absence_check],
-            success=[kv_pb2.RequestOp(request_put=put), read_oldest],
-            failure=[kv_pb2.RequestOp(request_range=RangeRequest(key=self.key)), read_oldest],
-        )
+        request = join_txn(self.prefix[:-1], self.lease.id, self.value, if_free=if_free)
         # `call_repeatable` retries after an unknown outcome. That is safe, because no other client writes our key.
         response = await call_repeatable(self._context, TXN, request, RoutingPurpose.WRITE, budget)
+        return await self._on_joined(response, budget)
+
+    async def _on_joined(self, response: kv_pb2.TxnResponse, budget: TimeoutBudget) -> bool:
         if response.succeeded:
             self.fence = response.header.revision
         elif our_kvs := response.responses[0].response_range.kvs:

@@ -33,7 +33,7 @@ import secrets
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from raftkv._pb import lease_pb2
 from raftkv.client import callbacks, clock
@@ -95,6 +95,14 @@ class LeaseInfo:
     """The keys attached to the lease, including any namespace prefix. Empty unless requested with `keys=True`."""
 
 
+class LockToJoin(NamedTuple):
+    """A lock whose queue the node may join with a new lease; see `join_txn`."""
+
+    name: bytes
+    value: bytes
+    if_free: bool
+
+
 class LeaseCalls:
     """The lease methods of `AsyncClient`."""
 
@@ -147,7 +155,7 @@ class LeaseCalls:
         ttl = check_ttl(ttl)
         # A `TimeoutBudget` is one timeout that several consecutive calls share.
         budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
-        return await grant(self._context, ttl, budget, id, is_id_fixed=id != 0)
+        return await grant(self._context, ttl, budget, id)
 
     async def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke a lease and delete its keys, in one revision.
@@ -224,8 +232,8 @@ class Lease:
         self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
         self._revoking = False  # whether a background revocation has started
         self._first_renewal: asyncio.Future[None] | None = None  # not None while `grant` waits for the first renewal
-        # The id that the lease will have. The client chooses it in advance, so that a put can refer to the lease while
-        # the grant is still in flight. That is for raftkv only: on etcd, a repeated grant gets another id.
+        # The id that the lease will have. The client chooses it in advance, so that it can revoke a lease whose grant
+        # is in doubt. On etcd, a repeated grant gets another id.
         self.chosen = id or _random_id()
         self._pid = os.getpid()  # the process that holds the lease
         self.id = 0  # 0 if not granted yet
@@ -236,9 +244,10 @@ class Lease:
     @cancel_on_caller_deadline
     async def grant(self) -> Self:
         """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
-        return await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
+        await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
+        return self
 
-    async def _grant(self, budget: TimeoutBudget, *, is_id_fixed: bool = False) -> Self:
+    async def _grant(self, budget: TimeoutBudget, lock: LockToJoin | None = None) -> lease_pb2.LeaseGrantResponse:
         if self.id:
             raise ConfigError("lease", "has already been granted")
         context = self._context
@@ -247,35 +256,33 @@ class Lease:
         renewer = keepalive_of(context)
         if self._is_adopted:
             await self._take_over(budget, renewer)
-            return self
+            return lease_pb2.LeaseGrantResponse()
         self._needs_revoke = True
         sent_at = clock.now()
         try:
             with renewer.granting(self):  # closing the client during the grant revokes this lease
-                lease_grant = await grant(
-                    context, self._requested_ttl_s + self._linger_s, budget, self.chosen, is_id_fixed=is_id_fixed
-                )
+                ttl_s = self._requested_ttl_s + self._linger_s
+                response = await _request_grant(context, ttl_s, budget, self.chosen, lock=lock)
         except (asyncio.CancelledError, OutcomeUnknown):
             self._revoke_in_background()
             raise
-        if lease_grant.id != self.chosen:
-            self.chosen, self._revoking = lease_grant.id, False
+        if self.chosen != response.ID:
+            self.chosen, self._revoking = response.ID, False
             if self.lost.is_set():  # that has revoked the earlier id
                 self._revoke_in_background()
-        self.id, self.ttl_s = lease_grant.id, lease_grant.ttl_s - self._linger_s
+        self.id, self.ttl_s = response.ID, _ttl_s_of(response) - self._linger_s
         self.confirmed = sent_at
         if self.lost.is_set():  # revoked while the grant was in flight
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
         if not self._keep_alive:
             renewer.monitor_expiry(self)  # marks the lease lost at its deadline, without renewing it
-            return self
-        if clock.now() < self.deadline:
+        elif clock.now() < self.deadline:
             renewer.add(self)
-            return self
-        # The grant took longer than the ttl, so the lease may already have expired. (With etcd, a grant takes 7 s if
-        # the leader dies.) Nothing depends on the lease yet, so let the first renewal show whether it still exists.
-        await self._await_first_renewal(budget, renewer)
-        return self
+        else:
+            # The grant took longer than the ttl, so the lease may already have expired. (With etcd, a grant takes 7 s
+            # if the leader dies.) Nothing depends on the lease yet, so let the first renewal show whether it exists.
+            await self._await_first_renewal(budget, renewer)
+        return response
 
     async def _take_over(self, budget: TimeoutBudget, renewer: LeaseKeepAlive) -> None:
         """Start renewing an existing lease. Raise LeaseNotFound if it no longer exists."""
@@ -518,27 +525,43 @@ def _random_id() -> int:
     return secrets.randbits(62) + 1
 
 
-async def grant(
-    context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0, *, is_id_fixed: bool = True
-) -> LeaseGrant:
+def _ttl_s_of(response: lease_pb2.LeaseGrantResponse) -> float:
+    return response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
+
+
+async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:
+    """Grant a lease that nobody renews. An `id` of 0 chooses a random one."""
+    response = await _request_grant(context, ttl_s, budget, id or _random_id(), is_id_fixed=id != 0)
+    return LeaseGrant(response.ID, _ttl_s_of(response))
+
+
+async def _request_grant(
+    context: ClientContext,
+    ttl_s: float,
+    budget: TimeoutBudget,
+    lease_id: int,
+    *,
+    is_id_fixed: bool = False,
+    lock: LockToJoin | None = None,
+) -> lease_pb2.LeaseGrantResponse:
     """Grant a lease. A request with an unknown outcome is retried.
 
     Args:
-        id: 0 chooses a random id.
         is_id_fixed: if False, a retry on etcd asks for another id, so that a late copy cannot revive the lease.
     """
-    lease_id = id or _random_id()
     try:
         request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=lease_id, ttl_ms=math.ceil(ttl_s * 1000))
     except ValueError as error:
         raise encoding_error(error) from None
+    if lock is not None:
+        request.lock_name, request.lock_value, request.lock_if_free = lock
     # Once an attempt has had an unknown outcome, this block replaces a later `Unavailable` with that OutcomeUnknown.
     # `Unavailable` would wrongly promise that no lease was granted.
     with track_unknown_outcomes() as unknown_outcomes:
         for _ in range(ATTEMPTS_MAX):
             try:
                 timeout = budget.for_write(context, len(unknown_outcomes))
-                response = await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, timeout)
+                return await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, timeout)
             except OutcomeUnknown as error:
                 unknown_outcomes.append(error)
                 if not budget.allows_retry(context):
@@ -552,7 +575,5 @@ async def grant(
                 info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
                 info = await context.call(LEASE_TIME_TO_LIVE, info_request, RoutingPurpose.READ, budget.remaining())
                 if info.TTL >= 0:  # the lease still exists; if it has expired, the loop grants it again
-                    return LeaseGrant(lease_id, float(info.grantedTTL))
-            else:
-                return LeaseGrant(response.ID, response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL))
+                    return lease_pb2.LeaseGrantResponse(ID=lease_id, TTL=info.grantedTTL)
     raise unknown_outcomes[-1]  # this line is reached only after at least one OutcomeUnknown

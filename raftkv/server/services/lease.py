@@ -22,6 +22,7 @@ from collections import deque
 from functools import partial
 from itertools import islice
 
+from raftkv._pb.kv_pb2 import Compare, TxnRequest, TxnResponse
 from raftkv._pb.lease_pb2 import (
     LeaseGrantRequest,
     LeaseGrantResponse,
@@ -35,6 +36,7 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from raftkv.lock_keys import join_txn
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
@@ -229,6 +231,37 @@ class LeaseService:
             TTL=request.TTL,
             ttl_ms=granted_ttl_ms(request, self._ttl_ms_min),
         ).SerializeToString(deterministic=True)
+
+    def build_lock_command(self, raw: bytes) -> bytes | None:
+        """Return the transaction that joins the lock of a valid grant request, or None if it names none.
+
+        A key that is too long also gives None. The client then gets the error from its own transaction.
+        """
+        request = LeaseGrantRequest.FromString(raw)
+        name, lease = request.lock_name, request.ID
+        if not name or lease <= 0 or len(key := b"%s/%x" % (name, lease)) > self._limits.key_bytes_max:
+            return None
+        txn = TxnRequest()
+        # A free lock needs no sorted range, and takes the fast path of `simple_txns`.
+        txn.compare.add(key=name + b"/", range_end=name + b"0", target=Compare.CREATE, create_revision=0)
+        put = txn.success.add().request_put
+        put.key, put.value, put.lease = key, (value := request.lock_value), lease
+        txn.failure.add().request_txn.CopyFrom(join_txn(name, lease, value, if_free=request.lock_if_free))
+        return txn.SerializeToString()
+
+    @staticmethod
+    def encode_lock_result(result: Result) -> bytes:
+        """Return the fields of a grant's response that hold the result of `build_lock_command`.
+
+        A refusal gives none. The client then gets the error from its own transaction.
+        """
+        if not isinstance(result, TxnResponse):
+            return b""
+        if result.succeeded:
+            return LeaseGrantResponse(fence=result.header.revision).SerializeToString()
+        joined = result.responses[0].response_txn
+        joined.header.revision = result.header.revision
+        return LeaseGrantResponse(joined=joined.SerializeToString()).SerializeToString()
 
     def build_revoke_command(self, raw: bytes) -> bytes:
         """Check a revocation and return the command to propose.

@@ -10,6 +10,8 @@ result for such retries.
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 from collections.abc import Callable
 from functools import cached_property, partial
 
@@ -181,7 +183,38 @@ class SessionService:
         # If the request has no lease id, `build_grant_command` picks a random one. Should that id be in use already,
         # the grant is refused.
         command = self._lease.build_grant_command(request.stream.caller, payload)
-        self._mutate(request, message, CommandKind.LEASE_GRANT, command, self._lease.encode_result, uses_space=True)
+        encode, lock = self._lease.encode_result, self._lease.build_lock_command(payload)
+        self._mutate(request, message, CommandKind.LEASE_GRANT, command, encode, uses_space=True, lock=lock)
+
+    def _grant_and_lock(self, request: StreamRequest, kind: CommandKind, grant: bytes, lock: bytes) -> None:
+        """Submit a grant and the transaction that joins a lock with it. Respond as soon as the grant is done.
+
+        Both nearly always share a log entry. Otherwise the response lacks the second result, and the client finds out.
+        The transaction needs no session: a repeat finds its key, or finds the lease gone.
+        """
+        node = self._node
+        lock_command = (CommandKind.TXN, lock)
+        if kind == CommandKind.AS_USER:
+            lock_command = request.stream.caller.wrap_with_identity(*lock_command)
+        granted: asyncio.Future[Result] = asyncio.Future()
+        locked: asyncio.Future[Result] = asyncio.Future()
+        node.submit_with_waiter(granted, kind, grant, request.deadline)
+        # An empty context keeps the steps of the same entry from appearing twice in a trace.
+        contextvars.Context().run(node.submit_with_waiter, locked, *lock_command, request.deadline)
+        lock_fields = b""
+
+        def collect(_: object) -> None:
+            nonlocal lock_fields
+            if not locked.done():
+                node.abandon(locked)
+            elif locked.exception() is None:
+                lock_fields = self._lease.encode_lock_result(locked.result())
+
+        def encode(result: Result) -> bytes:
+            return self._lease.encode_result(result) + lock_fields  # not set in `result`, which the session keeps
+
+        granted.add_done_callback(collect)
+        request.stream.respond_when_done(request, granted, encode)
 
     def _lease_revoke(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
         command = self._lease.build_revoke_command(payload)
@@ -245,6 +278,7 @@ class SessionService:
         *,
         uses_space: bool = False,
         unchecked: TxnRequest | None = None,
+        lock: bytes | None = None,
     ) -> None:
         """Submit a command, and respond with its result.
 
@@ -257,6 +291,7 @@ class SessionService:
             encode_result: encodes the result as the response.
             uses_space: whether the command needs space in the store.
             unchecked: the transaction, if it has yet to pass `KVService.check_work`.
+            lock: a transaction to follow this grant; see `_grant_and_lock`. It is left out if space is short.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
@@ -276,8 +311,11 @@ class SessionService:
                 if not perhaps_done:
                     raise
         if not may_lack_space and unchecked is None:
-            request.encode_result = encode_result
-            self._node.submit_with_waiter(request, kind, payload, request.deadline)
+            if lock is None:
+                request.encode_result = encode_result
+                self._node.submit_with_waiter(request, kind, payload, request.deadline)
+            else:
+                self._grant_and_lock(request, kind, payload, lock)
             return
 
         async def wait_and_propose() -> bytes | Outline:

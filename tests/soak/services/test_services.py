@@ -29,6 +29,7 @@ from raftkv.server.watch.buffers import Listener
 from raftkv.server.watch.hub import WatchHub
 from raftkv.state import machine
 from raftkv.state.machine import StateMachine
+from raftkv.state.mvcc import Reader
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.sessions import SessionAnswers
 from tests.soak.services import run
@@ -206,6 +207,10 @@ def the_sdk_trusts_its_lease_too_long(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(clock, "lease_deadline", lambda sent_at, ttl_s: sent_at + 1.5 * ttl_s)
 
 
+def a_lock_with_a_holder_seems_free(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Reader, "is_empty", lambda self, start, stop: True)
+
+
 def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(automatic_changes, "_promote_learners", lambda raft, previous_commit: None)
 
@@ -214,6 +219,7 @@ MUTANTS = (
     (a_session_forgets_its_answers, 0),
     (the_sdk_calls_an_unknown_outcome_a_failure, 3),
     (the_sdk_trusts_its_lease_too_long, 31),
+    (a_lock_with_a_holder_seems_free, 1),
     (a_new_member_is_never_promoted, 0),
     (a_clean_stop_leaves_half_a_batch, 28),
     (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 4),

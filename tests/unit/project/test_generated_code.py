@@ -132,6 +132,11 @@ def test_fields_of_our_own_start_at_100() -> None:
         100,
     ) | {
         "Member.joining": 101,
+        "LeaseGrantRequest.lock_name": 101,
+        "LeaseGrantRequest.lock_value": 102,
+        "LeaseGrantRequest.lock_if_free": 103,
+        "LeaseGrantResponse.fence": 101,
+        "LeaseGrantResponse.joined": 102,
         "RangeRequest.min_revision": 101,
         "ResponseHeader.steps": 101,
         "AlarmRequest.lost_writes": 101,

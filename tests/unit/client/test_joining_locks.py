@@ -1,0 +1,108 @@
+"""A lock is joined by the request that grants its lease. Real nodes, virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import InvalidRequest, LockLost, LockTimeout
+from raftkv.server.services.lease import LeaseService
+from raftkv.state import txn
+
+
+async def warm_up(client):
+    """Open the session and find the leader."""
+    for _ in range(2):
+        await client.put("ready", "v")
+        await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+async def test_it_takes_one_request_and_the_fast_path(virtual, monkeypatch, timeout):
+    await virtual.start(3)
+    monkeypatch.setattr(txn, "apply_txn", None)
+    async with virtual.client() as client:
+        await warm_up(client)
+        before = client.stats().calls
+        async with client.lock("a", owner="me", timeout=timeout) as lock:
+            assert client.stats().calls == before + 1
+            holder = await lock.holder()
+            assert (holder.key, holder.value, holder.create_revision) == (lock.key, b"me", lock.fence)
+            assert holder.key == b"a/%x" % holder.lease
+        assert await lock.holder() is None
+
+
+async def test_a_lock_that_is_held_is_joined_or_refused_in_one_request(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client, client.lock("a", owner="first") as lock:
+        before = client.stats().calls
+        with pytest.raises(LockTimeout, match="held by 'first'"):
+            await client.lock("a").acquire(timeout=0)
+        assert client.stats().calls == before + 1
+        assert len(await client.range("a/", prefix=True)) == 1
+        waiter = asyncio.ensure_future(client.lock("a").acquire())
+        await asyncio.sleep(0)
+        await asyncio.sleep(0)
+        # The release follows the waiter's first request, and is followed by that of a later caller.
+        _, later = await asyncio.gather(lock.release(), client.lock("a").acquire(timeout=0), return_exceptions=True)
+        assert isinstance(later, LockTimeout)
+        assert (await waiter).held
+
+
+@pytest.mark.parametrize("is_older", [False, True], ids=["today's node", "a node that ignores the lock"])
+async def test_waiters_keep_their_order(virtual, monkeypatch, is_older):
+    await virtual.start(3)
+    if is_older:
+        monkeypatch.setattr(LeaseService, "build_lock_command", lambda self, raw: None)
+    turns = []
+    async with virtual.client() as client, asyncio.TaskGroup() as group:
+
+        async def take(number):
+            async with client.lock("a") as lock:
+                turns.append((number, lock.fence))
+
+        async with client.lock("a") as first:
+            turns.append((0, first.fence))
+            with pytest.raises(LockTimeout):
+                await client.lock("a").acquire(timeout=0)
+            for number in (1, 2, 3):
+                group.create_task(take(number))
+                await asyncio.sleep(0.5)
+            assert len(turns) == 1
+    numbers, fences = zip(*turns, strict=True)
+    assert numbers == (0, 1, 2, 3)
+    assert list(fences) == sorted(set(fences))
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+async def test_a_lost_response_leaves_one_key_with_the_token(virtual, timeout):
+    await virtual.start(3)
+    [leader] = virtual.leaders()
+    async with virtual.client() as client:
+        await warm_up(client)
+        virtual.network.cut(leader.name, "clients", 5)
+        async with client.lock("a", timeout=timeout) as lock:
+            assert client.stats().retries
+            [key] = await client.range("a/", prefix=True)
+            assert (key.key, key.create_revision, key.version) == (lock.key, lock.fence, 1)
+
+
+async def test_a_retry_after_the_lease_has_expired_does_not_hold_the_lock(virtual):
+    await virtual.start(3)
+    [leader] = virtual.leaders()
+    async with virtual.client(leader, timeout=60) as client:
+        await warm_up(client)
+        for member in ("n1", "n2", "n3"):
+            virtual.network.cut(member, "clients", 8)
+        with pytest.raises(LockLost):
+            await client.lock("a", ttl=2).acquire()
+        assert not await client.range("a/", prefix=True)
+
+
+async def test_a_name_beyond_the_limit_is_refused_and_stores_nothing(virtual):
+    await virtual.start(max_key_bytes=64)
+    async with virtual.client() as client:
+        with pytest.raises(InvalidRequest, match="64"):
+            await client.lock("n" * 60).acquire()
+        assert not await client.range("n", prefix=True)
