@@ -32,7 +32,7 @@ def apply(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> T
 
     No quota may be set.
     """
-    compares = request.compare
+    compares = request.compare[: _COUNT_MAX + 1]  # a list is much faster to iterate
     if len(compares) > _COUNT_MAX or request.guards:
         return None
     metas: dict[bytes, bytes | None] = {}
@@ -56,7 +56,7 @@ def apply(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> T
         if not succeeded:
             break
 
-    ops = request.success if succeeded else request.failure
+    ops = (request.success if succeeded else request.failure)[: _COUNT_MAX + 1]
     if len(ops) > _COUNT_MAX:
         return None
     writes: list[_Write] = []
