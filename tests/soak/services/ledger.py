@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raftkv import LockState
-from raftkv._pb.kv_pb2 import CompactionRequest, Compare, RangeRequest, TxnRequest
+from raftkv._pb.kv_pb2 import CompactionRequest, Compare, DeleteRangeRequest, RangeRequest, TxnRequest
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv._pb.state_pb2 import LeaseExpire
 from raftkv.raft.types import ConfState, Entry
@@ -83,6 +83,7 @@ class Ledger:
         self.expired_at: dict[int, float] = {}  # by lease
         self.withdrawn: set[tuple[bytes, int]] = set()  # (key, fencing token)
         self.holders: list[Holder] = []
+        self._deleted_by_hand: set[tuple[bytes, int]] = set()  # likewise; a holder can only learn of that afterwards
         self._last_tokens: dict[bytes, int] = {}  # of the guarded writes, by the name of the lock
 
     @property
@@ -119,7 +120,9 @@ class Ledger:
         """`held` never becomes true again, so it is enough to look whenever the cluster's state changes."""
         for holder in list(self.holders):
             head = self.model.oldest(holder.name, self.model.revision)
-            if not head or (head.key, head.create_revision) != (holder.key, holder.fence):
+            if (holder.key, holder.fence) in self._deleted_by_hand:
+                self.holders.remove(holder)
+            elif not head or (head.key, head.create_revision) != (holder.key, holder.fence):
                 state = holder.state()
                 assert state in (LockState.IDLE, LockState.LOST), f"L6: {holder.key!r} is {state}, but {head} leads"
                 self._counts["locks that the SDK has lost"] += state is LockState.LOST
@@ -146,6 +149,9 @@ class Ledger:
         self._scheduler.note("log", self.index, "revision", model.revision, login, command, "->", result)
         if isinstance(command, LeaseExpire):
             self.expired_at.update({lease: self._scheduler.now for lease in leases if lease not in model.leases})
+        if model.revision > revision and isinstance(command, DeleteRangeRequest):
+            before = model.past[revision]
+            self._deleted_by_hand |= {(key, before[key].create_revision) for key in before.keys() - model.items.keys()}
         if model.revision > revision:
             for guard in getattr(command, "guards", ()):
                 name = guard.key.rpartition(b"/")[0]
