@@ -13,8 +13,8 @@ The driver calls `Raft.ready` and processes the fields of the result as follows:
     4. Apply the entries in `committed`, in order. For a CONF_CHANGE entry, call `Raft.apply_conf_change`.
        Finally, call `Raft.applied_to`.
 
-A new commit index alone never causes a write, because a restarted node learns the commit index again from the leader.
-The commit index is saved as part of the next write.
+A new commit index is saved with the next write, because a restarted node learns it again from the leader. It causes a
+write of its own only if it commits a conf change.
 
 Step 3 upholds the invariants D1 and R14 in docs/internals/invariants.md.
 """

@@ -9,14 +9,16 @@ See: Ongaro 3.8, 10.2.1; R14 in docs/internals/invariants.md.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from raftkv.raft.messages import Message
 from raftkv.raft.ready import RaftEvent, Ready
-from raftkv.raft.types import HardState, Index, NodeId, Term
+from raftkv.raft.types import EntryKind, HardState, Index, NodeId, Term
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
+
+_CONF_CHANGE: Final = EntryKind.CONF_CHANGE  # Python 3.11 looks up the members of an enum slowly
 
 
 class ReadyBuilder:
@@ -31,6 +33,7 @@ class ReadyBuilder:
         self._number = 0  # the sequence number of the last Ready
         self._submitted_vote: tuple[Term, NodeId] = (raft.term, raft.vote)  # the latest (term, vote) put in a Ready
         self.durable_vote = self._submitted_vote  # the term and the vote on disk
+        self._submitted_commit = raft.log.commit  # the latest commit index put in a Ready
         # In-flight writes that change the term or the vote, as (Ready number, (term, vote)).
         self._vote_writes: deque[tuple[int, tuple[Term, NodeId]]] = deque()
         self.holds_committed = False
@@ -68,6 +71,11 @@ class ReadyBuilder:
         entries = log.take_unstable()
         term_and_vote = (raft.term, raft.vote)
         must_sync = bool(entries) or snapshot is not None or term_and_vote != self._submitted_vote
+        committed = log.take_committed(raft.config.committed_bytes_max) if self._may_apply else ()
+        for entry in committed:
+            # After a removal, nobody may be left to tell a restarted node that the change is committed.
+            if entry.kind is _CONF_CHANGE and entry.index > self._submitted_commit:
+                must_sync = True
         hard_state = None
         if must_sync:
             # The commit index must be saved together with the entries, or membership changes would be unsafe:
@@ -76,6 +84,7 @@ class ReadyBuilder:
             # 3. So once a node has applied its committed entries, at most one change in its log is not yet in effect.
             # This limit keeps the majorities of competing candidates and leaders overlapping (docs/internals/raft.md).
             hard_state = HardState(raft.term, raft.vote, log.commit)
+            self._submitted_commit = log.commit
             log.write_begins(self._number)
             if term_and_vote != self._submitted_vote:
                 self._vote_writes.append((self._number, term_and_vote))
@@ -92,7 +101,7 @@ class ReadyBuilder:
             snapshot,
             tuple(messages),
             tuple(when_durable),
-            log.take_committed(raft.config.committed_bytes_max) if self._may_apply else (),
+            committed,
             tuple(raft.reads.confirmed),  # ReadIndex requests that now have their read index
             tuple(raft.reads.dropped),  # ReadIndex requests to retry, because the leader has changed
             tuple(self.send_snapshots),

@@ -89,7 +89,8 @@ class MemberOperator(KeyClient):
         self.world.members.remove(member)
 
     def _knows_of_removal(self, removed: Member) -> bool:
-        return all(each.node.api.conf == self._conf for each in self.world.members if each is not removed)
+        others = [each for each in self.world.members if each is not removed]
+        return all(each.is_up and each.node.api.conf == self._conf for each in others)
 
     async def _replace_disk(self) -> None:
         member = self._pick()

@@ -224,6 +224,16 @@ def test_of_two_nodes_the_remaining_one_can_lead() -> None:
         assert cluster[3 - gone].data == [b"a"]
 
 
+def test_the_remaining_node_remembers_the_removal_after_a_power_cut() -> None:
+    """Its state is not synced, and nobody is left to tell it the commit index."""
+    cluster = Cluster(2)
+    cluster.elect(1)
+    change(cluster, (REMOVE, 2))
+    cluster[2].crash()
+    cluster[1].restart()
+    assert cluster.wait_leader().id == 1
+
+
 def test_a_removed_node_does_not_disturb_the_others() -> None:
     """Ongaro 4.2.3, etcd #796."""
     cluster = Cluster(4)
