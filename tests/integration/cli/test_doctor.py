@@ -15,7 +15,7 @@ from tests.support.clusters import running_cluster
 from tests.support.commands import Terminal, ask_raftkv, run_raftkv
 from tests.support.nodes import Nodes, http
 from tests.support.pseudo_terminal import run_on_terminal
-from tests.support.released import Release
+from tests.support.released import Release, unpack_once
 from tests.support.users import PASSWORD, add_user, cluster_with_auth
 from tests.support.waiting import until
 
@@ -136,10 +136,11 @@ def test_two_voters_with_different_limits_and_an_endpoint_of_another_cluster(tmp
 
 
 @pytest.mark.full
-def test_older_nodes(tmp_path: Path, last_release: Release, first_release: Release) -> None:
+def test_older_nodes(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, first_release: Release) -> None:
+    last_without_facts = unpack_once("0.3.0", tmp_path_factory)
     with running_cluster("raftkv", tmp_path / "first", 1, command=first_release.command) as cluster:
         finds(cluster.endpoints[0], "single_voter", "not_checked")
-    with running_cluster("raftkv", tmp_path / "last", command=last_release.command) as cluster:
+    with running_cluster("raftkv", tmp_path / "last", command=last_without_facts.command) as cluster:
         finds(cluster.endpoints[0], "not_checked")
         cluster.local.restart("n1", command=NODE_COMMAND)
         found = finds(cluster.endpoints[0], "mixed_versions", "not_checked", among=True)

@@ -85,14 +85,15 @@ cp -a "$disk/." "$kept"
 
 
 @pytest.mark.system
-def test_a_restore_refuses_a_mount_point_and_a_full_disk(tmp_path: Path) -> None:
+def test_a_restore_takes_a_mount_point_and_refuses_a_full_disk(tmp_path: Path) -> None:
     disk = tmp_path / "disk"
     disk.mkdir()
 
     def restore(name: str, size: str, target: Path) -> tuple[int, str, str]:
         """The disk ends with the command's namespace, so its content is kept in `tmp_path`."""
+        kept = tmp_path / name if target == disk else tmp_path
         shell = ["unshare", "--map-root-user", "--mount", "sh", "-c", RESTORE_ON_A_NEW_DISK, "sh"]
-        tool = [*shell, str(disk), size, str(tmp_path), *RAFTKV, "snapshot", "restore", backup]
+        tool = [*shell, str(disk), size, str(kept), *RAFTKV, "snapshot", "restore", backup]
         settings = (f"--name={name}", f"--data-dir={target}", f"--initial-cluster={site.initial_cluster}")
         done = subprocess.run([*tool, *settings], capture_output=True, text=True, timeout=60, check=False)
         return done.returncode, done.stdout, done.stderr
@@ -102,12 +103,12 @@ def test_a_restore_refuses_a_mount_point_and_a_full_disk(tmp_path: Path) -> None
         site.put("n1", "k", "v" * 1_000_000)
         backup = site.save("n1", "backup")
         site.down()
-        for size, target, words in (("400m", disk, "a directory inside it"), ("512k", disk / "n1", "No space")):
-            code, left_behind, error = restore("n1", size, target)
-            assert (code, left_behind, words in error) == (1, "", True), error
+        for target in (disk, disk / "n1"):
+            code, left_behind, error = restore("n1", "512k", target)
+            assert (code, left_behind, "No space" in error) == (1, "", True), error
         for name in site.names:
             shutil.rmtree(tmp_path / name)
-            assert restore(name, "400m", disk / name)[0] == 0
+            assert restore(name, "400m", disk if name == "n3" else disk / name)[0] == 0
         site.up(*site.names)
         site.wait_healthy(*site.names)
         assert site.get("n3", "k") == b"v" * 1_000_000
