@@ -87,6 +87,8 @@ def extract(version: str, directory: Path, *paths: str) -> None:
 def unpack(version: str, directory: Path) -> Release:
     """Take a version's package out of the repository, and the file that names its entry points."""
     extract(version, directory, "raftkv", "pyproject.toml")
+    # The commands of 0.2.0 to 0.4.0 hide their arguments with it. Installed, it would also rename Celery's processes.
+    (directory / "setproctitle.py").write_text("def setproctitle(title): pass\n")
     release = Release(directory)
     # This also compiles a node's modules once. Otherwise each of the first nodes would do it.
     shown = release.run("-c", "import raftkv.server.node; print(raftkv.__file__)")
