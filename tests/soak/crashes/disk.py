@@ -78,7 +78,7 @@ class Disk:
             source = self._name(data.decode())
             self._change(({source: None} if kind is Kind.RENAME else {}) | {name: self._names[source]})
         elif inode is None:
-            assert kind in (Kind.CREATE, Kind.MKDIR), f"the recorder has missed the creation of {path}"
+            assert kind in (Kind.CREATE, Kind.MKDIR), f"the recorder has missed the creation before {operation}"
             self._versions.append((b"",) if kind is Kind.CREATE else ())
             self._change({name: len(self._versions) - 1})
         elif kind is Kind.REMOVE:

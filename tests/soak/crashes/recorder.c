@@ -16,7 +16,7 @@
 enum { CREATE, MKDIR, LINK, RENAME, REMOVE, WRITE, TRUNCATE, SYNC, FAILED_SYNC, READ }; /* as in disk.py */
 enum { ONCE, LASTING, SHORT, SHORT_THEN_ONCE };                                         /* as in recorder.py */
 
-static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER; /* makes an operation and its record one step */
+static pthread_mutex_t lock = PTHREAD_RECURSIVE_MUTEX_INITIALIZER_NP; /* makes an operation and its record one step */
 static char root[PATH_MAX];
 static volatile int watching;
 volatile long holding;
@@ -141,7 +141,13 @@ ssize_t pread(int fd, void *data, size_t size, off_t at) { PLAIN(READ, fd, NULL,
 ssize_t pread64(int fd, void *data, size_t size, off64_t at) { return pread(fd, data, size, at); }
 
 /* The model decides what is durable, so a call without effect stands in for the real sync. */
-int fsync(int fd) { PLAIN(SYNC, fd, NULL, 0, SYS_fadvise64, fd, 0L, 0L, POSIX_FADV_NORMAL); }
+static int record_sync(int fd) { PLAIN(SYNC, fd, NULL, 0, SYS_fadvise64, fd, 0L, 0L, POSIX_FADV_NORMAL); }
+int fsync(int fd) {
+    pthread_mutex_lock(&lock); /* or LevelDB's thread could remove the file after its name was looked up */
+    int result = record_sync(fd);
+    pthread_mutex_unlock(&lock);
+    return result;
+}
 int fdatasync(int fd) { return fsync(fd); }
 
 /* Without these, Python copies files by `read` and `write`. */
