@@ -6,7 +6,8 @@ import runpy
 import sys
 
 from raftkv.server.watch.hub import Watcher
-from raftkv.state import txn
+from raftkv.state import simple_txns, txn
+from raftkv.state.keys import KEY_META
 from raftkv.state.rights import Rights
 
 
@@ -19,7 +20,8 @@ def forgets_prev_kv_needs_read() -> None:
 
 
 def compares_missing_key_as_version_one() -> None:
-    txn._MISSING_KEY = (0, 0, 0, 1, 0)
+    compare_meta, version_one = txn.compare_meta, KEY_META.pack(0, 0, 0, 1, 0)
+    txn.compare_meta = simple_txns.compare_meta = lambda compare, meta: compare_meta(compare, meta or version_one)
 
 
 if __name__ == "__main__":

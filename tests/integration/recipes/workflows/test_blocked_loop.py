@@ -58,7 +58,9 @@ async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, l
                 block.end = math.inf
                 for _ in range(200):
                     assert await client.range("cache/.cache/changing/", prefix=True)
-    assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
+    errors = [record for record in caplog.records if record.levelname == "ERROR"]
+    # gRPC's poller serves the whole process. Both loops of this test are open, so a closed one is an earlier test's.
+    assert [each.getMessage() for each in errors if "Event loop is closed" not in str(each.exc_info)] == []
 
 
 class Passing(grpc.aio.UnaryUnaryClientInterceptor):
