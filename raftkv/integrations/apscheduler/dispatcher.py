@@ -82,10 +82,12 @@ class _Gate(BaseExecutor):
 
     def __init__(self, submit: Callable[[Any, list[datetime]], None]) -> None:
         super().__init__()
-        self.submit_job = submit
+        self._submit = submit
 
     def _do_submit_job(self, job: Any, run_times: list[datetime]) -> None:
-        raise NotImplementedError
+        self._submit(job, run_times)
+
+    submit_job = _do_submit_job  # the inherited one would count instances, and refuse
 
 
 class Dispatcher:
