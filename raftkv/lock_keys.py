@@ -7,15 +7,11 @@ import re
 from raftkv._pb.kv_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
 
 _LIKE_A_LEASE_ID = re.compile(rb"-?[0-9a-f]{14,16}")
-# Filling in a copy is several times as fast as building the messages.
-_OLDEST = RequestOp(
-    request_range=RangeRequest(sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1)
-)
-_JOIN = TxnRequest(
-    compare=[Compare(target=Compare.CREATE, create_revision=0)],
-    success=[RequestOp(), _OLDEST],
-    failure=[RequestOp(), _OLDEST],
-)
+
+
+def contender_key(name: bytes, lease: int) -> bytes:
+    """Return the key with which a lease stands in the queue of `name`."""
+    return b"%s/%x" % (name, lease)
 
 
 def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
@@ -34,10 +30,19 @@ def is_contender(prefix: bytes, key: bytes, lease: int) -> bool:
 
 def oldest_key_request(prefix: bytes) -> RangeRequest:
     """Return a request for the lock holder's key, which is the oldest key under `prefix` (`<name>/`)."""
-    request = RangeRequest()
-    request.CopyFrom(_OLDEST.request_range)
-    request.key, request.range_end = prefix, prefix[:-1] + b"0"
-    return request
+    end = prefix[:-1] + b"0"
+    return RangeRequest(
+        key=prefix, range_end=end, sort_order=RangeRequest.ASCEND, sort_target=RangeRequest.CREATE, limit=1
+    )
+
+
+# Filling in a copy takes half as long as building the messages.
+_OLDEST = RequestOp(request_range=oldest_key_request(b"/"))
+_JOIN = TxnRequest(
+    compare=[Compare(target=Compare.CREATE, create_revision=0)],
+    success=[RequestOp(), _OLDEST],
+    failure=[RequestOp(), _OLDEST],
+)
 
 
 def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequest:
@@ -45,7 +50,7 @@ def join_txn(name: bytes, lease: int, value: bytes, *, if_free: bool) -> TxnRequ
 
     The key is put if it does not exist yet. With `if_free`, the whole directory must be empty.
     """
-    key, start, stop = b"%s/%x" % (name, lease), name + b"/", name + b"0"
+    key, start, stop = contender_key(name, lease), name + b"/", name + b"0"
     request = TxnRequest()
     request.CopyFrom(_JOIN)
     compare, success, failure = request.compare[0], request.success, request.failure

@@ -50,7 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.lock_keys import is_contender, join_txn, oldest_key_request
+from raftkv.lock_keys import contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
@@ -129,7 +129,9 @@ class Contender(Acquisition):
         # `linger_s` is the time that is added to the lease's TTL on the server.
         lease = Lease(context, ttl_s, keep_alive=True, timeout=DEFAULT, linger_s=lock_delay_s, id=lease_id)
         # `lease.chosen` is the lease id, which the client picks before the grant. `lease.id` is 0 until the grant.
-        super().__init__(lease, value, key=self.prefix + b"%x" % lease.chosen, lost_error_class=lost_error_class)
+        super().__init__(
+            lease, value, key=contender_key(self.prefix[:-1], lease.chosen), lost_error_class=lost_error_class
+        )
 
     # --- acquiring --------------------------------------------------------------------------------------------------
 
@@ -300,7 +302,7 @@ class Contender(Acquisition):
         if not self._context.pool.view.is_etcd and len(name) + len(self.value) <= IN_GRANT_BYTES_MAX:
             lock = LockToJoin(name, self.value, if_free)
         granted = await self.lease._grant(budget, lock)
-        self.key, self.fence = self.prefix + b"%x" % self.lease.id, granted.fence
+        self.key, self.fence = contender_key(name, self.lease.id), granted.fence
         if self.fence:
             return True
         if granted.joined:

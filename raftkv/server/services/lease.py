@@ -36,7 +36,7 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from raftkv.lock_keys import join_txn
+from raftkv.lock_keys import contender_key, join_txn
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
@@ -239,7 +239,7 @@ class LeaseService:
         """
         request = LeaseGrantRequest.FromString(raw)
         name, lease = request.lock_name, request.ID
-        if not name or lease <= 0 or len(key := b"%s/%x" % (name, lease)) > self._limits.key_bytes_max:
+        if not name or lease <= 0 or len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
             return None
         txn = TxnRequest()
         # A free lock needs no sorted range, and takes the fast path of `simple_txns`.

@@ -55,7 +55,7 @@ from raftkv._pb.kv_pb2 import (
     TxnResponse,
 )
 from raftkv._pb.lease_pb2 import LeaseGrantRequest
-from raftkv.lock_keys import is_contender
+from raftkv.lock_keys import contender_key, is_contender, oldest_key_request
 from raftkv.server.auth.access import Access, Caller
 from raftkv.server.errors import InvalidField, NoLeader, OutOfService, RequestError, RequestTimeout, Stopping
 from raftkv.server.load.limits import request_limits
@@ -187,7 +187,7 @@ class LockQueue:
             if not lease:
                 lease = await self._grant_lease(caller, deadline)
                 has_written = True
-            key = _key_of(name, lease)
+            key = contender_key(name, lease)
             async with self._track_call(key) as key_calls:
                 response = await self._create_key(caller, key_calls, _create_txn(name, lease, value), lease, deadline)
                 has_written = True
@@ -233,7 +233,7 @@ class LockQueue:
             InvalidField: the key before it is data, which may never go away. The SDK then finds its own way around it.
             RequestError: the node abandoned the request.
         """
-        key = _key_of(name, lease)
+        key = contender_key(name, lease)
         held_key = await self._wait_until_oldest(caller, name, key, create_revision, lease, deadline, refuses_data=True)
         # A rewritten key needs a claim, because an `acquire` call may have adopted the key and could still withdraw it.
         return held_key if held_key.mod_revision == create_revision else await self._claim(caller, held_key, deadline)
@@ -513,10 +513,6 @@ class LockQueue:
 # Helpers that build the keys and transactions of a queue.
 
 
-def _key_of(name: bytes, lease: int) -> bytes:
-    return b"%s/%x" % (name, lease)
-
-
 def queue_key_range(name: bytes) -> tuple[bytes, bytes]:
     """Return the (key, range_end) that covers the queue of `name`."""
     prefix = name + b"/"
@@ -532,7 +528,7 @@ def _create_txn(name: bytes, lease: int, value: bytes | None) -> TxnRequest:
     Args:
         value: the key's new value; None keeps the value of an existing key.
     """
-    key = _key_of(name, lease)
+    key = contender_key(name, lease)
     put = PutRequest(key=key, value=value or b"", lease=lease)
     # If the key is attached to another lease, it belongs to another client and stays as it is.
     adopt_put = PutRequest(key=key, value=value or b"", ignore_value=value is None, ignore_lease=True)
@@ -577,12 +573,7 @@ def _own_and_predecessor_txn(name: bytes, key: bytes, create_revision: int) -> T
 
 
 def _get_oldest(name: bytes) -> RequestOp:
-    key, range_end = queue_key_range(name)
-    return RequestOp(
-        request_range=RangeRequest(
-            key=key, range_end=range_end, sort_target=RangeRequest.CREATE, sort_order=RangeRequest.ASCEND, limit=1
-        )
-    )
+    return RequestOp(request_range=oldest_key_request(name + b"/"))
 
 
 def _get(key: bytes) -> RequestOp:
