@@ -39,7 +39,6 @@ OTHER_FILES = re.compile(
     r"|cwd=(ROOT|root|Path\(__file__)|Path\((raftkv|recipes)\.__file__|\b(from|import) (bench|raftkv_examples)\b"
 )
 FAULT = re.compile(r"(?<!\bos)(?<!jobs)\.(kill|kill_leaders|pause|power_cut|inject|upgrade)(\([^)]|,)")
-HURRIED_ONCE = re.compile(r"raises\(LockTimeout\):\s+await once\(other\b.*timeout=0\.\d")
 STARTS_NODES = re.compile(
     r"\b((Async)?LocalCluster|Nodes|Site|running_cluster|cluster_with_auth)\(|raftkv_(fresh_cluster|cluster_factory)"
     r'|"(up|demo|chaos|node)"|\bNODE\b'
@@ -286,8 +285,6 @@ class Suite:
             yield "kills or disturbs nodes, and so races their timers"
         if part.is_test and any(map(_is_duration, part.nodes)):
             yield "measures time"
-        if HURRIED_ONCE.search(part.text):
-            yield "needs a new client's first claim to finish within a fraction of a second"
 
 
 def _objection_to_cluster(parts: list[Part], shared: set[Part]) -> str:

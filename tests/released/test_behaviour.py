@@ -51,6 +51,10 @@ def files_of(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     def files_of(version: str) -> Path:
         folder = tmp_path_factory.mktemp(f"tests-{version}-")
         extract(version, folder, "tests", "examples", "pyproject.toml")
+        if version == "0.2.0":  # on a busy machine, a new client needs more than 0.1 s for its first claim
+            hurried = folder / "tests/integration/workflows/test_once.py"
+            call = 'once(other, key="id", timeout={})'
+            hurried.write_text(hurried.read_text().replace(call.format(0.1), call.format(2)))
         (folder / "raftkv").symlink_to(ROOT / "raftkv")
         if (folder / VIRTUAL).exists():
             shutil.rmtree(folder / VIRTUAL)
