@@ -264,17 +264,17 @@ def _handle(patch: pytest.MonkeyPatch, kind: type, handler: Callable[[Any, Any, 
 
 # Each mutant, and a seed that finds it.
 MUTANTS = {
-    own_write_counts_before_it_is_done: 2,
+    own_write_counts_before_it_is_done: 1,
     acknowledges_before_the_disk: 0,
     holds_nothing_back: 0,
-    commits_entries_of_earlier_terms: 17,
+    commits_entries_of_earlier_terms: 27,
     votes_for_any_log: 28,
     forgets_its_vote_in_a_crash: 0,
     reads_without_asking_a_quorum: 2,
     takes_what_was_sent_again_as_new: 0,
     proposes_anew_while_the_first_may_still_come: 0,
     proposes_anew_what_a_snapshot_hides: 17,
-    does_not_send_again_on_a_new_stream: 39,
+    does_not_send_again_on_a_new_stream: 66,
     calls_what_was_sent_failed: 1,
     cuts_the_log_behind_a_state_that_is_not_durable: 7,
     votes_of_any_store_count: 36,
@@ -288,7 +288,7 @@ MUTANTS = {
 RARE = {
     reads_before_its_term_has_committed: 91,
     proposes_in_another_term_than_it_was_sent_in: 27,
-    believes_an_append_without_looking_where_it_joins: 32,
+    believes_an_append_without_looking_where_it_joins: 146,
     a_quiet_heartbeat_counts_as_answered: 4,
 }
 """The mutants that only many seeds find."""

@@ -128,17 +128,17 @@ MUTANTS = {
     repeated_calls_are_done_again: 0,
     answers_are_forgotten_in_a_restart: 0,
     an_ended_session_goes_on: 6,
-    renewals_are_not_remembered: 12,
-    a_new_leader_gives_leases_less_than_their_time: 9,
+    renewals_are_not_remembered: 0,
+    a_new_leader_gives_leases_less_than_their_time: 25,
     leases_that_are_gone_are_renewed: 9,
     nothing_expires: 1,
     guards_are_not_looked_at: 20,
     whoever_stands_in_the_queue_believes_it_holds: 2,
 }
 RARE = {
-    renewals_are_told_without_a_round: 7,
+    renewals_are_told_without_a_round: 30,
     a_checkpoint_outlives_a_renewal: 2,
-    expiry_counts_in_any_term: 3,
+    expiry_counts_in_any_term: 24,
 }
 """The mutants that only long runs find."""
 

@@ -216,19 +216,19 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS = (
-    (a_session_forgets_its_answers, 0),
-    (the_sdk_calls_an_unknown_outcome_a_failure, 3),
-    (the_sdk_trusts_its_lease_too_long, 31),
-    (a_lock_with_a_holder_seems_free, 1),
+    (a_session_forgets_its_answers, 92),
+    (the_sdk_calls_an_unknown_outcome_a_failure, 5),
+    (the_sdk_trusts_its_lease_too_long, 10),
+    (a_lock_with_a_holder_seems_free, 5),
     (a_new_member_is_never_promoted, 0),
     (a_clean_stop_leaves_half_a_batch, 28),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 4),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 8),
-    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 16),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 92),
+    (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
     (reads_skip_the_quorum, 2),
-    (watches_skip_what_a_snapshot_brings, 10),
+    (watches_skip_what_a_snapshot_brings, 3),
     (waiters_overtake_their_predecessors, 2),
-    (waiters_sleep_through_a_release, 6),
+    (waiters_sleep_through_a_release, 39),
     (watches_outlive_their_permission, 1),
     (reads_need_no_permission, 2),
     (quotas_refuse_nothing, 7),
@@ -236,7 +236,7 @@ MUTANTS = (
     (the_sweep_goes_too_far, 32),
     (a_refresh_counts_before_it_is_confirmed, 2),
     (readers_see_half_a_batch, 10),
-    (a_heartbeat_sent_asleep_reaches_nobody, 5),
+    (a_heartbeat_sent_asleep_reaches_nobody, 1),
     (a_prolonged_sleep_ends_late, 13),
 )
 
