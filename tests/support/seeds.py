@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from unittest.mock import patch
 
 from raftkv.raft import ready_builder
@@ -11,6 +12,8 @@ from tests.simulator.run import Report, run_seed
 from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "sim" / "regressions"
+# These seeds predate the write that saves a conf change's commit index. With it, each would play another run.
+_WITHOUT_SAVED_COMMIT = {7105320, 7511319, 8002504, 8014214, 9000064, 183738749, 532261606, 532263113, 594215072}
 
 
 def play(seed: int, *, operator: bool = False, stored_as: str = "", **options) -> Report:
@@ -26,6 +29,5 @@ def play(seed: int, *, operator: bool = False, stored_as: str = "", **options) -
 def replay(seed: int, *, operator: bool = False, **options) -> Report:
     """Run a seed with the settings under which it found a bug. The simulator's --print-settings wrote them."""
     run = run_operator_seed if operator else run_seed
-    # These seeds predate the write that saves a conf change's commit index. With it, each would play another run.
-    with patch.object(ready_builder, "_CONF_CHANGE", None):
+    with patch.object(ready_builder, "_CONF_CHANGE", None) if seed in _WITHOUT_SAVED_COMMIT else nullcontext():
         return run(seed, settings=str(REGRESSIONS / f"{seed}.json"), **options)
