@@ -59,7 +59,7 @@ async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, l
                 for _ in range(200):
                     assert await client.range("cache/.cache/changing/", prefix=True)
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
-    # gRPC's poller serves the whole process. Both loops of this test are open, so a closed one is an earlier test's.
+    # grpc.aio keeps an earlier test's channel until its calls are collected, and then notifies that test's loop.
     assert [each.getMessage() for each in errors if "Event loop is closed" not in str(each.exc_info)] == []
 
 
