@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
 import time
 import uuid
@@ -59,8 +60,12 @@ async def test_a_clients_own_settings_do_not_stop_the_renewals(endpoints: str, l
                 for _ in range(200):
                     assert await client.range("cache/.cache/changing/", prefix=True)
     errors = [record for record in caplog.records if record.levelname == "ERROR"]
-    # grpc.aio keeps an earlier test's channel until its calls are collected, and then notifies that test's loop.
-    assert [each.getMessage() for each in errors if "Event loop is closed" not in str(each.exc_info)] == []
+    assert [each.getMessage() for each in errors if not is_about_an_earlier_channel(each)] == []
+
+
+def is_about_an_earlier_channel(record: logging.LogRecord) -> bool:
+    """grpc.aio keeps an earlier test's channel until its calls are collected, and then notifies that test's loop."""
+    return "PollerCompletionQueue" in record.getMessage() and "Event loop is closed" in str(record.exc_info)
 
 
 class Passing(grpc.aio.UnaryUnaryClientInterceptor):
