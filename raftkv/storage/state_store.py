@@ -26,6 +26,7 @@ of its key and its whole value, including that checksum, is always `CRC_RESIDUE`
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import os
 import shutil
@@ -49,7 +50,7 @@ from raftkv.storage.leveldb.engine import (
     is_locked,
     verified_records,
 )
-from raftkv.storage.leveldb.files import log_files, repair_manifest, repair_unsynced_tail
+from raftkv.storage.leveldb.files import Version, log_files, repair_manifest, repair_unsynced_tail
 from raftkv.storage.leveldb.key_filter import KeyFilter
 from raftkv.storage.log.keys import CRC_RESIDUE
 
@@ -137,9 +138,8 @@ class StateView:
 class HeldTables:
     """Tables that LevelDB must not remove yet, even after merging them."""
 
-    def __init__(self, tables: set[int], iterator: leveldb.RawIterator, on_close: Callable[[], None]) -> None:
-        self.tables = tables
-        """The tables' LevelDB file numbers."""
+    def __init__(self, version: Version, iterator: leveldb.RawIterator, on_close: Callable[[], None]) -> None:
+        self.version = version
         self._iterator: leveldb.RawIterator | None = iterator  # an open iterator pins the tables
         self._on_close = on_close  # called once, when the tables are released
 
@@ -278,19 +278,24 @@ class StateStore:
         return StateView(self.path, self._engine.view(), self._view_closed)
 
     def hold_tables(self) -> HeldTables:
-        """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that."""
+        """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
+
+        Raises:
+            OSError: the manifest cannot be found.
+        """
+        while True:  # retry if LevelDB's background thread changes the tables in between
+            version = self._engine.version()
+            with contextlib.ExitStack() as stack:
+                try:
+                    iterator = stack.enter_context(contextlib.closing(self._handle.raw_iterator()))
+                except leveldb.Error as error:  # a table cannot be opened
+                    raise CorruptRecord(self.path, b"", error_text(error)) from error
+                if version == self._engine.version():
+                    stack.pop_all()
+                    break
         with self._views_changed:
             self._open_view_count += 1
-        while True:  # retry if LevelDB's background thread changes the tables in between
-            tables = self._engine.tables()
-            try:
-                iterator = self._handle.raw_iterator()
-            except leveldb.Error as error:  # a table cannot be opened
-                self._view_closed()
-                raise CorruptRecord(self.path, b"", error_text(error)) from error
-            if tables == self._engine.tables():
-                return HeldTables(tables, iterator, self._view_closed)
-            iterator.close()
+        return HeldTables(version, iterator, self._view_closed)
 
     def sync(self) -> None:
         """Make all earlier writes durable. Blocks only the calling thread.
@@ -334,10 +339,10 @@ class StateStore:
                     return
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
-    def remove_replaced(self, tables: set[int]) -> None:
-        """Delete those of the formerly held `tables` that were replaced meanwhile. This blocks like `compact`."""
+    def remove_replaced(self, held: Version) -> None:
+        """Delete those of the formerly `held` tables that were replaced meanwhile. This blocks like `compact`."""
         with self._maintenance_lock:
-            if not self._retired and not tables <= self._engine.tables():
+            if not self._retired and held != self._engine.version():
                 # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 

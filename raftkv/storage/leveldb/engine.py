@@ -35,6 +35,7 @@ from raftkv.storage.errors import (
     WriteFailed,
 )
 from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.files import LEVELS, Version
 
 AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
@@ -250,15 +251,23 @@ class Engine:
     def merge_bytes(self, start: bytes, stop: bytes) -> int:
         """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
         # Recent writes span all keys, so their merge may take in the logs, and all of levels 0 and 1.
-        listing = (self.handle.get_property(b"leveldb.sstables") or b"").partition(b"\n--- level 2 ---")[2]
-        deep_bytes = sum(map(int, re.findall(rb"^ \d+:(\d+)\[", listing, re.MULTILINE)))
+        deep_bytes = sum(max(0, (mib << 20) - (1 << 19)) for level, _, mib in self._levels() if level >= 2)
         total_bytes = self.size_bytes()
         return min(total_bytes, max(total_bytes - deep_bytes, self.size_between(start, stop) + MERGE_EDGES_BYTES))
 
-    def tables(self) -> set[int]:
-        """Return the file numbers of the current tables. The newest records may not be in any table yet."""
-        table_listing = self.handle.get_property(b"leveldb.sstables") or b""
-        return {int(number) for number in re.findall(rb"^ (\d+):\d+\[", table_listing, re.MULTILINE)}
+    def version(self) -> Version:
+        """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""
+        table_counts = [0] * LEVELS
+        for level, table_count, _ in self._levels():
+            table_counts[level] = table_count
+        manifest = (self.path / "CURRENT").read_text().strip()
+        return Version(table_counts, manifest, (self.path / manifest).stat().st_size)
+
+    def _levels(self) -> list[tuple[int, int, int]]:
+        """Return the number, the count of tables, and the size in MiB (to the nearest) of each level in use."""
+        # Not `leveldb.sstables`: it prints two whole keys per table, and blocks all reads and writes while it does.
+        rows = re.findall(rb"^ *(\d) +(\d+) +(\d+) ", self.handle.get_property(b"leveldb.stats") or b"", re.MULTILINE)
+        return [(int(level), int(table_count), int(mib)) for level, table_count, mib in rows]
 
     def size_bytes(self) -> int:
         """Return the total size of the database's files."""

@@ -29,9 +29,11 @@ import os
 import re
 import shutil
 import struct
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from raftkv.file_sync import sync_descriptor, sync_directory
 from raftkv.storage.checksum import crc32c
@@ -42,7 +44,8 @@ _TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
 _MASK_DELTA = 0xA282EAD8
-_LAST_LEVEL = 6  # LevelDB starts no merge from this level
+LEVELS = 7
+_LAST_LEVEL = LEVELS - 1  # LevelDB starts no merge from this level
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
 _SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, 3, 4, 9)
@@ -81,6 +84,21 @@ class LogContent:
     fault: str | None
     end: int
     has_later_record: bool
+
+
+class Version(NamedTuple):
+    """Identifies a set of tables of an open database.
+
+    LevelDB writes an edit to the manifest before it applies it, so the manifest's size alone may be one edit ahead. The
+    counts tell the two apart, because every flush or merge changes them.
+    """
+
+    table_counts: list[int]
+    """For each level."""
+    manifest: str
+    """The name of the manifest."""
+    manifest_bytes: int
+    """Its size after the tables were counted."""
 
 
 def log_files(path: Path) -> list[Path]:
@@ -199,20 +217,24 @@ def oldest_needed_log(path: Path) -> int | None:
     return number
 
 
-def cut_manifest(manifest: Path, tables: set[int]) -> None:
-    """Truncate a manifest to the latest point at which the live table numbers were exactly `tables`.
+def cut_manifest(manifest: Path, version: Version) -> list[int]:
+    """Truncate a copy of a manifest after the edit that led to `version`, and return the numbers of its tables.
 
     Raises:
-        ValueError: the manifest never listed exactly these tables.
+        ValueError: the manifest has no such edit.
     """
-    content, live_tables, end = read_log(manifest), set[int](), 0
-    for record in content.records:
-        _apply_edit(live_tables, record.payload)
-        if live_tables == tables:
-            end = record.end
+    os.truncate(manifest, version.manifest_bytes)
+    levels: dict[int, int] = {}
+    tables, end = [], 0
+    for record in read_log(manifest).records:
+        _apply_edit(levels, record.payload)
+        counts = Counter(levels.values())
+        if [counts[level] for level in range(LEVELS)] == version.table_counts:
+            tables, end = list(levels), record.end
     if not end:
-        raise ValueError(f"{manifest} never had exactly the {len(tables)} expected tables")
+        raise ValueError(f"{manifest} never had {version.table_counts} tables in its levels")
     os.truncate(manifest, end)
+    return tables
 
 
 def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
@@ -231,16 +253,17 @@ def _varint(number: int) -> bytes:
     return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + _varint(number >> 7)
 
 
-def _apply_edit(tables: set[int], edit: bytes) -> None:
-    for number, is_new in _edited_tables(edit):
-        if is_new:
-            tables.add(number)
+def _apply_edit(levels: dict[int, int], edit: bytes) -> None:
+    """Update `levels`, which maps the number of each live table to its level."""
+    for number, level in _edited_tables(edit):
+        if level is None:
+            levels.pop(number, None)
         else:
-            tables.discard(number)
+            levels[number] = level
 
 
-def _edited_tables(edit: bytes) -> Iterator[tuple[int, bool]]:
-    """Yield (table number, is_new) for each table that an edit adds or removes.
+def _edited_tables(edit: bytes) -> Iterator[tuple[int, int | None]]:
+    """Yield (table number, level) for each table that an edit adds, and (table number, None) for each that it removes.
 
     A table that moves to another level is yielded twice: first as removed, then as added.
     """
@@ -254,7 +277,7 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, bool]]:
             _, offset = _read_string(edit, offset)
         elif tag in (_EDIT_DELETED_TABLE, _EDIT_NEW_TABLE):
             table_number, offset = _read_varint(edit, offset)
-            yield table_number, tag == _EDIT_NEW_TABLE
+            yield table_number, number if tag == _EDIT_NEW_TABLE else None
             if tag == _EDIT_NEW_TABLE:
                 _, offset = _read_varint(edit, offset)  # the table's size
                 _, offset = _read_string(edit, offset)  # its smallest key
@@ -307,7 +330,7 @@ def repair_manifest(path: Path) -> None:
     is missing, the last edit was written completely and was corrupted later. This function leaves such a manifest for
     LevelDB to reject.
     """
-    tables, log_number = set[int](), 0
+    levels, log_number = dict[int, int](), 0
     existing_file_numbers = {
         int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
     }
@@ -316,17 +339,18 @@ def repair_manifest(path: Path) -> None:
         content = read_log(manifest)
         records, fault = content.records, content.fault
         if fault is None and any(
-            is_new and number not in existing_file_numbers for number, is_new in _edited_tables(records[-1].payload)
+            level is not None and number not in existing_file_numbers
+            for number, level in _edited_tables(records[-1].payload)
         ):
             records, fault = records[:-1], "a new table is missing"
         if fault is None or content.has_later_record or not records:
             return
         for record in records:
-            _apply_edit(tables, record.payload)
+            _apply_edit(levels, record.payload)
             log_number = _log_number(record.payload) or log_number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return
-    if log_number and tables | {log_number} <= existing_file_numbers:  # a manifest is in use once it names a log
+    if log_number and {*levels, log_number} <= existing_file_numbers:  # a manifest is in use once it names a log
         _truncate(manifest, records[-1].end, fault)
 
 

@@ -3,7 +3,7 @@
 A copy is needed because only one process can open a LevelDB directory. Here, a *log* is one of LevelDB's write-ahead
 logs, not the Raft log. A *table* is one of LevelDB's sorted data files (SSTables). The steps are:
 
-    event loop         StateCopy(state, DIR)     lists the state's files, and notes the lengths of its logs
+    event loop         StateCopy(state, DIR)     notes the lengths of the state's logs and of its manifest
     another process    opened_copy(DIR, ...)     adds hard links to the tables, which never change, and reads the copy
     event loop         StateCopy.close()         removes the copy, and lets LevelDB resume deleting old tables
 
@@ -22,10 +22,9 @@ from pathlib import Path
 
 from raftkv.storage.errors import NodeFatal, StoreDamaged
 from raftkv.storage.leveldb.engine import Engine
-from raftkv.storage.leveldb.files import cut_manifest, log_files
+from raftkv.storage.leveldb.files import Version, cut_manifest, log_files
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
-_CURRENT = "CURRENT"
 _LINK_SUFFIX = ".whole"
 """The suffix for a hard link to one of LevelDB's log files. The live database keeps appending to the file, so only a
 prefix of it belongs to the copy.
@@ -38,10 +37,8 @@ class CopyContent:
 
     logs: dict[str, int]
     """LevelDB's logs by file name, with the number of bytes that belong to the copy."""
-    manifest: str
-    """The name of the *manifest*, the file in which LevelDB records each change to its list of tables."""
-    tables: list[int]
-    """The numbers in the tables' names."""
+    version: Version
+    """Identifies the tables in the *manifest*, the file in which LevelDB records each change to its list of tables."""
 
 
 class StateCopy:
@@ -61,8 +58,8 @@ class StateCopy:
         shutil.rmtree(directory, ignore_errors=True)
         directory.mkdir()
         # LevelDB's background thread may convert a log to a table and delete the log at any time. Link the logs before
-        # listing the tables. This order loses nothing: if a log is deleted before it is linked, its table already
-        # exists and will be listed.
+        # holding the tables. This order loses nothing: if a log is deleted before it is linked, its table already
+        # exists and will be held.
         logs = {}
         for path in log_files(self.source):
             with contextlib.suppress(FileNotFoundError):
@@ -70,14 +67,15 @@ class StateCopy:
                 os.link(path, link)
                 logs[path.name] = link.stat().st_size
         self._held_tables = state.hold_tables()  # LevelDB removes none of these tables before `close`
-        self.content = CopyContent(logs, (self.source / _CURRENT).read_text().strip(), sorted(self._held_tables.tables))
+        self.content = CopyContent(logs, self._held_tables.version)
 
     def close(self) -> None:
         """Remove the copy, and the old tables of the state that were kept for it. This may block."""
         self._held_tables.close()
         shutil.rmtree(self.directory, ignore_errors=True)
-        with contextlib.suppress(NodeFatal):  # the state's next write raises it again
-            self._state.remove_replaced(self._held_tables.tables)
+        # The state's next write raises a `NodeFatal` again. After an `OSError`, the next flush removes the tables.
+        with contextlib.suppress(NodeFatal, OSError):
+            self._state.remove_replaced(self._held_tables.version)
 
 
 @contextlib.contextmanager
@@ -99,14 +97,15 @@ def opened_copy(
     for name, size in content.logs.items():
         with (directory / f"{name}{_LINK_SUFFIX}").open("rb") as live_log, (directory / name).open("wb") as log_copy:
             log_copy.write(live_log.read(size))
-    shutil.copyfile(source / content.manifest, directory / content.manifest)
+    version = Version(*content.version)  # JSON has made a list of it
+    shutil.copyfile(source / version.manifest, directory / version.manifest)
     # The manifest may have grown since the copy was made. Cut off the newer records.
-    cut_manifest(directory / content.manifest, set(content.tables))
-    (directory / _CURRENT).write_text(f"{content.manifest}\n")
+    tables = cut_manifest(directory / version.manifest, version)
+    (directory / "CURRENT").write_text(f"{version.manifest}\n")
     # Link only the listed tables. Opening the copy makes LevelDB write new tables, and one of them may get the name of
     # a table that the live database has created since. If that name were a hard link, the write would damage the live
     # database's table.
-    for number in content.tables:
+    for number in tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
     # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)

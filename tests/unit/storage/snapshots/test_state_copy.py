@@ -5,7 +5,9 @@ from __future__ import annotations
 import errno
 import os
 import threading
+import tracemalloc
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -62,6 +64,54 @@ def test_a_copy_has_the_records_of_its_beginning(tmp_path: Path, monkeypatch: py
             ended.set()
             compacting.join()
         assert dict(store.iterate(b"", None)) == content
+
+
+def test_later_tables_are_not_mistaken_for_as_many_earlier_ones(tmp_path: Path) -> None:
+    with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
+        for mark in (b"0", b"1"):
+            store.write([(MARK, mark)], ())
+            store.compact()
+        with closing(StateCopy(store, tmp_path / "copy")) as copy:
+            store.write([(MARK, b"2")], ())
+            store.compact()
+            with closing(store.hold_tables()) as later:
+                assert later.version.table_counts == copy.content.version.table_counts
+            assert read(copy, b"1") == {MARK: b"1"}
+        assert len(list(store.path.glob("*.ldb"))) == 1, "the replaced table is removed with the copy"
+
+
+def test_an_edit_that_is_written_but_not_applied_yet_is_left_out(tmp_path: Path) -> None:
+    """Its tables are not held, so LevelDB may remove them before the copy is opened."""
+    with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
+        store.write([(MARK, b"1")], ())
+        with closing(StateCopy(store, tmp_path / "copy")) as copy:
+            store.compact_prefixes([b"\xff"])  # only flushes the memtable
+            with closing(store.hold_tables()) as later:
+                ahead = later.version._replace(table_counts=copy.content.version.table_counts)
+                assert ahead != later.version
+            store.write([(MARK, b"2")], ())
+            store.compact()
+            copy.content = replace(copy.content, version=ahead)
+            assert read(copy, b"1") == {MARK: b"1"}
+
+
+def test_the_node_reads_no_keys_to_make_a_copy_or_to_plan_a_merge(tmp_path: Path) -> None:
+    """Both happen on the event loop. With long keys, a list of the tables' bounds is as large as the data."""
+    key_bytes = 1 << 20
+    with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
+        content = {MARK: b"1"} | {bytes([number]) * key_bytes: b"" for number in range(1, 7)}
+        store.write(content.items(), ())
+        store.compact()
+        tracemalloc.start()
+        try:
+            StateCopy(store, tmp_path / "copy").close()
+            store.prefix_merge_bytes([MARK])
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert peak_bytes < key_bytes
+        with closing(StateCopy(store, tmp_path / "copy")) as copy:
+            assert read(copy, b"1") == content
 
 
 def test_a_copy_of_another_moment_is_refused(tmp_path: Path) -> None:
