@@ -258,6 +258,8 @@ def make_rows(
     return rows
 
 
-def summarize_rows(rows: Sequence[NodeRow]) -> str:
-    """Summarize the rows in one line, for error messages."""
-    return ", ".join(f"{row.name} {row.role if row.process == 'running' else row.process}" for row in rows)
+def summarize_rows(rows: Sequence[NodeRow], statuses: Mapping[str, maintenance_pb2.StatusResponse | None]) -> str:
+    """Summarize the rows, and the errors that the nodes report, in one line of an error message."""
+    roles = ", ".join(f"{row.name} {row.role if row.process == 'running' else row.process}" for row in rows)
+    errors = [f"{name} reports {error}" for name, status in statuses.items() if status for error in status.errors]
+    return "; ".join([roles, *errors])

@@ -604,7 +604,8 @@ class AsyncLocalCluster:
         deadline = time.monotonic() + timeout_s
         while not await condition():
             if time.monotonic() >= deadline:
-                raise NotReady(state_description, timeout_s, summarize_rows(await self.status()))
+                statuses = await self._fetch_statuses(_STATUS_TIMEOUT_S)
+                raise NotReady(state_description, timeout_s, summarize_rows(self._make_rows(statuses), statuses))
             await asyncio.sleep(_POLL_S)
 
     def _prepare(self) -> bool:

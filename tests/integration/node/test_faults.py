@@ -15,7 +15,7 @@ import pytest
 
 import raftkv
 from raftkv._pb import kv_pb2, raft_pb2
-from raftkv.local import LocalCluster
+from raftkv.local import LocalCluster, NotReady
 from tests.support.nodes import OFTEN, Nodes, facts
 from tests.support.waiting import until
 
@@ -40,6 +40,14 @@ def term_of(cluster: LocalCluster, name: str) -> int:
 
 def peer_address(cluster: LocalCluster, name: str) -> str:
     return cluster.layout.peer(cluster.layout.nodes[cluster.names.index(name)])
+
+
+def test_a_wait_that_times_out_says_what_the_nodes_report(raftkv_cluster_factory: Factory) -> None:
+    cluster = raftkv_cluster_factory(nodes=2)
+    cluster.kill("n2")
+    until(lambda: cluster.status()[0].role == "no leader", "n1 has lost the quorum")
+    with pytest.raises(NotReady, match="last seen: n1 no leader, n2 exited; n1 reports etcdserver: no leader"):
+        cluster.wait_healthy(timeout_s=0.1)
 
 
 def test_a_follower_whose_entries_are_gone_gets_a_snapshot(raftkv_cluster_factory: Factory) -> None:
