@@ -5,35 +5,39 @@ from __future__ import annotations
 import pytest
 
 from raftkv import Client
-from raftkv.local import LocalCluster
-from tests.support.nodes import OFTEN
+from tests.support.nodes import OFTEN, facts
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 BYTES = 1_000_000
+# The snapshot has 33 MB. Its workers have a low priority, so beside other tests they get a few percent of a processor.
+SNAPSHOT_TIMEOUT_S = 240
 
 
-def test_a_node_that_was_away_gets_long_keys() -> None:
+def test_a_node_that_was_away_gets_long_keys(raftkv_cluster_factory) -> None:
     keys = [f"{number:02}".encode() * (BYTES // 2) for number in range(12)]
-    with LocalCluster(3, arguments=OFTEN) as cluster:
-        away = next(name for name in cluster.names if name != cluster.wait_leader())
-        with Client(cluster.endpoints, timeout=60) as client:
-            lease = client.grant_lease(3600).id
-            first = client.put(keys[0], "v", lease=lease).revision
-            cluster.kill(away)
-            for number, key in enumerate(keys):
-                client.put(key, f"{number}", lease=lease if number % 2 else 0)
-            for _ in range(30):
-                client.put("k", "v")  # the log is cut behind these, so that a snapshot must be sent
-            client.delete(keys[4])
-            assert client.get(keys[0], revision=first).text == "v"
-        cluster.restart(away)
-        cluster.wait_healthy(timeout_s=60)
-        with Client([cluster.endpoint(away)], timeout=60) as client:
-            found = client.range("0", "9" * 10, keys_only=True)
-            assert {item.key for item in found} == {key for key in keys if key != keys[4]}
-            assert set(client.lease_info(lease, keys=True).keys) == set(keys[1::2])
-            client.revoke_lease(lease)
-            assert {item.key for item in client.range("0", "9" * 10, keys_only=True)} == {
-                key for key in keys[::2] if key != keys[4]
-            }
+    cluster = raftkv_cluster_factory(nodes=3, arguments=OFTEN)
+    away = next(name for name in cluster.names if name != cluster.wait_leader())
+    with Client(cluster.endpoints, timeout=60) as client:
+        lease = client.grant_lease(3600).id
+        first = client.put(keys[0], "v", lease=lease).revision
+        cluster.kill(away)
+        for number, key in enumerate(keys):
+            client.put(key, f"{number}", lease=lease if number % 2 else 0)
+        for _ in range(30):
+            client.put("k", "v")  # the log is cut behind these, so that a snapshot must be sent
+        client.delete(keys[4])
+        assert client.get(keys[0], revision=first).text == "v"
+    # Not by health: the node is healthy at first, and then "not catching up" until it has the snapshot.
+    cluster.restart(away, wait=False)
+    until(lambda: facts(cluster, away, "snapshot_installed"), "the snapshot is installed", SNAPSHOT_TIMEOUT_S)
+    cluster.wait_healthy()
+    with Client([cluster.endpoint(away)], timeout=60) as client:
+        found = client.range("0", "9" * 10, keys_only=True)
+        assert {item.key for item in found} == {key for key in keys if key != keys[4]}
+        assert set(client.lease_info(lease, keys=True).keys) == set(keys[1::2])
+        client.revoke_lease(lease)
+        assert {item.key for item in client.range("0", "9" * 10, keys_only=True)} == {
+            key for key in keys[::2] if key != keys[4]
+        }
