@@ -51,7 +51,7 @@ def open_copy(
     Args:
         copy: the directory of the copy, which the node has prepared.
         source: the directory of the live state. The worker completes the copy with files from there.
-        content: the fields of a `CopyContent`, which lists the LevelDB files that belong to the copy.
+        content: the fields of a `CopyContent`, which identifies the LevelDB files that belong to the copy.
         mark: a key and its value at the time of copying, both in hex. Finding this pair in the copy proves that the
             copy is from the right point in time.
     """

@@ -339,10 +339,10 @@ class StateStore:
                     return
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
-    def remove_replaced(self, held: Version) -> None:
-        """Delete those of the formerly `held` tables that were replaced meanwhile. This blocks like `compact`."""
+    def remove_replaced(self) -> None:
+        """Delete the tables that were replaced while they were held. This blocks like `compact`."""
         with self._maintenance_lock:
-            if not self._retired and held != self._engine.version():
+            if not self._retired and self._engine.has_unused_tables():
                 # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 

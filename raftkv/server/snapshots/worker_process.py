@@ -150,7 +150,7 @@ def _copy_arguments(copy: StateCopy, version_record: tuple[bytes, bytes], meta: 
     return {
         "copy": str(copy.directory),
         "source": str(copy.source),  # the directory of the live database
-        "content": asdict(copy.content),  # lists the database files that belong to the copy
+        "content": asdict(copy.content),  # identifies the database files that belong to the copy
         "mark": [part.hex() for part in version_record],  # `mark` is the worker's name for `version_record`
         "meta": pack_meta(meta).hex(),
     }

@@ -257,11 +257,18 @@ class Engine:
 
     def version(self) -> Version:
         """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""
-        table_counts = [0] * LEVELS
-        for level, table_count, _ in self._levels():
-            table_counts[level] = table_count
-        manifest = (self.path / "CURRENT").read_text().strip()
-        return Version(table_counts, manifest, (self.path / manifest).stat().st_size)
+        manifest = self.path / (self.path / "CURRENT").read_text().strip()
+        while True:  # retry if LevelDB's background thread writes an edit in between
+            manifest_bytes, table_counts = manifest.stat().st_size, [0] * LEVELS
+            for level, table_count, _ in self._levels():
+                table_counts[level] = table_count
+            if manifest.stat().st_size == manifest_bytes:
+                return Version(table_counts, manifest.name, manifest_bytes)
+
+    def has_unused_tables(self) -> bool:
+        """Return whether the directory has more tables than the database. Those of a running merge count too."""
+        file_count = sum(1 for _ in self.path.glob("*.ldb"))
+        return file_count > sum(table_count for _, table_count, _ in self._levels())
 
     def _levels(self) -> list[tuple[int, int, int]]:
         """Return the number, the count of tables, and the size in MiB (to the nearest) of each level in use."""

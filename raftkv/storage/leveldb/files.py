@@ -29,7 +29,6 @@ import os
 import re
 import shutil
 import struct
-from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -90,7 +89,7 @@ class Version(NamedTuple):
     """Identifies a set of tables of an open database.
 
     LevelDB writes an edit to the manifest before it applies it, so the manifest's size alone may be one edit ahead. The
-    counts tell the two apart, because every flush or merge changes them.
+    counts tell the two apart, because every edit that changes the tables changes them.
     """
 
     table_counts: list[int]
@@ -98,7 +97,6 @@ class Version(NamedTuple):
     manifest: str
     """The name of the manifest."""
     manifest_bytes: int
-    """Its size after the tables were counted."""
 
 
 def log_files(path: Path) -> list[Path]:
@@ -217,24 +215,22 @@ def oldest_needed_log(path: Path) -> int | None:
     return number
 
 
-def cut_manifest(manifest: Path, version: Version) -> list[int]:
+def cut_manifest(manifest: Path, version: Version) -> set[int]:
     """Truncate a copy of a manifest after the edit that led to `version`, and return the numbers of its tables.
 
     Raises:
         ValueError: the manifest has no such edit.
     """
     os.truncate(manifest, version.manifest_bytes)
-    levels: dict[int, int] = {}
-    tables, end = [], 0
-    for record in read_log(manifest).records:
+    records, levels = read_log(manifest).records, [set[int]() for _ in range(LEVELS)]
+    for record in records:
         _apply_edit(levels, record.payload)
-        counts = Counter(levels.values())
-        if [counts[level] for level in range(LEVELS)] == version.table_counts:
-            tables, end = list(levels), record.end
-    if not end:
-        raise ValueError(f"{manifest} never had {version.table_counts} tables in its levels")
-    os.truncate(manifest, end)
-    return tables
+    for record in reversed(records):
+        if list(map(len, levels)) == version.table_counts:
+            os.truncate(manifest, record.end)
+            return set[int]().union(*levels)
+        _apply_edit(levels, record.payload, undo=True)
+    raise ValueError(f"{manifest} never had {version.table_counts} tables in its levels")
 
 
 def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
@@ -253,17 +249,17 @@ def _varint(number: int) -> bytes:
     return bytes((number,)) if number < 0x80 else bytes((number & 0x7F | 0x80,)) + _varint(number >> 7)
 
 
-def _apply_edit(levels: dict[int, int], edit: bytes) -> None:
-    """Update `levels`, which maps the number of each live table to its level."""
-    for number, level in _edited_tables(edit):
-        if level is None:
-            levels.pop(number, None)
+def _apply_edit(levels: list[set[int]], edit: bytes, *, undo: bool = False) -> None:
+    """Update the numbers of the live tables in each level."""
+    for level, number, is_new in _edited_tables(edit):
+        if is_new != undo:
+            levels[level].add(number)
         else:
-            levels[number] = level
+            levels[level].discard(number)
 
 
-def _edited_tables(edit: bytes) -> Iterator[tuple[int, int | None]]:
-    """Yield (table number, level) for each table that an edit adds, and (table number, None) for each that it removes.
+def _edited_tables(edit: bytes) -> Iterator[tuple[int, int, bool]]:
+    """Yield (level, table number, is_new) for each table that an edit adds or removes.
 
     A table that moves to another level is yielded twice: first as removed, then as added.
     """
@@ -277,7 +273,7 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, int | None]]:
             _, offset = _read_string(edit, offset)
         elif tag in (_EDIT_DELETED_TABLE, _EDIT_NEW_TABLE):
             table_number, offset = _read_varint(edit, offset)
-            yield table_number, number if tag == _EDIT_NEW_TABLE else None
+            yield number, table_number, tag == _EDIT_NEW_TABLE
             if tag == _EDIT_NEW_TABLE:
                 _, offset = _read_varint(edit, offset)  # the table's size
                 _, offset = _read_string(edit, offset)  # its smallest key
@@ -330,7 +326,7 @@ def repair_manifest(path: Path) -> None:
     is missing, the last edit was written completely and was corrupted later. This function leaves such a manifest for
     LevelDB to reject.
     """
-    levels, log_number = dict[int, int](), 0
+    levels, log_number = [set[int]() for _ in range(LEVELS)], 0
     existing_file_numbers = {
         int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
     }
@@ -339,8 +335,7 @@ def repair_manifest(path: Path) -> None:
         content = read_log(manifest)
         records, fault = content.records, content.fault
         if fault is None and any(
-            level is not None and number not in existing_file_numbers
-            for number, level in _edited_tables(records[-1].payload)
+            is_new and number not in existing_file_numbers for _, number, is_new in _edited_tables(records[-1].payload)
         ):
             records, fault = records[:-1], "a new table is missing"
         if fault is None or content.has_later_record or not records:
@@ -350,7 +345,7 @@ def repair_manifest(path: Path) -> None:
             log_number = _log_number(record.payload) or log_number
     except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
         return
-    if log_number and {*levels, log_number} <= existing_file_numbers:  # a manifest is in use once it names a log
+    if log_number and {log_number}.union(*levels) <= existing_file_numbers:  # a manifest is in use once it names a log
         _truncate(manifest, records[-1].end, fault)
 
 

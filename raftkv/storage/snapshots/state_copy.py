@@ -5,7 +5,7 @@ logs, not the Raft log. A *table* is one of LevelDB's sorted data files (SSTable
 
     event loop         StateCopy(state, DIR)     notes the lengths of the state's logs and of its manifest
     another process    opened_copy(DIR, ...)     adds hard links to the tables, which never change, and reads the copy
-    event loop         StateCopy.close()         removes the copy, and lets LevelDB resume deleting old tables
+    a thread           StateCopy.close()         removes the copy, and lets LevelDB resume deleting old tables
 
 The tables are linked rather than copied, so a copy needs only a few MiB, for the logs. But while the copy exists, its
 tables stay on disk even if the live database no longer needs them.
@@ -33,7 +33,7 @@ prefix of it belongs to the copy.
 
 @dataclass(frozen=True, slots=True)
 class CopyContent:
-    """The files that a copy consists of."""
+    """What a copy consists of."""
 
     logs: dict[str, int]
     """LevelDB's logs by file name, with the number of bytes that belong to the copy."""
@@ -75,7 +75,7 @@ class StateCopy:
         shutil.rmtree(self.directory, ignore_errors=True)
         # The state's next write raises a `NodeFatal` again. After an `OSError`, the next flush removes the tables.
         with contextlib.suppress(NodeFatal, OSError):
-            self._state.remove_replaced(self._held_tables.version)
+            self._state.remove_replaced()
 
 
 @contextlib.contextmanager

@@ -127,7 +127,7 @@ def test_the_process_ends_with_the_one_that_started_it(tmp_path: Path) -> None:
         arguments = {
             "copy": str(tmp_path),
             "source": str(tmp_path),
-            "content": {"logs": {"000003.log": 100}, "manifest": "MANIFEST-000002", "tables": []},
+            "content": {"logs": {"000003.log": 100}, "version": [[], "MANIFEST-000002", 0]},
             "mark": ["", ""],
             "path": str(tmp_path / "file"),
             "meta": "",

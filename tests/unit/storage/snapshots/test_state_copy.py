@@ -95,6 +95,16 @@ def test_an_edit_that_is_written_but_not_applied_yet_is_left_out(tmp_path: Path)
             assert read(copy, b"1") == {MARK: b"1"}
 
 
+def test_closing_a_copy_flushes_nothing_unless_tables_were_replaced(tmp_path: Path) -> None:
+    with closing(StateStore.open(tmp_path / "state-1", create=True)) as store:
+        store.write([(MARK, b"1")], ())
+        with closing(StateCopy(store, tmp_path / "copy")):
+            store.compact_prefixes([b"\xff"])  # only flushes the memtable
+            store.write([(MARK, b"2")], ())
+            files = set(store.path.iterdir())
+        assert set(store.path.iterdir()) == files
+
+
 def test_the_node_reads_no_keys_to_make_a_copy_or_to_plan_a_merge(tmp_path: Path) -> None:
     """Both happen on the event loop. With long keys, a list of the tables' bounds is as large as the data."""
     key_bytes = 1 << 20
