@@ -35,7 +35,7 @@ from raftkv.storage.errors import (
     WriteFailed,
 )
 from raftkv.storage.leveldb.binding import leveldb
-from raftkv.storage.leveldb.files import LEVELS, Version
+from raftkv.storage.leveldb.files import LEVELS, Version, current_manifest
 
 AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
@@ -251,13 +251,14 @@ class Engine:
     def merge_bytes(self, start: bytes, stop: bytes) -> int:
         """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
         # Recent writes span all keys, so their merge may take in the logs, and all of levels 0 and 1.
+        # LevelDB rounds the sizes, so half a MiB less per level keeps the result an upper bound.
         deep_bytes = sum(max(0, (mib << 20) - (1 << 19)) for level, _, mib in self._levels() if level >= 2)
         total_bytes = self.size_bytes()
         return min(total_bytes, max(total_bytes - deep_bytes, self.size_between(start, stop) + MERGE_EDGES_BYTES))
 
     def version(self) -> Version:
         """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""
-        manifest = self.path / (self.path / "CURRENT").read_text().strip()
+        manifest = current_manifest(self.path)
         while True:  # retry if LevelDB's background thread writes an edit in between
             manifest_bytes, table_counts = manifest.stat().st_size, [0] * LEVELS
             for level, table_count, _ in self._levels():

@@ -196,6 +196,11 @@ def _has_record_start(data: bytes, offset: int) -> bool:
 # Manifests.
 
 
+def current_manifest(path: Path) -> Path:
+    """Return the manifest that the file CURRENT names."""
+    return path / (path / "CURRENT").read_text().strip()
+
+
 def oldest_needed_log(path: Path) -> int | None:
     """Return the number of the oldest log file that LevelDB would replay, or 0 if the manifest does not name a log.
 
@@ -203,7 +208,7 @@ def oldest_needed_log(path: Path) -> int | None:
     would then open a database that has not been repaired.
     """
     try:
-        manifest = path / (path / "CURRENT").read_text().strip()
+        manifest = current_manifest(path)
         content = read_log(manifest)
         if content.fault is not None:
             return None  # the edits after the fault may name a newer log
@@ -331,7 +336,7 @@ def repair_manifest(path: Path) -> None:
         int(file.stem) for file in path.iterdir() if re.fullmatch(r"\d+\.(ldb|sst|log)", file.name)
     }
     try:
-        manifest = path / (path / "CURRENT").read_text().strip()
+        manifest = current_manifest(path)
         content = read_log(manifest)
         records, fault = content.records, content.fault
         if fault is None and any(
