@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
+from raftkv.storage.leveldb.files import Version
 from raftkv.storage.log.keys import pack_meta, unpack_meta
 from raftkv.storage.snapshots.files import write_file
 from raftkv.storage.snapshots.received_file import build_state
@@ -56,7 +57,8 @@ def open_copy(
             copy is from the right point in time.
     """
     key, value = map(bytes.fromhex, mark)
-    return opened_copy(Path(copy), Path(source), CopyContent(**content), (key, value))
+    version = Version(*content["version"])
+    return opened_copy(Path(copy), Path(source), CopyContent(content["logs"], version), (key, value))
 
 
 def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:

@@ -97,7 +97,7 @@ def opened_copy(
     for name, size in content.logs.items():
         with (directory / f"{name}{_LINK_SUFFIX}").open("rb") as live_log, (directory / name).open("wb") as log_copy:
             log_copy.write(live_log.read(size))
-    version = Version(*content.version)  # JSON has made a list of it
+    version = content.version
     shutil.copyfile(source / version.manifest, directory / version.manifest)
     # The manifest may have grown since the copy was made. Cut off the newer records.
     tables = cut_manifest(directory / version.manifest, version)
