@@ -56,7 +56,8 @@ def test_both_bindings_continue_each_others_database(c_api, tmp_path, compressio
         if turn % 3:
             database.compact_range(start=b"", stop=engine.AFTER_EVERY_KEY)
             assert database.approximate_size(b"", engine.AFTER_EVERY_KEY) > database.approximate_size(b"", b"a") > 0
-            assert b"Level  Files Size(MB)" in database.get_property(b"leveldb.stats")
+            rows = database.get_property(b"leveldb.stats").splitlines()[3:]
+            assert sum(int(row.split()[1]) for row in rows) > 0, "the levels' tables are counted"
         assert database.get_property(b"unknown") is None
         assert records(snapshot) == before
         assert [snapshot.get(key) for key in keys] == [model.get(key) for key in keys]
