@@ -35,6 +35,7 @@ class KeyCount:
         """Account for a batch that ends at `revision`, and add the result to the batch's `writes`."""
         self._count += growth
         if self._is_known and revision != self._saved_revision:
+            self._count = max(0, self._count)  # a key that a storage fault has brought back is deleted twice
             self._saved_revision = revision
             writes[KEY_COUNT_KEY] = REVISION_AND_COUNT.pack(revision, self._count)
 

@@ -1,0 +1,101 @@
+"""Mends the live keys of a state that fails its check (`raftkv.state.consistency`), for a restore or a recovery.
+
+The records are taken as the truth, because each change writes a new one, and only the sweep deletes any. The history is
+left as it is: a new cluster compacts all of it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from raftkv.state import keys
+from raftkv.state.consistency import StateInconsistent, header_in, readable
+from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, LIVE_KEY_PREFIX, RECORD_HEAD, RECORD_HEAD_BYTES, StateHeader
+from raftkv.state.store import KeyValueStore, write_all
+
+_Writes = dict[bytes, bytes | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Mended:
+    """What was wrong with a state, and which keys were changed because of it."""
+
+    problem: str
+    dropped: list[bytes]
+    """The keys that had been deleted, or that have no value."""
+    revived: list[bytes]
+    """The keys that got their latest value back."""
+
+
+def mend(store: KeyValueStore) -> Mended | None:
+    """Check a state. If it is inconsistent, make its live keys and their leases agree with its records."""
+    header = header_in(store.iterate(keys.STATE_KEY, keys.STATE_KEY + b"\0"))
+    try:
+        deque(readable(header, store.iterate(b"", None)), maxlen=0)
+    except StateInconsistent as error:
+        problem = str(error)
+    else:
+        return None
+    writes = _apply_later_records(store, header, _drop_keys_without_record(store))
+    write_all(store, writes)
+    lease_writes = _attach_to_leases(store)
+    write_all(store, lease_writes | {keys.KEY_COUNT_KEY: None})
+    changed = sorted((key[1:], meta) for key, meta in (writes | lease_writes).items() if key[:1] == LIVE_KEY_PREFIX)
+    return Mended(problem, [key for key, meta in changed if not meta], [key for key, meta in changed if meta])
+
+
+def _version_in(change_id: bytes, record: bytes) -> tuple[bytes, bytes | None]:
+    """Return the store key of the live key that a record has set, and its metadata; None after a deletion."""
+    flags, _, *numbers, key_length, _ = RECORD_HEAD.unpack_from(record)
+    live_key = LIVE_KEY_PREFIX + record[RECORD_HEAD_BYTES : RECORD_HEAD_BYTES + key_length]
+    return live_key, None if flags & keys.TOMBSTONE else change_id + keys.KEY_META_WITHOUT_ID.pack(*numbers)
+
+
+def _drop_keys_without_record(store: KeyValueStore) -> _Writes:
+    writes: _Writes = {}
+    for live_key, key_meta in store.iterate(LIVE_KEY_PREFIX, keys.LIVE_KEY_END):
+        change_id = key_meta[:CHANGE_ID_BYTES]
+        record = store.get(keys.RECORD_PREFIX + change_id) or b""
+        named_key, right_meta = _version_in(change_id, record) if len(record) >= RECORD_HEAD_BYTES else (b"", None)
+        if (named_key, right_meta) != (live_key, key_meta):
+            writes[live_key] = right_meta if named_key == live_key else None
+    return writes
+
+
+def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Writes) -> _Writes:
+    """Add to `writes` what each record implies that is later than its key's metadata."""
+    first_uncompacted_id = CHANGE_ID.pack(header.compact_revision + 1, 0)
+    for record_key, record in store.iterate(
+        keys.RECORD_PREFIX, keys.RECORD_PREFIX + CHANGE_ID.pack(header.revision + 1, 0)
+    ):
+        if len(record) < RECORD_HEAD_BYTES:
+            continue
+        change_id = record_key[1:]
+        live_key, key_meta = _version_in(change_id, record)
+        stored = store.get(live_key)
+        current = writes.get(live_key, stored)
+        if current is not None and current[:CHANGE_ID_BYTES] >= change_id:
+            continue
+        # A compacted record outdates an older version, but revives nothing: the record of its deletion may be swept.
+        writes[live_key] = key_meta if change_id >= first_uncompacted_id else None
+        if writes[live_key] == stored:
+            del writes[live_key]
+    return writes
+
+
+def _attach_to_leases(store: KeyValueStore) -> _Writes:
+    prefix, writes = keys.KEYS_BY_LEASE_PREFIX, _Writes()
+    stray = {attachment for attachment, _ in store.iterate(prefix, keys.prefix_end(prefix))}
+    for live_key, key_meta in store.iterate(LIVE_KEY_PREFIX, keys.LIVE_KEY_END):
+        lease = key_meta[-keys.LEASE_ID.size :]
+        if lease == keys.NO_LEASE:
+            continue
+        attachment = prefix + lease + live_key[1:]
+        if store.get(keys.LEASE_PREFIX + lease) is None:
+            writes[live_key] = None  # it has ended with its lease
+        elif attachment in stray:
+            stray.remove(attachment)
+        else:
+            writes[attachment] = b""
+    return writes | dict.fromkeys(stray)

@@ -1,0 +1,169 @@
+"""The check of a state against itself: no sound state fails it, and damage that a read could see does not pass."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftkv._pb.auth_pb2 import AuthRoleAddRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest
+from raftkv._pb.quota_pb2 import QuotaSetRequest
+from raftkv._pb.state_pb2 import AuthChange, SessionOpen, StoredUser
+from raftkv.state import keys
+from raftkv.state.consistency import StateInconsistent, _ChangeIds, digest_steps
+from raftkv.state.machine import StateMachine
+from raftkv.state.mending import mend
+from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
+from tests.unit.state.driver import KINDS, Driver, attachments
+from tests.unit.state.ops import Chooser, Ops
+
+SEEDS = range(25)
+
+
+def digest(store):
+    """The digest of a state, or None if it fails its check."""
+    try:
+        return _run(digest_steps(store.view(), 7))
+    except StateInconsistent:
+        return None
+
+
+def _run(steps):
+    try:
+        while True:
+            next(steps)
+    except StopIteration as stop:
+        return stop.value
+
+
+def history(seed, length=120):
+    """Yield a driver after each step of a random history with partial sweeps."""
+    choose, driver = Chooser(seed), Driver()
+    for _ in range(length):
+        ops = Ops(choose)
+        ops.revision, ops.compact_revision = driver.machine.revision, driver.machine.compact_revision
+        request = ops.any_request(1, list(driver.machine.sessions))
+        driver.apply(request if type(request) in KINDS else ops.delete())
+        if choose.chance(20):
+            driver.machine.sweep(choose.number(1, 12))
+        yield driver
+
+
+def with_deleted_entries(seed):
+    """Return a driver, and all the entries that its store has had under keys that it has no longer."""
+    seen = set()
+    for driver in history(seed):
+        seen.update(driver.store.iterate(b"", None))
+    return driver, sorted(entry for entry in seen if driver.store.get(entry[0]) is None)
+
+
+def changed(store, puts=(), deletes=()):
+    copy = store.copy()
+    copy.write(puts, deletes)
+    return copy
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_sound_replicas_agree_however_far_they_have_swept_and_however_they_batch(seed):
+    restarted, digests = Driver(), set()
+    for driver in history(seed):
+        restarted = Driver(restarted.store)
+        restarted.machine.apply(*driver.entries[-1])
+        restarted.sweep()
+        digests.add(digest(driver.store))
+        assert digest(restarted.store) == digest(driver.store)
+    assert None not in digests
+    batched = Driver()
+    batched.machine.apply_many(driver.entries)
+    assert digest(batched.store) == digest(driver.store)
+    assert len(digests) > 30
+
+
+def test_an_entry_that_comes_back_is_found_unless_it_is_compacted():
+    outcomes = Counter()
+    for seed in SEEDS:
+        driver, deleted = with_deleted_entries(seed)
+        sound = digest(driver.store)
+        for entry in deleted:
+            found = digest(changed(driver.store, [entry]))
+            kind = entry[0][:3] if entry[0][:1] in b"elm" else entry[0][:1]
+            outcomes[kind, "fails" if found is None else "same" if found == sound else "differs"] += 1
+    assert set(outcomes) == {
+        *((kind, "fails") for kind in (b"c", b"l/k")),
+        *((kind, "same") for kind in (b"h", b"r", b"m/s")),  # what the sweep has deleted
+        *((kind, "differs") for kind in (b"l/i", b"e/i", b"e/a", b"e/r")),
+    }
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_a_replica_finds_by_itself_that_it_lacks_a_readable_entry_of_a_key(seed):
+    *_, driver = history(seed)
+    driver.sweep()
+    sound, first_event = digest(driver.store), keys.CHANGE_ID.pack(max(0, driver.machine.compact_revision), 0)
+    for key, _ in driver.store.iterate(b"", None):
+        found = digest(changed(driver.store, deletes=[key]))
+        if key[:1] in b"el" or key.startswith(b"r" + first_event[:8]):  # some of these only a comparison finds
+            assert found != sound, key
+        elif key[:1] != b"m":
+            assert found is None, key
+
+
+def test_users_roles_quotas_leases_sessions_and_values_are_compared():
+    driver = Driver()
+    driver.apply(AuthChange(user_add=StoredUser(name="u")), AuthChange(role_add=AuthRoleAddRequest(name="r")))
+    driver.apply(QuotaSetRequest(prefix=b"q/", max_keys=3), LeaseGrantRequest(ID=5, TTL=9), SessionOpen())
+    driver.put(b"k", b"value")
+    sound, tried = digest(driver.store), []
+    for key, value in driver.store.iterate(b"", None):
+        if key.startswith((b"m/auth", b"m/quota", b"l/i", b"e/i", b"r")):
+            assert digest(changed(driver.store, [(key, value[:-1] + bytes((value[-1] ^ 1,)))])) != sound, key
+            tried.append(key)
+    assert len(tried) == 7
+
+
+def test_entries_of_a_later_version_are_ignored():
+    driver = Driver()
+    driver.put(b"k")
+    assert digest(changed(driver.store, [(b"a/index", b"1"), (b"m/new", b"2")])) == digest(driver.store)
+
+
+def test_a_key_that_came_back_can_be_deleted_again_although_it_is_the_last():
+    driver = Driver()
+    driver.put(b"k")
+    entry = (b"ck", driver.store.get(b"ck"))
+    driver.delete(b"k")
+    driver = Driver(changed(driver.store, [entry]))
+    assert driver.delete(b"k").deleted == 1
+    assert digest(driver.store) is None
+
+
+def test_ids_are_not_found_across_their_boundaries():
+    ids = _ChangeIds()
+    first, second = bytes(range(12)), bytes(range(12, 24))
+    across = (first + second)[5:17]
+    ids._buckets[hash(across) & 0x3FFF] += first + second
+    assert across not in ids
+    ids.add(across)
+    assert across in ids
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_mending_undoes_any_set_of_entries_that_came_back(seed):
+    driver, deleted = with_deleted_entries(seed)
+    assert mend(driver.store.copy()) is None
+    choose = Chooser(seed)
+    back = dict(entry for entry in deleted if entry[0].startswith((b"c", b"l/k")) and choose.chance(70))
+    first_uncompacted = keys.CHANGE_ID.pack(driver.machine.compact_revision + 1, 0)
+    lost = [key for key, meta in driver.store.iterate(b"c", b"d") if meta >= first_uncompacted][:1]
+    store = changed(driver.store, back.items(), lost)
+    mended = mend(store)
+    assert mended.dropped == sorted(key[1:] for key in back if key[:1] == b"c")
+    assert mended.revived == [key[1:] for key in lost]
+    convert_for_new_cluster(store, BUMP_MIN)
+    restored = Driver(store)
+    assert digest(store) is not None
+    restored.sweep(3)
+    assert digest(store) is not None
+    assert (restored.values(), attachments(store)) == (driver.values(), attachments(driver.store))
+    assert StateMachine(store).leases.keys() == driver.machine.leases.keys()
