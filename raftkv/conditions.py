@@ -111,7 +111,7 @@ _ROWS: Final = (
     ),
     Condition(
         "replica_differs", "critical", "The node's data differs from that of the majority.",
-        "A voter repairs itself. For a learner, run `raftkv member remove NAME`, and add it again without its data.",
+        "The node repairs itself once a majority of the voters is sound. Start or upgrade the other members.",
         "replicas-differ", reason="replica differs",
     ),
     Condition(
@@ -140,6 +140,17 @@ _ROWS: Final = (
         "Start the members that are down. If it lasts, compare them with `raftkv endpoint hashkv --cluster`, and run "
         f"{RECOVER} on the correct one.",
         "replicas-differ",
+    ),
+    Condition(
+        "replica_damaged", "critical", "The node's data contradicts itself, so it gives no snapshots or backups.",
+        "The node repairs itself if a majority of the voters is sound, up and upgraded. Otherwise stop all nodes and "
+        f"run {RECOVER}, on a sound member if there is one. That drops keys which had been deleted.",
+        "stored-data-is-damaged",
+    ),
+    Condition(
+        "scrub_overdue", "warning", "The node has not finished a check of its stored data for three hours.",
+        "Look for scrub_postponed in its log, and free space on its disk. Otherwise restart the node.",
+        "the-scrub-has-stopped",
     ),
     Condition(
         "disk_full", "critical", "The node's disk is full, so the node refuses writes that need space.",

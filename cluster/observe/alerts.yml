@@ -279,3 +279,17 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: No backup has been taken from the node within --backup-max-age."
           runbook: docs/operate/troubleshooting.md#backups-have-stopped
+
+      - alert: RaftkvReplicaDamaged
+        expr: raftkv_condition{job=~"raftkv.*", condition="replica_damaged"} == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }}: The node's data contradicts itself, so it gives no snapshots or backups."
+          runbook: docs/operate/troubleshooting.md#stored-data-is-damaged
+
+      - alert: RaftkvScrubOverdue
+        expr: raftkv_condition{job=~"raftkv.*", condition="scrub_overdue"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }}: The node has not finished a check of its stored data for three hours."
+          runbook: docs/operate/troubleshooting.md#the-scrub-has-stopped

@@ -200,6 +200,7 @@ class NodeFacts(_message.Message):
     LOG_SYNCS_FIELD_NUMBER: _builtins.int
     MAY_BOOTSTRAP_FIELD_NUMBER: _builtins.int
     LAST_BACKUP_TIME_FIELD_NUMBER: _builtins.int
+    SCRUB_FIELD_NUMBER: _builtins.int
     resident_bytes: _builtins.int
     election_ms: _builtins.int
     wall_clock: _builtins.float
@@ -220,6 +221,10 @@ class NodeFacts(_message.Message):
     def log_syncs(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyBucket]:
         """The syncs of the log since the node's start, by the time that they took."""
 
+    @_builtins.property
+    def scrub(self) -> Global___ScrubFacts:
+        """Absent if the node does not scrub."""
+
     def __init__(
         self,
         *,
@@ -231,16 +236,50 @@ class NodeFacts(_message.Message):
         log_syncs: _abc.Iterable[Global___LatencyBucket] | None = ...,
         may_bootstrap: _builtins.bool = ...,
         last_backup_time: _builtins.int | None = ...,
+        scrub: Global___ScrubFacts | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "last_backup_time", b"last_backup_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "last_backup_time", b"last_backup_time", "scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "last_backup_time", b"last_backup_time", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time", "certificate_expiries", b"certificate_expiries", "election_ms", b"election_ms", "last_backup_time", b"last_backup_time", "log_syncs", b"log_syncs", "may_bootstrap", b"may_bootstrap", "resident_bytes", b"resident_bytes", "scrub", b"scrub", "shared_settings", b"shared_settings", "wall_clock", b"wall_clock"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_backup_time: _TypeAlias = _typing.Literal["last_backup_time"]  # noqa: Y015
     _WhichOneofArgType__last_backup_time: _TypeAlias = _typing.Literal["_last_backup_time", b"_last_backup_time"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_backup_time) -> _WhichOneofReturnType__last_backup_time | None: ...
 
 Global___NodeFacts: _TypeAlias = NodeFacts  # noqa: Y015
+
+@_typing.final
+class ScrubFacts(_message.Message):
+    """The node's passes over its stored data."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FINISHED_TIME_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    IS_RUNNING_FIELD_NUMBER: _builtins.int
+    finished_time: _builtins.float
+    """When the last pass over the current state was finished, in seconds since 1970; 0 if there was none."""
+    index: _builtins.int
+    """The log index of that pass."""
+    digest: _builtins.bytes
+    """Equal on sound replicas at equal indexes. Empty if the node's data has failed its own check."""
+    is_running: _builtins.bool
+    def __init__(
+        self,
+        *,
+        finished_time: _builtins.float = ...,
+        index: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        is_running: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "finished_time", b"finished_time", "index", b"index", "is_running", b"is_running"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubFacts: _TypeAlias = ScrubFacts  # noqa: Y015
 
 @_typing.final
 class ReceivedMessages(_message.Message):

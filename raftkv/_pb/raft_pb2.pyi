@@ -106,6 +106,7 @@ class PeerMessage(_message.Message):
     HASH_VERDICT_FIELD_NUMBER: _builtins.int
     TRACE_ASK_FIELD_NUMBER: _builtins.int
     TRACE_ANSWER_FIELD_NUMBER: _builtins.int
+    SCRUB_ASK_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def pre_vote(self) -> Global___RaftPreVote: ...
     @_builtins.property
@@ -144,6 +145,8 @@ class PeerMessage(_message.Message):
     def trace_ask(self) -> Global___TraceAsk: ...
     @_builtins.property
     def trace_answer(self) -> Global___TraceAnswer: ...
+    @_builtins.property
+    def scrub_ask(self) -> Global___ScrubAsk: ...
     def __init__(
         self,
         *,
@@ -166,12 +169,13 @@ class PeerMessage(_message.Message):
         hash_verdict: Global___HashVerdict | None = ...,
         trace_ask: Global___TraceAsk | None = ...,
         trace_answer: Global___TraceAnswer | None = ...,
+        scrub_ask: Global___ScrubAsk | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "scrub_ask", b"scrub_ask", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append", b"append", "append_reply", b"append_reply", "forward", b"forward", "hash_answer", b"hash_answer", "hash_ask", b"hash_ask", "hash_verdict", b"hash_verdict", "heartbeat", b"heartbeat", "heartbeat_reply", b"heartbeat_reply", "kind", b"kind", "lease_answer", b"lease_answer", "lease_ask", b"lease_ask", "pre_vote", b"pre_vote", "pre_vote_reply", b"pre_vote_reply", "read_index", b"read_index", "read_index_reply", b"read_index_reply", "scrub_ask", b"scrub_ask", "timeout_now", b"timeout_now", "trace_answer", b"trace_answer", "trace_ask", b"trace_ask", "vote", b"vote", "vote_reply", b"vote_reply"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "timeout_now", "read_index", "read_index_reply", "forward", "lease_ask", "lease_answer", "hash_ask", "hash_answer", "hash_verdict", "trace_ask", "trace_answer"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["pre_vote", "pre_vote_reply", "vote", "vote_reply", "append", "append_reply", "heartbeat", "heartbeat_reply", "timeout_now", "read_index", "read_index_reply", "forward", "lease_ask", "lease_answer", "hash_ask", "hash_answer", "hash_verdict", "trace_ask", "trace_answer", "scrub_ask"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -267,10 +271,15 @@ class HashAnswer(_message.Message):
     ROUND_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
+    SCRUB_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     round: _builtins.int
     index: _builtins.int
     hash: _builtins.int
+    @_builtins.property
+    def scrub(self) -> Global___ScrubReport:
+        """Absent if the sender does not scrub."""
+
     def __init__(
         self,
         *,
@@ -278,14 +287,72 @@ class HashAnswer(_message.Message):
         round: _builtins.int = ...,
         index: _builtins.int = ...,
         hash: _builtins.int = ...,
+        scrub: Global___ScrubReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scrub", b"scrub"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "index", b"index", "round", b"round", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hash", b"hash", "index", b"index", "round", b"round", "scrub", b"scrub", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___HashAnswer: _TypeAlias = HashAnswer  # noqa: Y015
+
+@_typing.final
+class ScrubAsk(_message.Message):
+    """From the leader: check and hash what you store as of this index."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubAsk: _TypeAlias = ScrubAsk  # noqa: Y015
+
+@_typing.final
+class ScrubReport(_message.Message):
+    """See raftkv/replica/scrub.py."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INDEX_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    IS_UNSOUND_FIELD_NUMBER: _builtins.int
+    IS_DUE_FIELD_NUMBER: _builtins.int
+    IS_RUNNING_FIELD_NUMBER: _builtins.int
+    FORMAT_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    digest: _builtins.bytes
+    is_unsound: _builtins.bool
+    is_due: _builtins.bool
+    is_running: _builtins.bool
+    format: _builtins.int
+    def __init__(
+        self,
+        *,
+        index: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        is_unsound: _builtins.bool = ...,
+        is_due: _builtins.bool = ...,
+        is_running: _builtins.bool = ...,
+        format: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "format", b"format", "index", b"index", "is_due", b"is_due", "is_running", b"is_running", "is_unsound", b"is_unsound"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScrubReport: _TypeAlias = ScrubReport  # noqa: Y015
 
 @_typing.final
 class HashVerdict(_message.Message):
@@ -297,10 +364,16 @@ class HashVerdict(_message.Message):
     INDEX_FIELD_NUMBER: _builtins.int
     HASH_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    ROUND_FIELD_NUMBER: _builtins.int
+    MUST_WAIT_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     index: _builtins.int
     hash: _builtins.int
     format: _builtins.int
+    round: _builtins.int
+    """The state that has answered in this round is wrong, even if it has that hash."""
+    must_wait: _builtins.bool
+    """Stop serving, but keep the data. Only sent to nodes that scrub."""
     def __init__(
         self,
         *,
@@ -308,10 +381,12 @@ class HashVerdict(_message.Message):
         index: _builtins.int = ...,
         hash: _builtins.int = ...,
         format: _builtins.int = ...,
+        round: _builtins.int = ...,
+        must_wait: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "hash", b"hash", "index", b"index", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "hash", b"hash", "index", b"index", "must_wait", b"must_wait", "round", b"round", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

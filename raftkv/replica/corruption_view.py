@@ -27,11 +27,18 @@ class RaftView:
         # `conf.founders` lists the initial members while a new cluster is bootstrapping, and is empty afterwards.
         return self._raft.role is Role.LEADER and not self._raft.conf.founders
 
+    @property
+    def last_index(self) -> int:
+        return self._raft.log.last
+
     def members(self) -> Collection[NodeId]:
         return self._raft.conf.members()
 
     def voters(self) -> Collection[NodeId]:
         return self._raft.conf.voters
+
+    def learners(self) -> Collection[NodeId]:
+        return self._raft.conf.learners
 
     def joining_learners(self) -> Collection[NodeId]:
         """Return the learners that are promoted once they have caught up."""
@@ -60,6 +67,11 @@ class RaftView:
         ]
         return [self.node_id, *active_peers]
 
+    def hand_over(self, successor: NodeId) -> None:
+        """Try to transfer the leadership."""
+        with contextlib.suppress(RaftRefused):  # a later check retries
+            self._raft.transfer_leadership(successor)
+
     def readmit(self, member: NodeId) -> None:
         """Make `member`, a voter whose store has changed, a learner. It is promoted again once it has caught up."""
         with contextlib.suppress(RaftRefused):  # a later check retries
@@ -73,6 +85,6 @@ class RaftView:
         """Return whether this node may replace its corrupt state by starting over with an empty store.
 
         It then forgets its vote. That is safe only if the membership records stores, because the cluster then ignores
-        votes from the new one. Without records, or as a learner, the node keeps its data until an operator intervenes.
+        votes from the new one. Without records, the node keeps its data until an operator intervenes.
         """
-        return bool(self._raft.store_records) and self._raft.conf.is_voter(self.node_id)
+        return bool(self._raft.store_records)

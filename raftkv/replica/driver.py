@@ -23,7 +23,7 @@ every message that depends on a write. Such a message appears in `Effects.send` 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from typing import Protocol
 
 from raftkv.raft.ready import RaftEvent
@@ -132,6 +132,8 @@ class Driver:
         self._installing: dict[int, SnapshotMeta] = {}  # number of the write -> the snapshot it installs
         self._applying: tuple[list[Apply], Applying] | None = None  # the batch in which the host has paused
         self._wanted_snapshots: list[tuple[NodeId, int, int]] = []  # (peer, index, term), until `index` is applied
+        self.batch_end: Callable[[], int] = lambda: 0
+        """Returns an index at which a batch must end, because the state is to be read there; 0 if there is none."""
         leases.next_read_round = lambda: replica.next_read_round
 
     @property
@@ -148,7 +150,7 @@ class Driver:
         """Give up on the paused batch, because its state is being closed or replaced."""
         if self._applying is not None:
             self._applying[1].close()
-            self._applying = None
+            self._applying, self._unapplied = None, []
             self._replica.raft.ready_builder.holds_committed = False
 
     def tick(self) -> None:
@@ -237,8 +239,10 @@ class Driver:
                 self._host.send_snapshot(peer, index)
 
     def _apply_buffered(self) -> None:
-        applies, self._unapplied, self._unapplied_bytes = self._unapplied, [], 0
-        if applies:
+        while self._unapplied and self._applying is None:
+            applies, self._unapplied, self._unapplied_bytes = self._unapplied, [], 0
+            if (count := self.batch_end() - applies[0].entry.index + 1) > 0:
+                applies, self._unapplied = applies[:count], applies[count:]
             self._continue_apply(applies, self._host.apply(applies))
 
     def _continue_apply(self, applies: list[Apply], steps: Applying) -> None:

@@ -27,6 +27,7 @@ from raftkv.server.consensus import Consensus
 from raftkv.server.disk.file_pins import FilePins
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.scrubber import Scrubber
 from raftkv.server.disk.space import SpaceManager
 from raftkv.server.environment import Environment
 from raftkv.server.errors import OutOfService, RequestError, Stopping, TransferTimeout
@@ -188,8 +189,9 @@ class Node:
         backups = Backups(storage, raft, space, tasks.spawn, environment.executor)
 
         # Who is a member, and whose data can be trusted.
+        self._scrubber = Scrubber(storage, tasks.spawn, environment.executor, environment.thread_clock)
         corruption_host = NodeCorruptionHost(
-            storage, raft, peers, consensus.submit_as_leader, turns.schedule, self._on_corrupt_state
+            storage, raft, peers, self._scrubber, consensus.submit_as_leader, turns.schedule, self._on_corrupt_state
         )
         self._corruption_check = corruption_check = CorruptionCheck(corruption_host, clock, incarnation)
         self._gate_host = gate_host = NodeGateHost(
@@ -219,7 +221,7 @@ class Node:
         )
         self.api = api = NodeApi(
             config, environment, storage, raft, gate, consensus, requests, leases, members, space, backups,
-            local_readers, freshness, serving_status, read_probe, measures, turns, tasks,
+            corruption_check.scrub, local_readers, freshness, serving_status, read_probe, measures, turns, tasks,
         )  # fmt: skip
         self.health = health = NodeHealth(
             api, replica, lambda: self.runtime.driver, log_writer, requests, gate_host, leader_probe, serving_status,
@@ -352,6 +354,7 @@ class Node:
         self.runtime.close()
         self.log_writer.close()
         self.api.space.close()
+        self._scrubber.close()
         self.storage.close()
 
 

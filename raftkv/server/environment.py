@@ -34,6 +34,8 @@ class Environment:
     machine_clock: Clock
     """Monotonic, and the same in all processes of the machine, even if a clock fault is injected."""
     wall_clock: Clock
+    thread_clock: Clock
+    """The processor time of the calling thread."""
     random: Random
     """The source of ids, secrets and jitter."""
     executor: NewExecutor
@@ -56,6 +58,7 @@ class Environment:
             boot_clock=partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)),
             machine_clock=time.perf_counter,
             wall_clock=time.time,
+            thread_clock=time.thread_time,
             random=SystemRandom(),
             executor=ThreadPoolExecutor,
             dial_peer=tls.dial_peer,

@@ -18,6 +18,7 @@ from raftkv.replica.admission.gate import Gate
 from raftkv.replica.admission.history import LEGACY_ID
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
+from raftkv.replica.scrub import Scrub
 from raftkv.server.consensus import Consensus
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.space import SpaceManager
@@ -118,6 +119,7 @@ class NodeApi:
         members: MembersApi,
         space: SpaceManager,
         backups: Backups,
+        scrub: Scrub,
         local_readers: LocalReaders,
         freshness: Freshness,
         serving_status: ServingStatus,
@@ -136,6 +138,7 @@ class NodeApi:
         """Installing a snapshot replaces the state machine, so do not keep a reference across an `await`."""
         self.members, self.space, self.measures, self.freshness = members, space, measures, freshness
         self.last_backup = LastBackup(config.data_dir, config.backup_max_age, self.clock, environment.wall_clock)
+        self.scrub = scrub
         self.local_readers = local_readers
         """Services report here that clients read or watch. The leader then announces each commit without delay."""
         self.on_applied: Callable[[], None] = lambda: None
@@ -194,6 +197,13 @@ class NodeApi:
     def feature_level(self) -> int:
         """The highest feature level (version of the log entry formats) that all members are known to support."""
         return self._gate.feature_level
+
+    @property
+    def last_scrub_time(self) -> float:
+        """When the last pass over the current state was finished, by the wall clock; 0 if there was none."""
+        if self.scrub.last is None:
+            return 0.0
+        return self.environment.wall_clock() - (self.clock() - self.scrub.finished_at)
 
     def status(self) -> NodeStatus:
         """Return this node's current status."""

@@ -216,6 +216,8 @@ class StateMachine:
         """The members whose replicas have diverged. Their CORRUPT alarms do not stop other members."""
         self.is_diverged = False
         """Whether this replica has diverged. The node sets this flag and stops serving requests."""
+        self.damage = ""
+        """How this replica has failed its own check (`raftkv.state.consistency`), if it has. The node sets this."""
         self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)
         self._listings = ListingCache()  # the live keys under recently listed prefixes
         self._lease_keys = LeaseKeyCache()  # the keys attached to recently granted leases
@@ -693,6 +695,11 @@ class StateMachine:
     def corrupt(self) -> bool:
         """Whether a cluster-wide CORRUPT alarm is active, which stops every node."""
         return any(alarm_type == CORRUPT and member not in self.diverged_members for member, alarm_type in self.alarms)
+
+    @property
+    def is_unsound(self) -> bool:
+        """Whether this replica is known to be wrong, so that it must not be copied."""
+        return self.is_diverged or bool(self.damage)
 
     def _alarm_refusal(self, kind: int, payload: bytes) -> RefusalCode | None:
         """Return the code with which an active alarm refuses this command, or None if the command may run.

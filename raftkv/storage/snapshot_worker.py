@@ -1,9 +1,9 @@
 """A worker process that runs one slow snapshot task, started by `raftkv.server.snapshots.worker_process`.
 
-    python -m raftkv.storage.snapshot_worker write    write a snapshot file from a copy of the state
     python -m raftkv.storage.snapshot_worker build    build a state directory from a received snapshot
 
-The *state* is the state machine's LevelDB database. Only one process can open it, so the worker reads a copy.
+The *state* is the state machine's LevelDB database. Only one process can open it, so a worker that writes a snapshot
+(`raftkv.server.snapshots.writing_worker`) reads a copy.
 
 The worker reads the task's arguments as one line of JSON from stdin and writes the result, or an error, as JSON to
 stdout. The worker's parent process is the node, which keeps the pipe to stdin open. EOF therefore means that the
@@ -24,8 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from raftkv.storage.leveldb.files import Version
-from raftkv.storage.log.keys import pack_meta, unpack_meta
-from raftkv.storage.snapshots.files import write_file
+from raftkv.storage.log.keys import pack_meta
 from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import CopyContent, opened_copy
 from raftkv.storage.state_store import StateStore
@@ -61,20 +60,13 @@ def open_copy(
     return opened_copy(Path(copy), Path(source), CopyContent(content["logs"], version), (key, value))
 
 
-def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
-    """Write the snapshot file `path` from a copy. `meta` is in hex. Return the snapshot's size and SHA-256 digest."""
-    with open_copy(**copy) as state:
-        size, digest = write_file(Path(path), state, unpack_meta(bytes.fromhex(meta)))
-    return {"size": size, "digest": digest.hex()}
-
-
 def _build(part: str, directory: str) -> dict[str, object]:
     """Build the state `directory` from `part`, the path of the received snapshot (a .part file)."""
     meta, digest = build_state(Path(part), Path(directory))
     return {"meta": pack_meta(meta).hex(), "digest": digest.hex()}
 
 
-_TASKS: Final[dict[str, Callable[..., dict[str, object]]]] = {"write": _write, "build": _build}
+_TASKS: Final[dict[str, Callable[..., dict[str, object]]]] = {"build": _build}
 
 
 def _exit_with_parent() -> None:

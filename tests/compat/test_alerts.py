@@ -26,6 +26,7 @@ import raftkv
 from raftkv.cli.common import calls
 from raftkv.conditions import CONDITIONS
 from raftkv.raft.messages import Append
+from raftkv.replica import scrub
 from raftkv.replica.admission.gate import Gate
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
@@ -474,7 +475,7 @@ def test_a_replica_diverges(virtual, fires, name, operator):
         assert "CORRUPT" in operator.run("alarm list")
         operator.run("endpoint hashkv")
     else:
-        operator.is_told("A voter repairs itself")
+        operator.is_told("The node repairs itself")
     operator.sees_it_clear()
 
 
@@ -492,6 +493,36 @@ def test_replicas_disagree_without_a_majority(virtual, fires, name, operator):
     operator.is_told("Start the members that are down")
     operator.start_the_others()
     assert "k19" in operator.sees_it_clear()
+
+
+@tries("replica_damaged")
+def test_a_replica_loses_an_entry(virtual, fires, name, operator):
+    async def cause():
+        _, _, member = await start(virtual)
+        await asyncio.sleep(1)
+        await member.crash()
+        member.disk.state.write((), [b"c" + KEPT[0].encode()])
+        member.start()
+
+    fires(cause())
+    operator.find(name)
+    operator.is_told("The node repairs itself")
+    operator.sees_it_clear()
+
+
+@tries("scrub_overdue")
+def test_the_scrub_finds_no_room(virtual, fires, monkeypatch, name, operator):
+    async def cause():
+        [member] = await start(virtual, 1)
+        member.node.storage.disk_space = lambda: (100 << 20, 1 << 40)
+
+    monkeypatch.setattr(scrub, "INTERVAL_S", 10)
+    monkeypatch.setattr(scrub, "OVERDUE_S", 30)
+    fires(cause())
+    operator.find(name)
+    operator.is_told("free space on its disk")
+    del operator.member().node.storage.disk_space
+    operator.sees_it_clear("single_voter")
 
 
 @tries("disk_low", "disk_full")

@@ -33,6 +33,7 @@ def doctor(settings: Settings) -> int:
     """
     from raftkv.cli.admin.doctor_backups import backup_line, last_backup
     from raftkv.cli.admin.doctor_findings import diagnose
+    from raftkv.cli.admin.doctor_scrub import scrub_line, scrubs
     from raftkv.cli.admin.doctor_survey import survey_cluster
 
     survey = survey_cluster(settings)
@@ -53,11 +54,12 @@ def doctor(settings: Settings) -> int:
     )
     print_answer(
         settings.output,
-        simple=_lines(members, backup_line(survey), findings, problem_count),
+        simple=_lines(members, (backup_line(survey), scrub_line(survey)), findings, problem_count),
         json={
             "healthy": not problem_count,
             "members": [dict(zip(_MEMBER_COLUMNS, row, strict=True)) for row in members],
             "last_backup": dataclasses.asdict(backup) if (backup := last_backup(survey)) else None,
+            "last_scrub": [dataclasses.asdict(scrub) for scrub in scrubs(survey)],
             "findings": [dataclasses.asdict(finding) for finding in findings],
         },
         table=(("SEVERITY", "FINDING", "MEMBERS", "SUMMARY", "REMEDY"), rows),
@@ -79,15 +81,17 @@ def _member_rows(survey: Survey) -> list[list[str]]:
     return sorted(rows)
 
 
-def _lines(members: list[list[str]], backup: str, findings: Sequence[Finding], problem_count: int) -> Iterator[str]:
+def _lines(
+    members: list[list[str]], upkeep: Sequence[str], findings: Sequence[Finding], problem_count: int
+) -> Iterator[str]:
     from raftkv.cli.admin.node_tables import role_table
 
     if members:
         titles = [column.upper() for column in _MEMBER_COLUMNS]
         yield from role_table(titles, [[cell or "-" for cell in row] for row in members])
         yield ""
-    if backup:
-        yield from (_printable(backup), "")
+    if any(upkeep):
+        yield from (*map(_printable, filter(None, upkeep)), "")
     for finding in findings:
         severity = output.style(finding.severity.upper().ljust(8), fg=_COLOURS[finding.severity], bold=True)
         where = _printable(f" on {', '.join(finding.members)}") if finding.members else ""

@@ -30,7 +30,11 @@ def backup_line(survey: Survey) -> str:
     if (backup := last_backup(survey)) is None:
         knows = any(answer.facts and answer.facts.HasField("last_backup_time") for _, _, answer in survey.nodes)
         return "Last backup: none on record." if knows else ""
-    seconds = abs(backup.age_seconds)
+    when = "ago" if backup.age_seconds >= 0 else "in the future"
+    return f"Last backup: {age_text(abs(backup.age_seconds))} {when}, from {backup.member}."
+
+
+def age_text(seconds: int) -> str:
+    """Return a duration in the largest unit of which it has at least two."""
     units = ((86400, "days"), (3600, "h"), (60, "min"))
-    age = next((f"{seconds // size} {unit}" for size, unit in units if seconds >= 2 * size), f"{seconds} s")
-    return f"Last backup: {age} {'ago' if backup.age_seconds >= 0 else 'in the future'}, from {backup.member}."
+    return next((f"{seconds // size} {unit}" for size, unit in units if seconds >= 2 * size), f"{seconds} s")

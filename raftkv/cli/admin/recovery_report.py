@@ -11,8 +11,10 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from raftkv.cli.printing.output import escaped
+
 if TYPE_CHECKING:
-    from raftkv.server.recovery.restore import Recovered, RestoreConfig
+    from raftkv.server.recovery.restore import Mended, Recovered, RestoreConfig
     from raftkv.server.recovery.survivors import OldClusterSummary
 
 
@@ -42,6 +44,13 @@ def report(recovered: Recovered) -> str:
     )
 
 
+def describe_mending(mended: Mended) -> Iterator[str]:
+    """Yield the lines that say what was wrong with the data, and which keys were changed."""
+    yield f"The data was damaged: {mended.problem}. Prefer a sound member's, if you have it."
+    yield from (f"  key dropped, because it was deleted or has no value: {escaped(key)}" for key in mended.dropped)
+    yield from (f"  key set to its latest value: {escaped(key)}" for key in mended.revived)
+
+
 def _indented(lines: Iterator[str]) -> Iterator[str]:
     return (f"  {line}" for line in lines)
 
@@ -67,6 +76,8 @@ def _describe_survivor(survivor: OldClusterSummary) -> Iterator[str]:
 def _describe_possible_loss(survivor: OldClusterSummary) -> Iterator[str]:
     for problem in survivor.damage:
         yield f"Unreadable data: {problem}"
+    if survivor.mended:
+        yield from describe_mending(survivor.mended)
     for path in survivor.preserved:
         quoted = shlex.quote(str(path))
         yield f"Writes in {path}, which its node set aside. They may have been acknowledged, and were not read."

@@ -68,7 +68,8 @@ def check_file_name(ctx: click.Context, param: click.Parameter, value: Path) -> 
 def status(file: Path, skip_hash_check: bool, output: str | None) -> None:
     """Verify FILE, a backup or a snapshot of etcd, and show a summary. Use "-" for stdin.
 
-    The hash is a prefix of the backup's SHA-256. The key count excludes deleted keys.
+    The check includes whether the backup's keys, history and leases agree with each other. The hash is a prefix of the
+    backup's SHA-256. The key count excludes deleted keys.
     """
     refuse_on_windows("snapshot status")
     with explain_missing_package("reading a snapshot"):
@@ -129,6 +130,7 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         from raftkv.server.recovery.restore import RestoreConfig
         from raftkv.server.recovery.restore import restore as restore_node
     from raftkv.cli.admin.backup_input import seekable_backup
+    from raftkv.cli.admin.recovery_report import describe_mending
     from raftkv.cli.printing.progress import progress
     from raftkv.cli.signals import exit_on_signals
     from raftkv.server.settings.config import parse_initial_cluster
@@ -147,6 +149,8 @@ def restore(file: Path, name: str, data_dir: Path, initial_cluster: str, **optio
         f"Restored {name} at {data_dir}: member {restored.node_id:x} of cluster {restored.cluster_id:x}, "
         f"revision {restored.revision} (of the backup: {restored.backup_revision})"
     )
+    if restored.mended:
+        click.echo("Warning: " + "\n".join(describe_mending(restored.mended)), err=True)
     if restored.replaced:
         click.echo(f"The previous data is in {restored.replaced}. Delete it once you no longer need it.")
     if imported := restored.from_etcd:

@@ -329,6 +329,11 @@ class Metrics:
             "When the last backup was taken from this node; 0 if it knows of none.",
             node.last_backup.time,
         )
+        yield _gauge(
+            "raftkv_last_scrub_timestamp_seconds",
+            "When this node last finished a pass over its stored data; 0 if it has not since its start.",
+            round(node.last_scrub_time),
+        )
         # `setting` is the name of the setting that specifies the certificate's file.
         expiry_timestamps = {
             setting: expiry.timestamp() for port in self._tls.ports for setting, expiry in port.expiries.items()

@@ -187,6 +187,8 @@ class MemberChanges:
         progress = node.members.peer_progress().get(member_id)
         if progress is None or not progress.active or progress.match < node.status().commit * IN_SYNC_FRACTION:
             raise LearnerNotReady
+        if member_id in node.machine.diverged_members:  # it is about to give up the store that would be recorded
+            raise LearnerNotReady
         await self._propose(ConfChangeKind.ADD_VOTER, member_id, deadline)
         response = MemberPromoteResponse(members=members_to_wire(node))
         fill_header(node, response.header)

@@ -20,24 +20,16 @@ from typing import Any
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as raft_messages
 from raftkv.raft.types import ConfState, Entry, EntryKind, SnapshotMeta, StoreRecord
-from raftkv.replica.corruption_check import StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.corruption_check import CheckMessage, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
+from raftkv.replica.scrub import ScrubReport, ScrubRequest
 from raftkv.server.observe.tracing import TraceReply, TraceRequest
 from raftkv.state.commands import Command
 
-PeerMessage = (
-    ReplicaMessage
-    | LeaseRequest
-    | LeaseReply
-    | StateHashRequest
-    | StateHashReply
-    | StateHashVerdict
-    | TraceRequest
-    | TraceReply
-)
+PeerMessage = ReplicaMessage | LeaseRequest | LeaseReply | CheckMessage | TraceRequest | TraceReply
 """Any message on the long-lived stream between two nodes. Its protobuf form is `pb.PeerMessage`."""
 
 _NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and a constant is faster than `EntryKind(kind)`
@@ -178,16 +170,15 @@ def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None
 
 
 def _encode_hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
-    out.hash_answer.CopyFrom(
-        pb.HashAnswer(term=message.term, round=message.round, index=message.index, hash=message.hash)
-    )
+    out.hash_answer.CopyFrom(pb.HashAnswer(**asdict(message)))
 
 
 def _encode_hash_verdict(out: pb.PeerMessage, message: StateHashVerdict) -> None:
-    """Encode the message that tells a member that its hash differs from the majority's. `hash` is the majority's."""
-    out.hash_verdict.CopyFrom(
-        pb.HashVerdict(term=message.term, index=message.index, hash=message.hash, format=message.format)
-    )
+    out.hash_verdict.CopyFrom(pb.HashVerdict(**asdict(message)))
+
+
+def _encode_scrub_request(out: pb.PeerMessage, message: ScrubRequest) -> None:
+    out.scrub_ask.CopyFrom(pb.ScrubAsk(index=message.index))
 
 
 def _encode_trace_request(out: pb.PeerMessage, message: TraceRequest) -> None:
@@ -220,6 +211,7 @@ _TO_WIRE: dict[type, Callable[..., None]] = {
     StateHashRequest: _encode_hash_request,
     StateHashReply: _encode_hash_reply,
     StateHashVerdict: _encode_hash_verdict,
+    ScrubRequest: _encode_scrub_request,
     TraceRequest: _encode_trace_request,
     TraceReply: _encode_trace_reply,
 }
@@ -259,6 +251,12 @@ def _decode_lease_reply(proto: pb.LeaseAnswer) -> LeaseReply:
     return LeaseReply(proto.term, proto.context, leases)
 
 
+def _decode_hash_reply(proto: pb.HashAnswer) -> StateHashReply:
+    scrub = proto.scrub
+    report = ScrubReport(scrub.index, scrub.digest, scrub.is_unsound, scrub.is_due, scrub.is_running, scrub.format)
+    return StateHashReply(proto.term, proto.round, proto.index, proto.hash, report if proto.HasField("scrub") else None)
+
+
 # Decoders, keyed by the name of the `oneof` field that is set in `pb.PeerMessage`. Each takes that field.
 _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     "append": _decode_append,
@@ -282,8 +280,11 @@ _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     "lease_ask": lambda proto: LeaseRequest(proto.term, proto.context, tuple(proto.renew), tuple(proto.look)),
     "lease_answer": _decode_lease_reply,
     "hash_ask": lambda proto: StateHashRequest(proto.term, proto.round, proto.index, proto.format),
-    "hash_answer": lambda proto: StateHashReply(proto.term, proto.round, proto.index, proto.hash),
-    "hash_verdict": lambda proto: StateHashVerdict(proto.term, proto.index, proto.hash, proto.format),
+    "hash_answer": _decode_hash_reply,
+    "hash_verdict": lambda proto: StateHashVerdict(
+        proto.term, proto.index, proto.hash, proto.format, proto.round, proto.must_wait
+    ),
+    "scrub_ask": lambda proto: ScrubRequest(proto.index),
     "trace_ask": lambda proto: TraceRequest(proto.checksum),
     "trace_answer": lambda proto: TraceReply(proto.checksum, proto.proposed_us, proto.synced_us, proto.committed_us),
 }

@@ -25,10 +25,13 @@ from raftkv.raft.types import ConfState, Index, Term
 from raftkv.server.errors import ConfigError
 from raftkv.server.recovery.survivors import OldClusterSummary, recover_state
 from raftkv.server.settings.config import address_of, cluster_id, did_you_mean_hint, founding_conf, member_id
-from raftkv.server.snapshots.portable import open_any_backup
+from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
+from raftkv.state.consistency import StateInconsistent, header_in, readable
 from raftkv.state.etcd_buckets import Converted as Converted
 from raftkv.state.etcd_buckets import export_etcd, import_etcd, summarize_etcd
 from raftkv.state.keys import StateHeader
+from raftkv.state.mending import Mended as Mended
+from raftkv.state.mending import mend
 from raftkv.state.restoring import (
     BUMP_MAX,
     BUMP_MIN,
@@ -44,7 +47,7 @@ from raftkv.storage.leveldb.engine import error_text
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.restoring import copy_owner, create_log, new_data_dir, restore_data_dir
-from raftkv.storage.snapshots.backup import ShowProgress
+from raftkv.storage.snapshots.backup import Backup, ShowProgress
 from raftkv.storage.state_store import StateStore
 
 
@@ -170,6 +173,8 @@ class Restored:
     """What was imported, if the file was a snapshot of etcd."""
     replaced: Path | None = None
     """Where the data is now that the data directory had before."""
+    mended: Mended | None = None
+    """What was changed, if the backup contradicted itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -204,19 +209,21 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
     Raises:
         RestoreFailed: the file is not a valid backup, the directory is not empty, or the disk is full or failing.
     """
-    headers: list[StateHeader] = []  # `convert_state` stores the old and the new header here
+    restored: Restored  # set by `convert_state`
     replaced: list[Path] = []
 
     def convert_state(state: StateStore) -> tuple[Index, Term]:
         """Convert the backup's state for the new cluster, and return its new applied (index, term)."""
+        nonlocal restored
         old_header = read_state_header(state)
         if old_header.applied_index != index:
             raise SnapshotFailed(
                 f"{file}: claims to be at index {index}, but its state is at {old_header.applied_index}"
             )
+        mended = mend(state)
         # The conversion adds `bump_revision` to the revision, index and term.
         new_header = convert_for_new_cluster(state, config.bump_revision or BUMP_MIN)
-        headers.extend((old_header, new_header))
+        restored = dataclasses.replace(_restored(config, new_header.revision, old_header.revision, ()), mended=mended)
         return new_header.applied_index, new_header.applied_term
 
     with (
@@ -234,8 +241,7 @@ def restore(file: Path, config: RestoreConfig, show_progress: ShowProgress | Non
             convert_state,
             replaced.append if config.replace else None,
         )
-    old_header, new_header = headers
-    return _restored(config, new_header.revision, old_header.revision, replaced)
+    return dataclasses.replace(restored, replaced=next(iter(replaced), None))
 
 
 def _restored(
@@ -319,6 +325,8 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
     """Turn the expected errors into `RestoreFailed`. `source` is the backup or old directory to name in messages."""
     try:
         yield
+    except StateInconsistent as error:
+        raise _inconsistent(source, error) from error
     except (BumpOverflow, StateDamaged) as error:
         raise RestoreFailed(f"{source}: {error}") from error
     except NodeFatal as error:  # a disk failure
@@ -326,6 +334,18 @@ def _as_restore_failed(source: Path, data_dir: Path) -> Iterator[None]:
         raise RestoreFailed(f"{data_dir}: cannot be written: {reason}") from error
     except (SnapshotFailed, StoreUnusable, OSError) as error:
         raise RestoreFailed(str(error)) from error
+
+
+def _inconsistent(file: Path, error: StateInconsistent) -> RestoreFailed:
+    return RestoreFailed(
+        f"{file}: the node that gave this backup had damaged data: {error}. Use another member's backup, or "
+        "`raftkv snapshot restore`, which mends the keys and names them"
+    )
+
+
+def _readable_entries(backup: Backup | PortableBackup) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the entries that are not compacted, and check them against each other."""
+    return readable(header_in(chain.from_iterable(backup.preview())), chain.from_iterable(backup))
 
 
 def inspect(file: Path, show_progress: ShowProgress | None = None, *, skip_hash_check: bool = False) -> BackupStatus:
@@ -342,7 +362,7 @@ def inspect(file: Path, show_progress: ShowProgress | None = None, *, skip_hash_
         if isinstance(backup, BoltReader):
             found = summarize_etcd(backup.entries)
             return BackupStatus(int.from_bytes(backup.digest[:4]), found.revision, found.keys, backup.size)
-        summary = summarize(chain.from_iterable(backup))
+        summary = summarize(_readable_entries(backup))
         return BackupStatus(int.from_bytes(backup.digest[:4]), summary.head.revision, summary.keys, backup.size)
 
 
@@ -365,10 +385,12 @@ def export(
             if isinstance(backup, BoltReader):
                 raise RestoreFailed(f"{file}: is a snapshot of etcd already")
             writer = BoltWriter(scratch)
-            exported = export_etcd(chain.from_iterable(backup), writer.add_bucket)
+            exported = export_etcd(_readable_entries(backup), writer.add_bucket)
             writer.finish(write)
     except SnapshotFailed as error:
         raise RestoreFailed(str(error)) from error
+    except StateInconsistent as error:
+        raise _inconsistent(file, error) from error
     except StateDamaged as error:
         raise RestoreFailed(f"{file}: {error}") from error
     return exported

@@ -23,8 +23,10 @@ from raftkv.raft.types import ConfState, EntryKind
 from raftkv.replica import recovery
 from raftkv.replica.admission.history import History
 from raftkv.server.peers.codec import conf_from_wire
+from raftkv.state import unfinished
 from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
+from raftkv.state.mending import Mended, mend
 from raftkv.state.restoring import replay, summarize
 from raftkv.state.store import StateDamaged
 from raftkv.storage import store_identity
@@ -92,6 +94,8 @@ class OldClusterSummary:
     """A message for each part that could not be read and is therefore missing from the result."""
     notes: Sequence[str]
     """A message for each problem that was repaired without data loss."""
+    mended: Mended | None = None
+    """What was changed, if the state contradicted itself."""
 
 
 @dataclass(slots=True)
@@ -240,6 +244,8 @@ def _replay(
     """
     log, damage = best.log, list(best.damage)
     with _opened_state(target, source_path) as state:
+        unfinished.undo(state)
+        mended = mend(state)  # before the log, whose commands would build on a key that has come back
         machine = StateMachine(state)
         known_commit_index = machine.applied_index
         conf_changed = False
@@ -278,12 +284,13 @@ def _replay(
             alarms=len(machine.alarms),
             members={member.name: member for member in machine.members.values()},
             cluster_size=len(conf.members()),
-            has_majority=has_every_write and not damage and not preserved,
+            has_majority=has_every_write and not damage and not preserved and mended is None,
             preserved=preserved,
             not_on_record=[each.survivor.path for each in candidates if not recovery.is_on_record(each.facts, conf)],
             others=[candidate.position for candidate in candidates if candidate is not best],
             damage=damage,
             notes=notes,
+            mended=mended,
         )
 
 

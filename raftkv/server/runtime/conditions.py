@@ -60,6 +60,10 @@ class NodeConditions:
             yield ActiveCondition("election_withheld")
         if self._corruption_check.lacks_majority and self._node.leader == self._node.node_id:
             yield ActiveCondition("replicas_disagree")
+        if damage := self._node.machine.damage:
+            yield ActiveCondition("replica_damaged", damage)
+        if self._node.scrub.is_overdue:
+            yield ActiveCondition("scrub_overdue")
 
     def _resources(self) -> Iterator[ActiveCondition]:
         space, quota_bytes, server = self._node.space, self._node.config.quota_backend_bytes, self._server

@@ -1,8 +1,4 @@
-"""Adapts a node's Raft state, peers and data directory for `CorruptionCheck`, which detects diverged replicas.
-
-The check compares the hashes of the nodes' states at one log index. A `Finding` is the result of one comparison. A
-node whose hash differs from the majority's is sent a `StateHashVerdict`.
-"""
+"""Adapts a node's Raft state, peers and data directory for `CorruptionCheck`, which detects diverged replicas."""
 
 from __future__ import annotations
 
@@ -14,9 +10,11 @@ import structlog
 from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
-from raftkv.replica.corruption_check import Finding, StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.comparison import Finding
+from raftkv.replica.corruption_check import CheckMessage, StateHashVerdict
 from raftkv.replica.corruption_view import RaftView
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.scrubber import Scrubber
 from raftkv.server.peers.links import Peers
 from raftkv.state.commands import CommandKind
 from raftkv.state.machine import StateMachine
@@ -31,6 +29,7 @@ class NodeCorruptionHost(RaftView):
         storage: NodeStorage,
         raft: Raft,
         peers: Peers,
+        scrubber: Scrubber,
         submit_as_leader: Callable[[CommandKind, bytes], Future[Result]],
         notify_proposal: Callable[[], None],
         on_corrupt_state: Callable[[bool], None],
@@ -40,6 +39,7 @@ class NodeCorruptionHost(RaftView):
             storage: the state that is checked.
             raft: the source of the current role and membership.
             peers: sends messages to the other nodes.
+            scrubber: works on the passes of the scrub.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             notify_proposal: notifies the node that `raft` has a new proposal to process.
             on_corrupt_state: called when this node's state turns out to be corrupt. The argument says whether the next
@@ -48,6 +48,7 @@ class NodeCorruptionHost(RaftView):
         super().__init__(raft)
         self._storage = storage
         self._peers = peers
+        self.run_scrub = scrubber.start
         self._submit_as_leader = submit_as_leader
         self._notify_proposal = notify_proposal
         self._on_corrupt_state = on_corrupt_state
@@ -56,7 +57,7 @@ class NodeCorruptionHost(RaftView):
     def machine(self) -> StateMachine:
         return self._storage.machine
 
-    def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
+    def send(self, peer: NodeId, message: CheckMessage) -> None:
         self._peers.send(peer, message)
 
     def propose_alarm(self, request: AlarmRequest) -> None:
@@ -69,13 +70,18 @@ class NodeCorruptionHost(RaftView):
         self._notify_proposal()
 
     def on_no_majority(self, finding: Finding) -> None:
-        """Log that the replicas differ and no hash has a majority."""
+        """Log that the replicas differ, and that nothing shows which is right."""
         structlog.get_logger().error(
             "replicas_disagree",
             index=finding.index,
             hashes={f"{node:x}": f"{state_hash:x}" for node, state_hash in finding.hashes.items()},
+            scrubs={
+                f"{node:x}": "unsound" if report.is_unsound else f"{report.digest.hex()} at {report.index}"
+                for node, report in finding.reports.items()
+                if report.index
+            },
             detail="no majority of voters agrees on the state, so the correct state is unknown; nothing was changed",
-            way_out="start the members that are down; if all are up, compare them with `etcdctl endpoint hashkv` and "
+            way_out="start the members that are down; if all are up, compare them with `raftkv doctor` and "
             "run `raftkv recover` on the correct one, or `raftkv snapshot restore` on a backup",
         )
 
@@ -84,14 +90,16 @@ class NodeCorruptionHost(RaftView):
         storage, raft = self._storage, self._raft
         # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
         local_hash = storage.machine.hashes.at(verdict.index) or 0
-        can_rebuild = self.can_rebuild()
+        can_rebuild = self.can_rebuild() and not verdict.must_wait
         structlog.get_logger().error(
             "replica_differs",
             index=verdict.index,
             own=f"{local_hash:x}",
             right=f"{verdict.hash:x}",
-            detail="this node's state differs from the majority's; the node will not serve clients"
-            + (" until it has received a fresh copy of the state" if can_rebuild else ""),
+            reason=storage.machine.damage
+            or f"its {'stored data is' if local_hash == verdict.hash else 'applied changes are'} not the majority's",
+            detail="this node's state is wrong, so the node will not serve clients; "
+            + ("it now fetches a fresh copy" if can_rebuild else "it keeps its data until it can be repaired"),
         )
         if can_rebuild:
             storage.mark_to_set_aside(

@@ -41,7 +41,7 @@ from raftkv.raft.types import (
     SnapshotMeta,
 )
 from raftkv.replica.admission.gate import Caller, Gate
-from raftkv.replica.corruption_check import CorruptionCheck, StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck
 from raftkv.replica.driver import Applying, Driver
 from raftkv.replica.effects import Answers, Apply, Persist
 from raftkv.replica.leases.manager import LeaseManager
@@ -129,6 +129,7 @@ class Runtime:
         self._log = structlog.get_logger().bind(node=node.config.name)
         self._use_machine(storage.machine)
         self.driver = Driver(replica, leases, self)
+        self.driver.batch_end = lambda: corruption_check.scrub.wanted_index
         self._ticker = Ticker(self._loop, node.config.tick_ms / 1000, self._tick, node.measures.loop_lag)
         self._ticker.sleeps_on = self._send_heartbeat_asleep
         self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
@@ -187,21 +188,13 @@ class Runtime:
                 self._leases.on_request(sender, message)
             elif isinstance(message, LeaseReply):
                 self._leases.on_reply(message)
-            elif isinstance(message, (StateHashRequest, StateHashReply, StateHashVerdict)):
-                self._on_hash_message(sender, message)
+            elif isinstance(message, CheckMessage):
+                self._corruption_check.receive(sender, message)
             elif isinstance(message, (TraceRequest, TraceReply)):
                 self._tracer.receive(sender, message)
             else:
                 receive(sender, message, store)
         self._turns.schedule()
-
-    def _on_hash_message(self, sender: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
-        if isinstance(message, StateHashRequest):
-            self._corruption_check.on_request(sender, message)
-        elif isinstance(message, StateHashReply):
-            self._corruption_check.on_reply(sender, message)
-        else:
-            self._corruption_check.on_verdict(message)
 
     def on_gone(self, peer: NodeId) -> None:
         """Handle proof from `LeaderProbe` that the process of `peer` has exited."""
@@ -312,8 +305,7 @@ class Runtime:
         if duration_s > APPLY_SLOW_S:
             self._measures.slow_applies += 1
             self._slow_log.record_apply(duration_s, applies)
-        if self._corruption_check.pending_request is not None:  # a hash request is waiting for its log index
-            self._corruption_check.applied()
+        self._corruption_check.applied()
         return results
 
     def _must_pause_apply(self) -> bool:
@@ -479,7 +471,7 @@ class Runtime:
         self._next_periodic_work_tick = self._raft.now - self._raft.now % PERIODIC_WORK_TICKS + PERIODIC_WORK_TICKS
         self._node.local_readers.deactivate_if_idle()
         self._leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
-        self._corruption_check.work()  # starts or concludes a comparison of hashes, if one is due
+        self._corruption_check.work()  # starts any comparison of replicas or scrub that is due
         self._node.space.work()  # starts any compaction or measurement that is due
         self._tracer.drop_expired_timings()
         self._health.update()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 
-from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket, NodeFacts
+from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest, LatencyBucket, NodeFacts, ScrubFacts
 from raftkv.raft.types import NodeId
 from raftkv.server.auth.access import Access
 from raftkv.server.node_api import NodeApi, fill_header
@@ -119,7 +119,7 @@ class ActivityService:
     def _facts(self) -> NodeFacts:
         import psutil  # imported lazily to save startup time and memory on nodes that nobody watches
 
-        config = self._node.config
+        config, scrub = self._node.config, self._node.scrub.report()
         settings = {name: str(getattr(config, name)).lower() for name in SHARED_SETTINGS}
         settings["auth_token"] = config.auth_token.partition(",")[0].strip()  # the rest names key files
         return NodeFacts(
@@ -133,6 +133,12 @@ class ActivityService:
             log_syncs=_latency_buckets(self._measures.fsyncs.buckets),
             may_bootstrap=config.initial_cluster_state == "new" and not config.join,
             last_backup_time=self._node.last_backup.time,
+            scrub=ScrubFacts(
+                finished_time=self._node.last_scrub_time,
+                index=scrub.index,
+                digest=b"" if self._node.machine.damage else scrub.digest,
+                is_running=scrub.is_running,
+            ),
         )
 
     def _report(self, subscription: Subscription) -> ActivityReport:

@@ -16,6 +16,7 @@ import structlog
 
 from raftkv.raft.core import Raft
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.scrubber import note_damage
 from raftkv.server.disk.space import SpaceManager
 from raftkv.server.errors import NoBackup, NoRoom, Stopping
 from raftkv.server.snapshots.backup_format import SIZE, write_backup
@@ -23,9 +24,11 @@ from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import NewExecutor, Spawn
 from raftkv.shield import shield
+from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed
 
 _COPY_NAME: Final = "state-0000.tmp"  # named like an unfinished state, so that a start after a crash removes it
+_UNSOUND: Final = "this node's data is damaged or differs; save the backup from another node, and run `raftkv doctor`"
 
 
 class BackupStream:
@@ -87,27 +90,37 @@ class Backups:
         """
         if not self._storage.machine.applied_index:
             raise NoBackup("this node has no data yet; save the backup from another node")
+        self._check_sound()
         async with contextlib.AsyncExitStack() as stack:
             try:
                 stream = await self._start(stack, portable, may_use_worker=True)
             except (NoBackup, NoRoom) as error:
+                self._check_sound()
                 structlog.get_logger().warning("snapshot_written_here", reason=str(error))
                 await stack.aclose()
                 stream = await self._start(stack, portable, may_use_worker=False)
             yield stream
+
+    def _check_sound(self) -> None:
+        if self._storage.machine.is_unsound:
+            raise NoBackup(_UNSOUND)
 
     async def _start(self, stack: contextlib.AsyncExitStack, portable: bool, *, may_use_worker: bool) -> BackupStream:
         ours, theirs = socket.socketpair()
         outcome: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 
         async def produce() -> None:
-            storage, failure = self._storage, None
+            storage, machine = self._storage, self._storage.machine
+            failure: Exception | None = None
             try:
                 with self._space.pinning_old_data():
                     if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
                         await self._produce_in_worker(theirs, portable)
                     else:
                         await self._produce_in_thread(theirs, portable)
+            except StateInconsistent as error:
+                note_damage(machine, str(error))
+                failure = NoBackup(_UNSOUND)
             except Exception as error:  # noqa: BLE001 - the call raises it
                 failure = error
             if not outcome.done():

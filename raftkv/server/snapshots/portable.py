@@ -60,10 +60,15 @@ def plan_portable(state: Records, meta: SnapshotMeta) -> tuple[int, Callable[[Wr
 class PortableBackup:
     """An open portable backup, with the interface of `Backup`."""
 
-    def __init__(self, database: BoltReader, appendix: SnapshotParser) -> None:
-        self.meta, self.size, self.digest = appendix.meta, database.size, database.digest
+    def __init__(self, database: BoltReader, appendix_bytes: int) -> None:
         self._database = database
-        self._appendix = appendix
+        self._appendix_bytes = appendix_bytes
+        self._appendix = self.preview()
+        self.meta, self.size, self.digest = self._appendix.meta, database.size, database.digest
+
+    def preview(self) -> SnapshotParser:
+        """Like `Backup.preview`, but the records lack their keys and values."""
+        return SnapshotParser(self._database.after_end(_HEADER.size, self._appendix_bytes))
 
     def __iter__(self) -> Iterator[list[Entry]]:
         return restore_records(self._appendix, self._database.entries)
@@ -90,4 +95,4 @@ def open_any_backup(
         elif magic != MAGIC:
             raise SnapshotFailed("is a backup in a format that this version of raftkv does not know")
         else:
-            yield PortableBackup(database, SnapshotParser(database.after_end(_HEADER.size, length)))
+            yield PortableBackup(database, length)

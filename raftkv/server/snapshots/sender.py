@@ -19,12 +19,15 @@ from raftkv.raft.core import Raft
 from raftkv.raft.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.rpc.call import CallStatus
 from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.disk.scrubber import note_damage
 from raftkv.server.errors import NoRoom
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
+from raftkv.server.snapshots.checked import CheckedRecords
 from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_state, current_meta
 from raftkv.server.snapshots.transfer import NO_ROOM_PAUSE_S, OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import Clock, Spawn, in_stoppable_thread, to_thread_uncancellable
+from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.data_dir import COPY_NAME
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
@@ -119,7 +122,9 @@ class SnapshotSender:
             async with storage.budget.reserve(_PURPOSE, file_bytes, may_borrow=True):
                 with contextlib.closing(storage.machine.view()) as view:
                     records = RecordsInParts(view)
-                    return await in_stoppable_thread(records.stop, self._spool.create, records, self._current_meta())
+                    return await in_stoppable_thread(
+                        records.stop, self._spool.create, CheckedRecords(records), self._current_meta()
+                    )
 
     async def _write_in_worker(self) -> SnapshotFile:
         """Copy the current state, and let a worker process write a snapshot file from the copy."""
@@ -141,7 +146,11 @@ class SnapshotSender:
         log = structlog.get_logger().bind(peer=f"{peer:x}")
         snapshot_index, ok, budget = index, False, self._storage.budget
         budget.resume(self._spool.discard)
+        machine = self._storage.machine
         try:
+            if machine.is_unsound:
+                await asyncio.sleep(NO_ROOM_PAUSE_S)  # Raft would ask again at once
+                raise SnapshotFailed("this node's data is wrong, so another member must lead")
             file = await self._snapshot_file(index)
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
             started_at = self._clock()
@@ -155,6 +164,8 @@ class SnapshotSender:
         except (CallStatus, SnapshotFailed, OSError) as error:  # `CallStatus` is a gRPC error
             reason = error.reason if isinstance(error, CallStatus) else str(error)
             log.warning("snapshot_failed", index=snapshot_index, reason=reason or type(error).__name__)
+        except StateInconsistent as error:
+            note_damage(machine, str(error))
         except NoRoom as error:
             log.warning("snapshot_failed", index=snapshot_index, reason=str(error))
             if not self._spool_lock.locked():

@@ -1,7 +1,7 @@
 """Runs CPU-heavy snapshot jobs, each in a separate low-priority process.
 
 In a thread, such a job would hold the GIL for milliseconds at a time and delay the requests on the event loop. The
-worker process runs the module `raftkv.storage.snapshot_worker`.
+worker process runs the module `writing_worker` or `raftkv.storage.snapshot_worker`.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ from typing import Any, Final
 import structlog
 
 from raftkv.raft.types import SnapshotMeta
+from raftkv.state.consistency import StateInconsistent
 from raftkv.storage.errors import SnapshotFailed, SyncFailed, WriteFailed
 from raftkv.storage.log.keys import pack_meta, unpack_meta
 from raftkv.storage.snapshots.received_file import build_state
 from raftkv.storage.snapshots.state_copy import StateCopy
 
-_MODULE: Final = "raftkv.storage.snapshot_worker"
-_BACKUP_MODULE: Final = "raftkv.server.snapshots.backup_format"  # storage does not know the layout of the state
+_BUILDER: Final = "raftkv.storage.snapshot_worker"
+_WRITER: Final = "raftkv.server.snapshots.writing_worker"
 _ERROR_TYPES_BY_NAME: Final = {
-    error_type.__name__: error_type for error_type in (SnapshotFailed, SyncFailed, WriteFailed, OSError)
+    error_type.__name__: error_type
+    for error_type in (SnapshotFailed, StateInconsistent, SyncFailed, WriteFailed, OSError)
 }
 """The error types that are re-raised in this process when the worker reports them."""
 
@@ -56,9 +58,10 @@ class WorkerProcess:
         Raises:
             OSError: the disk is full or fails.
             SnapshotFailed: `cancel` was called.
+            StateInconsistent: the state contradicts itself.
             WorkerFailed: the process failed.
         """
-        result = self._run("write", path=str(path), **_copy_arguments(copy, version_record, meta))
+        result = self._run("write", _WRITER, path=str(path), **_copy_arguments(copy, version_record, meta))
         return result["size"], bytes.fromhex(result["digest"])
 
     def build(self, snapshot_path: Path, directory: Path) -> tuple[SnapshotMeta, bytes]:
@@ -75,7 +78,7 @@ class WorkerProcess:
         """
         try:
             # `part` is the worker's name for the received file, whose name ends in ".part".
-            result = self._run("build", part=str(snapshot_path), directory=str(directory))
+            result = self._run("build", _BUILDER, part=str(snapshot_path), directory=str(directory))
         except WorkerFailed as error:
             if self._process is not None:
                 # The worker did start. It frees the file's disk space as it reads, so the file may be unusable by now.
@@ -91,7 +94,7 @@ class WorkerProcess:
     ) -> None:
         """Run `backup_format.write_backup` on a copy. The other arguments and the errors are those of `write`."""
         arguments = _copy_arguments(copy, version_record, meta)
-        self._run("backup", _BACKUP_MODULE, (descriptor,), descriptor=descriptor, portable=portable, **arguments)
+        self._run("backup", _WRITER, (descriptor,), descriptor=descriptor, portable=portable, **arguments)
 
     def cancel(self) -> None:
         """Cancel the job by killing the worker process."""
@@ -99,9 +102,7 @@ class WorkerProcess:
         if self._process is not None:
             self._process.kill()
 
-    def _run(
-        self, task: str, module: str = _MODULE, descriptors: tuple[int, ...] = (), /, **arguments: object
-    ) -> dict[str, Any]:
+    def _run(self, task: str, module: str, descriptors: tuple[int, ...] = (), /, **arguments: object) -> dict[str, Any]:
         """Run `task` in a new worker that inherits `descriptors`, and return its result. Both directions use JSON."""
         # Give the worker our import path. `-P` stops Python from adding the working directory to that path.
         import_path = os.pathsep.join(path or str(Path.cwd()) for path in sys.path)

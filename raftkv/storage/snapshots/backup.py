@@ -19,6 +19,7 @@ from typing import IO
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.storage.errors import SnapshotFailed
+from raftkv.storage.snapshots.files import SequentialReader
 from raftkv.storage.snapshots.format import ALIGNMENT_BYTES, DIGEST_BYTES, SnapshotParser
 
 ShowProgress = Callable[[int, int], None]
@@ -89,6 +90,11 @@ class Backup:
             if self._file.read(DIGEST_BYTES) != self._snapshot_reader.digest():
                 raise SnapshotFailed("the checksum at the end of the backup does not match its content")
         self.digest = self._snapshot_reader.digest()
+
+    def preview(self) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Yield the blocks without consuming the backup, for a caller that stops early."""
+        with self._file_name_in_errors():
+            yield from SnapshotParser(SequentialReader(self._file.fileno(), 0, self.size - DIGEST_BYTES))
 
     @contextlib.contextmanager
     def _file_name_in_errors(self) -> Iterator[None]:

@@ -15,9 +15,11 @@ from raftkv.replica.admission.gate import Caller, Gate
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
-from raftkv.replica.corruption_check import CorruptionCheck, Finding, StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.comparison import Finding
+from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck, StateHashVerdict
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.effects import Persist
+from raftkv.replica.scrub import Scrub, ScrubPass
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.disk import SimLog
 from raftkv.sim.lease_host import SimLeaseHost
@@ -103,6 +105,7 @@ class OperatedNode(SimNode):
         self.comparison = CorruptionCheck(
             _ComparisonHost(self), lambda: self.world.now_ticks * _COMPARISON_TICK_S, self._random.getrandbits(32)
         )
+        self.driver.batch_end = lambda: self.comparison.scrub.wanted_index
 
     @property
     def leads(self) -> bool:
@@ -125,12 +128,8 @@ class OperatedNode(SimNode):
         if not (self.gate.trusts(caller) or self.gate.screen(caller, message)):
             return
         self.world.check_message(self, caller, message, lineage)
-        if isinstance(message, StateHashRequest):
-            self.comparison.on_request(caller.node, message)
-        elif isinstance(message, StateHashReply):
-            self.comparison.on_reply(caller.node, message)
-        elif isinstance(message, StateHashVerdict):
-            self.comparison.on_verdict(message)
+        if isinstance(message, CheckMessage):
+            self.comparison.receive(caller.node, message)
         else:
             self.receive(caller.node, message, caller.greeting.store)  # type: ignore[arg-type]  # a `NodeMessage`
 
@@ -227,8 +226,17 @@ class _ComparisonHost(RaftView):
     def machine(self) -> StateMachine:
         return self._node.machine
 
-    def send(self, peer: NodeId, message: StateHashRequest | StateHashReply | StateHashVerdict) -> None:
+    def send(self, peer: NodeId, message: CheckMessage) -> None:
         self._node.world.streams.send(self._node, peer, message)
+
+    def run_scrub(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
+        def finish() -> None:
+            while scrub.goes_on() and scrub_pass.step():
+                pass
+            self._node.world.check_scrub(self._node, scrub_pass)
+            scrub.end()
+
+        self._node.after((1 + scrub_pass.index % 7) * UNITS_PER_TICK, finish)
 
     def propose_alarm(self, request: AlarmRequest) -> None:
         SimLeaseHost(self._node).submit_as_leader(CommandKind.ALARM, request.SerializeToString(), lambda result: None)
@@ -238,8 +246,9 @@ class _ComparisonHost(RaftView):
         self._node.world.replicas_disagree = len(finding.hashes) == len(self.members())
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
-        self._node.world.check_repair(self._node)
-        if self.can_rebuild():
+        self._node.world.check_verdict(self._node)
+        if self.can_rebuild() and not verdict.must_wait:
+            self._node.world.check_repair(self._node)
             self._node.restart_empty((self.node_id, self._node.cluster_id))
 
 

@@ -151,8 +151,7 @@ def _apply_remedy(world: World, operator: Operator, leader: OperatedNode, node: 
         leader.gate.reason_votes_ignored(node.id) == OTHER_HISTORY
     ):
         operator.replace(leader, node.id)
-    elif node.machine.is_diverged or not node.up:
-        # A learner that differs is not repaired.
+    elif not node.up:
         world.stop(node)
         node.empty_directory((leader.id, leader.cluster_id))
         node.known_peers = leader.raft.conf.members()

@@ -20,6 +20,7 @@ from raftkv.replica.admission.gate import Caller
 from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.effects import Apply, Persist
+from raftkv.replica.scrub import ScrubPass
 from raftkv.sim.clock import UNITS_PER_TICK, Scheduler
 from raftkv.sim.cluster import TRACE_LINES_MAX
 from raftkv.sim.history import Answer, InvariantViolation, Outcome, SimOperation
@@ -184,11 +185,18 @@ class World:
             raise InvariantViolation("H2", f"node {node.id} leaves its cluster, which survives")
         self.lose_store(node)
 
-    def check_repair(self, node: OperatedNode) -> None:
+    def check_scrub(self, node: OperatedNode, scrub_pass: ScrubPass) -> None:
+        self.counts["scrub"] += 1
+        if scrub_pass.problem and not self.corrupted:
+            raise InvariantViolation("H4", f"node {node.id} fails its own check: {scrub_pass.problem}")
+
+    def check_verdict(self, node: OperatedNode) -> None:
         self.add_to_trace(f"{node.id} is found to differ")
-        self.counts["repair"] += 1
         if not self.corrupted:
-            raise InvariantViolation("H4", f"node {node.id} is repaired, although no state was corrupted")
+            raise InvariantViolation("H4", f"node {node.id} is found to differ, although no state was corrupted")
+
+    def check_repair(self, node: OperatedNode) -> None:
+        self.counts["repair"] += 1
         self._corrupt_stores.add(node.store.id)
         self.lose_store(node)
 

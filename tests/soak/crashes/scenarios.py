@@ -14,12 +14,12 @@ from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv.client.new_file import NewFile
 from raftkv.raft.types import ConfState, HardState, SnapshotMeta, StoreRecord
 from raftkv.server.recovery import restore as restoring
+from raftkv.server.snapshots import writing_worker
 from raftkv.state.commands import CommandKind
 from raftkv.state.keys import LIVE_KEY_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
 from raftkv.storage import set_aside as aside
-from raftkv.storage import snapshot_worker
 from raftkv.storage.data_dir import COPY_NAME, remove_node
 from raftkv.storage.log.keys import pack_meta
 from raftkv.storage.snapshots.state_copy import StateCopy
@@ -165,7 +165,7 @@ def taking_a_snapshot(node: Node, _: Path) -> Action:
 
         def write(path: Path) -> tuple[int, bytes]:
             where = {"copy": str(copy.directory), "source": str(copy.source), "content": asdict(copy.content)}
-            written = snapshot_worker._write(str(path), pack_meta(meta).hex(), mark=mark, **where)
+            written = writing_worker._write(str(path), pack_meta(meta).hex(), mark=mark, **where)
             return int(str(written["size"])), bytes.fromhex(str(written["digest"]))
 
         with closing(StateCopy(state, directory / COPY_NAME)) as copy:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import random
 import sys
 import time
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -96,6 +98,7 @@ class Member:
             boot_clock=clock,
             machine_clock=lambda: cluster.scheduler.now,
             wall_clock=cluster.wall_clock,
+            thread_clock=partial(next, itertools.count(0.0, 0.001)),
             random=cluster.random,
             executor=Executor,
             dial_peer=cluster.network.dial,

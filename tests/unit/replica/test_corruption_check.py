@@ -17,6 +17,7 @@ from raftkv.replica.corruption_check import (
     StateHashVerdict,
     is_wrong,
 )
+from raftkv.replica.scrub import ScrubReport, ScrubRequest
 from raftkv.server.peers import codec
 from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.hashing import HASH_FORMAT, RECENT_HASHES_MAX, RecentHashes
@@ -27,24 +28,52 @@ VOTERS = (1, 2, 3)
 REQUEST = StateHashRequest(term=4, round=70, index=9)
 
 
-def judged(hashes, voters=VOTERS, voters_on_record=None):
+SOUND, OTHER = ScrubReport(7, b"sound"), ScrubReport(7, b"other")
+DAMAGED, UNCHECKED, OLD = ScrubReport(7, is_unsound=True), ScrubReport(is_due=True, is_running=True), None
+
+
+def judged(hashes, voters=VOTERS, voters_on_record=None, reports=None):
     comparison = Round(REQUEST, voters)
     for node, rolling_hash in hashes.items():
-        comparison.add(node, StateHashReply(4, 70, 9, rolling_hash))
+        comparison.add(node, StateHashReply(4, 70, 9, rolling_hash, SOUND if reports is None else reports[node - 1]))
     return comparison.judge(voters, voters if voters_on_record is None else voters_on_record)
 
 
 @pytest.mark.parametrize("odd", VOTERS)
 def test_the_one_that_differs_is_found_whoever_leads(odd):
     finding = judged({node: 5 if node == odd else 8 for node in VOTERS})
-    assert (finding.majority_hash, finding.diverged_members, finding.all_equal) == (8, (odd,), False)
+    assert (finding.majority_hash, finding.wrong, finding.lacks_majority) == (8, {odd}, False)
 
 
 def test_without_a_majority_of_all_voters_nobody_is_accused():
-    assert judged({1: 5, 2: 8}).diverged_members == ()
-    assert judged({1: 5, 2: 6, 3: 7}).diverged_members == ()
+    assert judged({1: 5, 2: 8}).wrong == set()
+    assert judged({1: 5, 2: 6, 3: 7}).wrong == set()
     five = judged({1: 8, 2: 8, 3: 5}, voters=(1, 2, 3, 4, 5))
-    assert (five.majority_hash, five.diverged_members, five.all_equal) == (None, (), False)
+    assert (five.majority_hash, five.wrong, five.lacks_majority) == (None, set(), True)
+
+
+@pytest.mark.parametrize(
+    ("hashes", "reports", "wrong", "lacks_majority"),
+    [
+        ((8, 8, 8), (SOUND, SOUND, OTHER), {3}, False),
+        ((8, 8, 8), (SOUND, SOUND, DAMAGED), {3}, False),
+        ((8, 8, 8), (SOUND, SOUND, ScrubReport(6, b"earlier")), set(), False),
+        ((8, 8, 8), (SOUND, SOUND, ScrubReport(7, b"other", format=2)), set(), False),
+        ((8, 8, 8), (SOUND, OTHER, ScrubReport(7, b"third")), set(), True),
+        ((8, 8, 8), (SOUND, OTHER, UNCHECKED), set(), False),
+        ((8, 8, 8), (SOUND, OTHER, OLD), set(), True),
+        ((8, 8, 8), (OLD, SOUND, DAMAGED), set(), False),
+        ((8, 8, 5), (DAMAGED, DAMAGED, SOUND), set(), True),
+        ((8, 8, 5), (UNCHECKED, UNCHECKED, SOUND), set(), False),
+        ((8, 8, 5), (SOUND, OTHER, SOUND), set(), True),
+        ((8, 8, 5), (SOUND, SOUND, OLD), {3}, False),
+        ((8, 8, 5), (SOUND, OLD, UNCHECKED), {3}, False),
+        ((8, 8, 5), (OLD, OLD, OLD), {3}, False),
+    ],
+)
+def test_only_voters_that_have_passed_their_own_check_and_agree_make_a_majority(hashes, reports, wrong, lacks_majority):
+    finding = judged(dict(zip(VOTERS, hashes, strict=True)), reports=reports)
+    assert (finding.wrong, finding.lacks_majority) == (wrong, lacks_majority)
 
 
 def test_a_voter_whose_store_does_not_count_has_no_say():
@@ -97,7 +126,13 @@ def test_memory_is_bounded_and_knows_nothing_of_indexes_it_has_not_seen():
 
 @pytest.mark.parametrize(
     "message",
-    [StateHashRequest(1, 2, 3, 4), StateHashReply(1, 2, 3, (1 << 64) - 1), StateHashVerdict(1, 2, (1 << 64) - 1, 4)],
+    [
+        StateHashRequest(1, 2, 3, 4),
+        StateHashReply(1, 2, 3, (1 << 64) - 1),
+        StateHashVerdict(1, 2, (1 << 64) - 1, 4, 5, True),
+        StateHashReply(1, 2, 3, 4, ScrubReport(5, b"6", True, False, True, 7)),
+        ScrubRequest(8),
+    ],
 )
 def test_nothing_is_lost_on_the_wire(message):
     raw = codec.to_batch([message]).SerializeToString()
@@ -132,14 +167,23 @@ class Node:
     def active_members(self):
         return self.cluster["up"]
 
+    def learners(self):
+        return set(self.members()) - set(self.voters())
+
+    @property
+    def last_index(self):
+        return self.machine.applied_index
+
     def send(self, peer, message):
-        check = self.cluster[peer].check
-        if isinstance(message, StateHashRequest):
-            check.on_request(self.node_id, message)
-        elif isinstance(message, StateHashReply):
-            check.on_reply(self.node_id, message)
-        else:
-            check.on_verdict(message)
+        self.cluster[peer].check.receive(self.node_id, message)
+
+    def run_scrub(self, scrub, scrub_pass):
+        while scrub_pass.step():
+            pass
+        scrub.end()
+
+    def hand_over(self, successor):
+        self.is_leader, self.cluster[successor].is_leader = False, True
 
     def propose_alarm(self, request):
         self.cluster["entries"].append(request.SerializeToString())
@@ -151,7 +195,7 @@ class Node:
         self.log.append(("disagree", finding.index))
 
     def on_corrupt_state(self, verdict):
-        self.log.append(("differ", verdict.index))
+        self.log.append(("wait" if verdict.must_wait else "differ", verdict.index))
 
     def apply(self, kind, payload):
         self.machine.apply(self.machine.applied_index + 1, 1, (Group(1, 1, (Command(1, kind, payload),)),))
@@ -171,10 +215,12 @@ def cluster():
 
 
 def compare(cluster):
-    """Let the leader make one round, and all nodes apply what it proposed."""
-    for _ in range(3):
+    """Let the leader make rounds until it proposes something, and all nodes apply what it proposed."""
+    for _ in range(20):
         cluster["now"] += 30
-        cluster[1].check.work()
+        for node in VOTERS:
+            if not cluster["entries"]:
+                cluster[node].check.work()
     entries, cluster["entries"] = cluster["entries"], []
     for payload in entries:
         for node in VOTERS:
@@ -188,8 +234,10 @@ def test_one_that_differs_is_told_and_marked_and_the_others_go_on(cluster, odd):
         cluster[node].apply(CommandKind.PUT, put(b"odd" if node == odd else b"same"))
     assert compare(cluster)
     assert [cluster[node].machine.is_diverged for node in VOTERS] == [node == odd for node in VOTERS]
-    assert not compare(cluster)  # a leader steps down when its alarm is on
-    assert [what for what, _ in cluster[odd].log] == ["differ"]
+    assert not cluster[odd].is_leader
+    assert [what for what, _ in cluster[odd].log] == ["wait"], "the alarm must outlast a change of leader"
+    assert not compare(cluster)
+    assert [what for what, _ in cluster[odd].log] == ["wait", "differ"]
     for node in VOTERS:
         machine = cluster[node].machine
         assert machine.alarms == {(odd, CORRUPT)}
@@ -212,6 +260,19 @@ def test_two_that_disagree_while_the_third_is_down_change_nothing(cluster):
     assert not compare(cluster)
     assert ("disagree", 1) in cluster[1].log
     assert not any(cluster[node].machine.is_diverged for node in VOTERS)
+
+
+def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(cluster):
+    node = cluster[2]
+    node.check.receive(1, StateHashRequest(1, 55, 0))
+    verdict = StateHashVerdict(1, 0, node.machine.rolling_hash, round=55)
+    node.check.receive(1, StateHashVerdict(1, 0, node.machine.rolling_hash, round=54))
+    replaced, node.machine = node.machine, StateMachine(MemoryStore())
+    node.check.receive(1, verdict)
+    assert not node.log
+    node.machine = replaced
+    node.check.receive(1, verdict)
+    assert node.log == [("differ", 0)]
 
 
 def mark_third(cluster):

@@ -46,3 +46,19 @@ def test_entries_are_applied_again_after_a_paused_batch_was_given_up() -> None:
     driver.abandon_apply()
     driver.run()
     assert (host.apply.call_count, host.applied.call_count) == (2, 0)
+
+
+@pytest.mark.parametrize("is_given_up", [False, True])
+def test_a_batch_ends_at_the_index_at_which_the_state_is_to_be_read(is_given_up: bool) -> None:
+    node = Table(1).elect(1)
+    host = Mock(apply=Mock(side_effect=apply_with_a_pause), begin_write=lambda persist: False, must_pause=lambda: False)
+    driver = Driver(node.replica, Mock(), host)
+    _, first = node.raft.propose([b"", b"", b""])
+    driver.batch_end = lambda: first + 1
+    driver.run(resumes_apply=False)
+    if is_given_up:
+        driver.abandon_apply()
+    for _ in range(2):
+        driver.run()
+    batches = [[apply.entry.index - first for apply in each.args[0]] for each in host.apply.mock_calls]
+    assert batches == ([[0, 1]] if is_given_up else [[0, 1], [2]])

@@ -121,7 +121,7 @@ async def test_a_cancelled_wait_ends_the_process(tmp_path: Path, state: StateSto
 def test_the_process_ends_with_the_one_that_started_it(tmp_path: Path) -> None:
     """Its stdin ends then. The work would never end by itself: it reads from a pipe that is never written."""
     os.mkfifo(tmp_path / "000003.log.whole")
-    command = (sys.executable, "-m", "raftkv.storage.snapshot_worker", "write")
+    command = (sys.executable, "-m", "raftkv.server.snapshots.writing_worker", "write")
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
         assert worker.stdin is not None
         arguments = {

@@ -1,0 +1,67 @@
+"""Describes the members' last scrub, for `doctor`. This module does no I/O."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import Counter
+from typing import Literal
+
+from raftkv.cli.admin.doctor_backups import age_text
+from raftkv.cli.admin.doctor_findings import Survey
+
+Result = Literal["none", "damaged", "differs", "sound", "agrees"]
+_PHRASES: dict[Result, str] = {
+    "agrees": "the same data on",
+    "sound": "consistent, but not compared yet, on",
+    "differs": "different data on",
+    "damaged": "damaged data on",
+    "none": "no pass yet on",
+}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Scrub:
+    """The last pass of one member."""
+
+    member: str
+    result: Result
+    age_seconds: int | None  # None before the first pass
+    index: int
+    is_running: bool
+
+
+def scrubs(survey: Survey) -> list[Scrub]:
+    """Return the last pass of each member that scrubs."""
+    facts = {name: answer.facts for name, _, answer in survey.nodes if answer.facts and answer.facts.HasField("scrub")}
+    contents = Counter((each.scrub.index, each.scrub.digest) for each in facts.values() if each.scrub.digest)
+    found = []
+    for name, each in sorted(facts.items()):
+        scrub = each.scrub
+        same = contents[scrub.index, scrub.digest]
+        compared = sum(count for (index, _), count in contents.items() if index == scrub.index)
+        result: Result
+        if not scrub.digest:
+            result = "damaged" if scrub.finished_time else "none"
+        elif compared == 1:
+            result = "sound"
+        else:
+            result = "agrees" if 2 * same > compared else "differs"
+        age_seconds = int(each.wall_clock - scrub.finished_time) if scrub.finished_time else None
+        found.append(Scrub(name, result, age_seconds, scrub.index, scrub.is_running))
+    return found
+
+
+def scrub_line(survey: Survey) -> str:
+    """Describe the last passes. Return "" if no member scrubs, as etcd and older nodes do not."""
+    found = scrubs(survey)
+    ages = [each.age_seconds for each in found if each.age_seconds is not None]
+    running = " A pass is running." if any(each.is_running for each in found) else ""
+    if not ages:
+        return f"Last scrub: none since the nodes started.{running}" if found else ""
+    phrases = _PHRASES | {"sound": "consistent data on"} if len(survey.members) == 1 else _PHRASES
+    results = (
+        f"{phrase} {', '.join(names)}"
+        for result, phrase in phrases.items()
+        if (names := [each.member for each in found if each.result == result])
+    )
+    return f"Last scrub: {age_text(max(ages))} ago; {'; '.join(results)}.{running}"

@@ -1,0 +1,80 @@
+"""Runs the passes of the scrub (`raftkv.replica.scrub`) in a thread, slowly enough that nobody notices.
+
+A step is short, but the event loop could not take it: LevelDB may step over a million deleted keys in one call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import structlog
+
+from raftkv.replica.scrub import Scrub, ScrubPass
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import NoRoom
+from raftkv.server.logs.repeated import RateLimitedLog
+from raftkv.server.tasks import Clock, NewExecutor, Spawn
+from raftkv.state.machine import StateMachine
+
+PAUSE_FACTOR: Final = 64
+"""Each pause lasts this many times the processor time of its step. With the wake-ups, that is under 2% of a core."""
+
+
+class Scrubber:
+    """Does the work of one node's scrub. Call `close` before the node's storage is closed."""
+
+    def __init__(self, storage: NodeStorage, spawn: Spawn, executor: NewExecutor, thread_clock: Clock) -> None:
+        self._storage, self._spawn, self._thread_clock = storage, spawn, thread_clock
+        self._executor = executor(1, "raftkv-scrub")
+        self._unclosed: ScrubPass | None = None
+        self._log = structlog.get_logger()
+        self._postponements = RateLimitedLog(self._log, "scrub_postponed")
+
+    def start(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
+        """Run the pass that `scrub` has just begun."""
+        self._unclosed = scrub_pass
+        self._spawn(self._run(scrub, scrub_pass), "scrub")
+
+    def close(self) -> None:
+        """Wait for the thread. Call this after the node's tasks have ended."""
+        self._executor.shutdown(wait=True)
+        if self._unclosed is not None:
+            self._unclosed.close()
+
+    async def _run(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
+        try:
+            # The view keeps replaced tables on the disk, so the pass gives way if the disk fills up.
+            async with self._storage.budget.reserve("scrubbing", 0):
+                has_more = True
+                while has_more and scrub.goes_on():
+                    has_more, used_s = await asyncio.wrap_future(self._executor.submit(self._step, scrub_pass))
+                    await asyncio.sleep(PAUSE_FACTOR * used_s)
+        except NoRoom as error:
+            self._postponements.add(reason=str(error))
+        except Exception as error:  # noqa: BLE001 - the state could not be read
+            self._storage.exit_fatal(error)
+        await asyncio.wrap_future(self._executor.submit(scrub_pass.close))  # after a step that was interrupted
+        self._unclosed = None
+        if scrub_pass.problem:
+            note_damage(scrub_pass.machine, scrub_pass.problem)
+        elif scrub_pass.digest:
+            self._log.info("scrub_finished", index=scrub_pass.index, digest=scrub_pass.digest.hex())
+        scrub.end()
+
+    def _step(self, scrub_pass: ScrubPass) -> tuple[bool, float]:
+        started_s = self._thread_clock()
+        return scrub_pass.step(), self._thread_clock() - started_s
+
+
+def note_damage(machine: StateMachine, problem: str) -> None:
+    """Record and log that a state has failed its own check."""
+    if machine.damage == problem:
+        return
+    machine.damage = problem
+    structlog.get_logger().error(
+        "replica_damaged",
+        reason=problem,
+        detail="this node's stored data contradicts itself, so the node gives no snapshots or backups",
+        way_out="a sound majority of the voters repairs it; without one, run `raftkv doctor`",
+    )

@@ -1,0 +1,33 @@
+"""The worker process that writes a snapshot or a backup from a copy of the state.
+
+It runs like `raftkv.storage.snapshot_worker`, but these tasks must know the layout of the state, and storage does not.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from raftkv.server.snapshots.checked import CheckedRecords
+from raftkv.storage import snapshot_worker
+from raftkv.storage.log.keys import unpack_meta
+from raftkv.storage.snapshots.files import write_file
+
+
+def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
+    """Write the snapshot file `path`. `meta` is in hex. Return the snapshot's size and SHA-256 digest."""
+    with snapshot_worker.open_copy(**copy) as state:
+        size, digest = write_file(Path(path), CheckedRecords(state), unpack_meta(bytes.fromhex(meta)))
+    return {"size": size, "digest": digest.hex()}
+
+
+def _backup(descriptor: int, portable: bool, meta: str, **copy: Any) -> dict[str, object]:
+    from raftkv.server.snapshots.backup_format import write_backup  # a snapshot need not wait for etcd's formats
+
+    with snapshot_worker.open_copy(**copy) as state:
+        write_backup(descriptor, state, unpack_meta(bytes.fromhex(meta)), portable=portable)
+    return {}
+
+
+if __name__ == "__main__":
+    snapshot_worker.main({"write": _write, "backup": _backup})

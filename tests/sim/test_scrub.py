@@ -1,0 +1,358 @@
+"""The scrub on real nodes in virtual time: it accuses no healthy replica, and repairs only from a sound majority.
+
+RAFTKV_SIM_SEEDS and RAFTKV_SIM_FROM work as in test_cluster_seeds.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+
+import pytest
+
+import raftkv
+from raftkv._pb.auth_pb2 import Role
+from raftkv.replica import corruption_check, scrub
+from raftkv.server.runtime import runtime
+from raftkv.server.snapshots.checked import CheckedRecords
+from raftkv.state import consistency, keys, machine
+from tests.support.virtual.cluster import Cluster, Member
+from tests.support.virtual.disk import Sender
+
+SEEDS = int(os.environ.get("RAFTKV_SIM_SEEDS", "4"))
+FIRST = int(os.environ.get("RAFTKV_SIM_FROM", "0"))
+ACCUSATIONS = ("replica_differs", "replica_damaged", "replicas_disagree")
+
+
+class Versioned(Member):
+    """While `is_old`, its node neither scrubs nor understands the scrub's messages."""
+
+    is_old = False
+
+    def _open(self, join_info):
+        super()._open(join_info)
+        if self.is_old:
+            own = self.node.api.scrub
+            own.report = own.work = own.on_request = lambda *_: None
+
+    def set_data_aside(self, facts):
+        self.cluster.scheduler.note(self.name, "set aside", {})
+        super().set_data_aside(facts)
+
+
+@contextlib.contextmanager
+def cluster_of(seed=0):
+    with Cluster(seed) as cluster:
+        cluster.member_class = Versioned
+        yield cluster
+
+
+def logged(cluster, *events):
+    """The names of the members that have logged one of `events`, in order."""
+    return [line[1] for line in cluster.scheduler.trace if len(line) == 4 and line[2] in events]
+
+
+def conditions(member):
+    return {each.name for each in member.node.api.conditions()}
+
+
+async def until(condition, seconds=120):
+    async with asyncio.timeout(seconds):
+        while not condition():  # noqa: ASYNC110 - in virtual time
+            await asyncio.sleep(0.05)
+
+
+def is_settled(cluster):
+    """Whether all members serve, and their last passes agree."""
+    if not all(each.is_up and not conditions(each) - {"learner"} for each in cluster.members):
+        return False
+    reports = {(report.index, report.digest) for report in (each.node.api.scrub.report() for each in cluster.members)}
+    return len(reports) == 1 and all(digest for _, digest in reports)
+
+
+async def start(cluster, voters, learners=0, **settings):
+    """Start a cluster in which the key `gone` was deleted. Return that key's old entry."""
+    await cluster.start(voters, **settings)
+    async with cluster.client() as client:
+        for number in range(voters + 1, voters + learners + 1):
+            await client.cluster.add(f"127.0.0.{number}:2380", learner=True)
+            cluster.add(number, join="127.0.0.1:2380", **settings).start()
+        await client.put("gone", "old")
+        await asyncio.sleep(1)
+        entry = (b"cgone", cluster.members[0].node.storage.state.get(b"cgone"))
+        await client.delete("gone")
+    await until(lambda: is_settled(cluster))
+    return entry
+
+
+async def damage(members, entry):
+    """Restart the members at once, with one more entry in their states."""
+    for member in members:
+        await member.crash()
+    for member in members:
+        member.disk.state.write([entry], ())
+        member.start()
+
+
+A_ROLE = (keys.ROLE_PREFIX + b"ghost", Role(name=b"ghost").SerializeToString())
+"""An entry that contradicts no other, so that only the comparison finds it."""
+
+
+async def work(cluster):
+    random = cluster.random
+    async with cluster.client(timeout=3) as client:
+        while True:
+            with contextlib.suppress(raftkv.RaftkvError):
+                key, choice = f"{random.choice('ab')}/{random.randrange(30)}", random.random()
+                if choice < 0.5:
+                    await client.put(key, "v" * random.choice((1, 400)), prev=random.random() < 0.3)
+                elif choice < 0.65:
+                    await client.put(key, "leased", ttl=2)
+                elif choice < 0.8:
+                    await client.txn().then(*[raftkv.Put(f"{key}/{number}", "v") for number in range(8)]).commit()
+                elif choice < 0.9:
+                    await client.delete(key[:3], prefix=True)
+                else:
+                    await client.compact(max(1, (await client.range(key)).revision - random.randrange(10)))
+            await asyncio.sleep(random.uniform(0, 0.3))
+
+
+async def disturb(cluster, seconds):
+    random, end = cluster.random, cluster.scheduler.now + seconds
+    while cluster.scheduler.now < end:
+        await asyncio.sleep(random.uniform(0.5, 4))
+        member = random.choice(cluster.members)
+        if random.random() < 0.3:
+            member.loop.stall(random.uniform(0.1, 2))
+            continue
+        await (member.stop() if random.random() < 0.3 else member.crash(keeps_state=random.random() < 0.5))
+        await asyncio.sleep(random.choice((0, 0.5, 4)))
+        member.is_old = random.random() < 0.25
+        member.start()
+    for member in cluster.members:
+        if member.is_old:
+            await member.stop()
+            member.is_old = False
+            member.start()
+
+
+async def simulate(cluster):
+    random = cluster.random
+    voters = random.choice((3, 3, 5))
+    gone = await start(cluster, voters, random.choice((0, 1)), snapshot_entries=10, snapshot_catchup_entries=3)
+    cluster.network.delay_s = random.choice((0.001, 0.005, 0.02))
+    workers = [asyncio.create_task(work(cluster)) for _ in range(3)]
+    await disturb(cluster, 25)
+    await until(lambda: logged(cluster, *ACCUSATIONS) or is_settled(cluster))
+    assert not logged(cluster, *ACCUSATIONS), "a healthy replica is accused"
+
+    victims = random.sample(cluster.members[:voters], random.randint(1, voters // 2)) + cluster.members[voters:]
+    await damage(victims, random.choice((gone, A_ROLE)))
+
+    def is_repaired():
+        lacking = [each for each in cluster.members[:voters] if each.is_up and not each.node.raft.on_record]
+        assert len(lacking) <= 1, "two voters are repaired at once"
+        return is_settled(cluster)
+
+    await until(is_repaired)
+    for worker in workers:
+        assert worker.cancel(), worker.exception()
+    assert set(logged(cluster, "set aside", "replica_differs")) <= {each.name for each in victims}
+    for member in cluster.members:
+        assert member.node.storage.state.get(gone[0]) is member.node.storage.state.get(A_ROLE[0]) is None
+        assert member.node.api.status().is_learner == (member in cluster.members[voters:])
+
+
+def run_seed(seed, patch):
+    """Passes follow each other at once and take many steps. Commands pause and spill after every few changes."""
+    for module, name, value in (
+        (scrub, "INTERVAL_S", 0.5),
+        (scrub, "STEP_COST", 30),
+        (corruption_check, "PASS_GAP_S", 0.5),
+        (corruption_check, "ROUND_PAUSE_S", 1.0),
+        (corruption_check, "SHORT_PAUSE_S", 0.3),
+        (machine, "STEP_COST", 4),
+        (machine, "SPILL_CHANGES", 4),
+        (runtime, "APPLY_STEP_S", 0.0),
+    ):
+        patch.setattr(module, name, value)
+    with cluster_of(seed) as cluster:
+        cluster.run(simulate(cluster))
+        return cluster
+
+
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + SEEDS))
+def test_only_damaged_replicas_are_repaired(seed, monkeypatch):
+    cluster = run_seed(seed, monkeypatch)
+    assert len(logged(cluster, "scrub_finished")) > 20
+    assert logged(cluster, "snapshot_installed")
+    assert cluster.members[0].node.api.machine.compact_revision > 100
+
+
+def counts_compacted_entries(patch):
+    add = consistency.StateCheck.add
+    patch.setattr(consistency.StateCheck, "add", lambda *arguments: add(*arguments) or True)
+    patch.setattr(runtime, "CHANGES_PER_SWEEP_STEP", 1)
+    sweep = machine.StateMachine.sweep
+    patch.setattr(machine.StateMachine, "sweep", lambda *arguments: sweep(*arguments) and False)
+
+
+def reads_at_any_index(patch):
+    def begin_now(self, request):
+        self._begin()
+        self.running.index = request.index
+
+    patch.setattr(scrub.Scrub, "on_request", begin_now)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("mutant", [counts_compacted_entries, reads_at_any_index])
+def test_the_simulation_finds_a_false_alarm(mutant, monkeypatch):
+    mutant(monkeypatch)
+    with pytest.raises(AssertionError, match="a healthy replica is accused"):
+        [run_seed(seed, monkeypatch) for seed in range(20)]
+
+
+async def checked_snapshot_file(sender, index, original=Sender._snapshot_file):
+    """Like a real sender, check the state while writing the file."""
+    file = await original(sender, index)
+    list(CheckedRecords(file.view).iterate(b"", None))
+    return file
+
+
+@pytest.fixture
+def virtual():
+    with cluster_of() as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize("is_contradiction", [True, False])
+async def test_a_wrong_leader_hands_over_before_it_is_repaired(virtual, is_contradiction):
+    gone = await start(virtual, 3)
+    [leader] = virtual.leaders()
+    leader.node.storage.state.write([gone if is_contradiction else A_ROLE], ())
+    leader.node.api.scrub._last = None
+    await until(lambda: logged(virtual, "set aside") and is_settled(virtual))
+    assert logged(virtual, "set aside") == [leader.name]
+    assert leader.name not in logged(virtual, "snapshot_sending")
+
+
+async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
+    gone = await start(virtual, 3)
+    *damaged, sound = virtual.members
+    await sound.crash()
+    await damage(damaged, gone)
+    async with virtual.client(*damaged) as client:
+        assert (await client.delete("gone")).deleted == 1  # so their rolling hashes are equal too, and wrong
+    sound.start()
+    await asyncio.sleep(120)
+    assert not logged(virtual, "set aside")
+    assert virtual.leaders() == [sound]
+    assert conditions(sound) == {"replicas_disagree"}
+    assert all(conditions(member) == {"replica_damaged", "replica_differs"} for member in damaged)
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtual, voters):
+    await damage(virtual.members, await start(virtual, voters))
+    await asyncio.sleep(60)
+    assert all(conditions(member) == {"replica_damaged"} for member in virtual.members)
+    async with virtual.client() as client:
+        await client.put("k", "v")
+        with pytest.raises(raftkv.Unavailable, match="damaged"):
+            [chunk async for chunk in client.maintenance.snapshot()]
+
+
+async def test_a_leader_that_has_not_found_its_damage_yet_sends_no_snapshot(virtual, monkeypatch):
+    monkeypatch.setattr(Sender, "_snapshot_file", checked_snapshot_file)
+    gone = await start(virtual, 3, snapshot_entries=10, snapshot_catchup_entries=3)
+    [leader] = virtual.leaders()
+    late = next(each for each in virtual.members if each is not leader)
+    await late.crash()
+    async with virtual.client() as client:
+        for _ in range(40):
+            await client.put("k", "v")
+    leader.node.storage.state.write([gone], ())
+    late.start()
+    await until(lambda: logged(virtual, "set aside") and is_settled(virtual))
+    assert logged(virtual, "set aside", "replica_damaged") == [leader.name] * 2
+
+
+async def test_a_learner_is_not_promoted_while_its_repair_is_under_way(virtual):
+    await start(virtual, 1, learners=1)
+    voter, learner = virtual.members
+    await damage([learner], A_ROLE)
+    await until(lambda: voter.node.api.machine.diverged_members)
+    async with virtual.client(voter, retry=None) as client:
+        with pytest.raises(raftkv.RaftkvError, match="in sync"):
+            await client.cluster.promote(learner.node.api.node_id)
+    await until(lambda: is_settled(virtual))
+    assert logged(virtual, "set aside") == [learner.name]
+
+
+async def test_three_different_contents_are_all_kept(virtual):
+    await start(virtual, 3)
+    await damage(virtual.members[:1], A_ROLE)
+    await damage(virtual.members[1:2], (keys.ROLE_PREFIX + b"other", Role(name=b"other").SerializeToString()))
+    await asyncio.sleep(60)
+    assert "replicas_disagree" in conditions(*virtual.leaders())
+    assert not logged(virtual, "set aside", "replica_differs")
+
+
+async def test_among_older_nodes_a_damaged_one_keeps_its_data_until_they_are_upgraded(virtual):
+    gone = await start(virtual, 3)
+    *others, victim = virtual.members
+
+    async def restart_others(is_old):
+        for member in others:
+            await member.stop()
+            member.is_old = is_old
+            member.start()
+            await asyncio.sleep(2)
+
+    await restart_others(is_old=True)
+    await damage([victim], gone)
+    await asyncio.sleep(60)
+    assert "replica_damaged" in conditions(victim)
+    assert not logged(virtual, "set aside")
+    await restart_others(is_old=False)
+    await until(lambda: is_settled(virtual))
+    assert logged(virtual, "set aside") == [victim.name]
+
+
+async def test_a_node_without_a_leader_checks_itself(virtual):
+    gone = await start(virtual, 3)
+    for member in virtual.members[1:]:
+        await member.crash()
+    await damage(virtual.members[:1], gone)
+    await until(lambda: "replica_damaged" in conditions(virtual.members[0]), scrub.ASK_WAIT_S + 5)
+
+
+async def test_passes_repeat_and_stop_on_a_full_disk_which_is_reported(virtual, monkeypatch):
+    monkeypatch.setattr(scrub, "INTERVAL_S", 60)
+    monkeypatch.setattr(scrub, "OVERDUE_S", 180)
+    [member] = await virtual.start(1)
+    await asyncio.sleep(200)
+    assert (len(logged(virtual, "scrub_finished")), conditions(member)) == (4, set())
+    member.node.storage.disk_space = lambda: (1 << 20, 1 << 40)
+    await until(lambda: "scrub_overdue" in conditions(member), 200)
+    assert logged(virtual, "scrub_postponed")
+    del member.node.storage.disk_space
+    await until(lambda: "scrub_overdue" not in conditions(member), 20)
+
+
+async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monkeypatch):
+    await start(virtual, 3)
+    async with virtual.client() as client:
+        await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(300)))
+        monkeypatch.setattr(scrub, "STEP_COST", 1)
+        monkeypatch.setattr(scrub, "OVERDUE_S", 20)
+        await damage(virtual.members[:1], A_ROLE)
+        for _ in range(10):
+            await asyncio.sleep(3)
+            successor = next(each for each in virtual.members if each not in virtual.leaders())
+            await client.cluster.move_leader(successor.node.api.node_id)
+            assert not any("scrub_overdue" in conditions(member) for member in virtual.members)
+    await until(lambda: logged(virtual, "set aside"), 20)
+    assert logged(virtual, "set aside") == ["n1"]
