@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+from dataclasses import replace
 
 import pytest
 
@@ -251,6 +252,15 @@ async def test_two_with_the_same_damage_do_not_outvote_the_sound_one(virtual):
     assert virtual.leaders() == [sound]
     assert conditions(sound) == {"replicas_disagree"}
     assert all(conditions(member) == {"replica_damaged", "replica_differs"} for member in damaged)
+    async with virtual.client(sound) as client:
+        for member in damaged:  # as the manual advises
+            await member.stop()
+            member.disk = member.new_disk()
+            member.config = replace(member.config, initial_cluster_state="existing", rejoin=True)
+            member.start()
+            await asyncio.sleep(10)
+        await until(lambda: is_settled(virtual))
+        assert await client.get("gone") is None
 
 
 @pytest.mark.parametrize("voters", [1, 3])

@@ -41,11 +41,12 @@ class Node:
         for number in range(300):
             driver.put(b"k\0%d" % (number % 70), b"v" * (number * 100))
         driver.delete(b"k\0" + b"1")
-        driver.store.write([(b"m/quota/team", b"limits"), (b"e/a12345678", b"answers")], ())
+        driver.store.write([(b"m/quota/team", b"limits"), (b"e/a12345678", b"answered")], ())
         self.content = list(driver.store.iterate(b"", None))
         self.directory, self.state = directory, StateStore.open(directory / "state-1", create=True)
         self.state.write(self.content, ())
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
+        self.machine.is_unsound = False
         self.free_bytes, self.tasks = DISK_BYTES, []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
         self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)

@@ -8,13 +8,15 @@ from types import SimpleNamespace
 
 import pytest
 
+from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.raft.types import ConfState
 from raftkv.server.disk.budget import RESERVE_BYTES, RETRY_S, DiskBudget
 from raftkv.server.snapshots.sender import SnapshotSender
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.machine import StateMachine
 from raftkv.storage.errors import SnapshotFailed
 from raftkv.storage.state_store import StateStore
 from tests.support.waiting import eventually
+from tests.unit.state.driver import Driver, group
 from tests.unit.storage.stores import flip, place
 
 
@@ -23,7 +25,7 @@ class Leader:
 
     def __init__(self, directory, state):
         self.directory, self.state, self.free_bytes = directory, state, 1 << 40
-        self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=state.view)
+        self.machine = StateMachine(state)
         self.log = SimpleNamespace(first_index=lambda: 1)
         self.budget = DiskBudget(lambda: (self.free_bytes, 1 << 40))
         self._results = asyncio.Queue()
@@ -51,7 +53,7 @@ class Leader:
 @pytest.fixture
 def leader(tmp_path):
     with contextlib.closing(StateStore.open(tmp_path / "state-1", create=True)) as state:
-        state.write([(STATE_KEY, b"header"), (b"r", b"precious")], ())
+        Driver(state).machine.apply(9, 2, [group(PutRequest(key=b"k", value=b"precious"))])
         yield Leader(tmp_path, state)
 
 
@@ -104,3 +106,12 @@ async def test_a_leader_whose_disk_counts_as_full_still_sends_a_small_snapshot(l
 async def test_the_reservation_of_a_stalled_backup_keeps_no_follower_waiting(leader):
     async with leader.budget.reserve("a backup", leader.budget.room()):
         assert await leader.send(verified)
+
+
+@pytest.mark.parametrize("free_bytes", [1 << 40, RESERVE_BYTES - 1], ids=["in a worker", "in a thread"])
+async def test_a_state_that_contradicts_itself_is_not_sent(leader, free_bytes):
+    leader.state.write([(b"cgone", leader.state.get(b"ck"))], ())
+    leader.free_bytes = free_bytes
+    assert not await leader.send(verified)
+    assert "come back" in leader.machine.damage
+    assert leader.files() == []
