@@ -447,7 +447,7 @@ def test_a_member_is_reported_as_readmitted_only_when_the_change_was_proposed() 
     view.readmit(3)  # only one change may be pending
     cluster.settle()
     assert (readmitted, list(view.joining_learners()), list(view.voters())) == ([2], [2], [1, 3])
-    assert [RaftView(each.raft).can_rebuild() for each in cluster] == [True, False, True]
+    assert all(RaftView(each.raft).can_rebuild() for each in cluster), "a learner is repaired too"
     assert [RaftView(each.raft).is_leader for each in cluster] == [True, False, False]
 
 

@@ -9,32 +9,29 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from raftkv._pb.kv_pb2 import PutRequest
 from raftkv.cli.admin import restore
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.state.keys import STATE_KEY, StateHeader
 from raftkv.state.restoring import BUMP_MIN
 from tests.support.commands import environment
 from tests.unit.cli.running import run
+from tests.unit.state.driver import Driver
 from tests.unit.storage.backups import write_backup
 
 META = SnapshotMeta(9, 2, ConfState((7,)))
 
 
 def write(path: Path, values: int = 3, value_bytes: int = 10) -> Path:
-    class Records:
-        """A state with `values` keys."""
-
-        def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-            for number in range(values):
-                yield b"c%08d" % number, b"v" * value_bytes
-            yield STATE_KEY, StateHeader(9, 2, 42, -1, 0).encode()
-
-    return write_backup(path, Records(), META)
+    """Write the backup of a state with `values` keys."""
+    driver = Driver()
+    driver.apply(*(PutRequest(key=b"%08d" % number, value=b"v" * value_bytes) for number in range(values)))
+    driver.store.write([(STATE_KEY, StateHeader(9, 2, max(42, driver.machine.revision), -1, 0).encode())], ())
+    return write_backup(path, driver.store.view(), META)
 
 
 # Code that writes a backup into a named pipe.
@@ -64,12 +61,12 @@ def test_status_in_its_forms(tmp_path: Path) -> None:
     file = write(tmp_path / "backup")
     size = file.stat().st_size
     number = int.from_bytes(file.read_bytes()[-32:-28], "big")
-    assert run("snapshot", "status", file).stdout == f"{number:x}, 42, 3, 544 B\n"
+    assert run("snapshot", "status", file).stdout == f"{number:x}, 42, 3, 1.1 kB\n"
     shown = run("-o", "json", "snapshot", "status", file)
     assert json.loads(shown.stdout) == {"hash": number, "revision": 42, "totalKey": 3, "totalSize": size}
     table = run("snapshot", "status", file, "-w", "table").stdout.splitlines()
     assert [cell.strip() for cell in table[1].split("|")[1:-1]] == ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE"]
-    assert [cell.strip() for cell in table[3].split("|")[1:-1]] == [f"{number:x}", "42", "3", "544 B"]
+    assert [cell.strip() for cell in table[3].split("|")[1:-1]] == [f"{number:x}", "42", "3", "1.1 kB"]
     lines = run("snapshot", "status", file, RAFTKV_OUTPUT="fields").stdout
     assert lines == f'"Hash" : {number}\n"Revision" : 42\n"Keys" : 3\n"Size" : {size}\n'
 
@@ -88,7 +85,7 @@ def test_a_backup_may_come_from_a_pipe(tmp_path: Path) -> None:
         shutil.rmtree(tmp_path / "a")
     cut = run_process("snapshot", "restore", "-", *options(tmp_path / "a" / "data"), stdin=data[:-100])
     assert (cut.returncode, cut.stdout) == (1, "")
-    assert cut.stderr == "Error: -: invalid backup size (444 bytes): the file is truncated or has extra data\n"
+    assert cut.stderr == "Error: -: invalid backup size (956 bytes): the file is truncated or has extra data\n"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["backup", "pipe"]
 
 
@@ -187,7 +184,7 @@ def test_a_damaged_backup_is_an_error_of_one_line_and_leaves_no_files(tmp_path: 
         done = run("snapshot", *words)
         assert (done.returncode, done.stdout) == (1, "")
         told.append(done.stderr)
-    assert told == [f"Error: {file}: invalid backup size (444 bytes): the file is truncated or has extra data\n"] * 2
+    assert told == [f"Error: {file}: invalid backup size (956 bytes): the file is truncated or has extra data\n"] * 2
     assert list(tmp_path.iterdir()) == [file]
 
 
