@@ -36,6 +36,8 @@ ACCEPTED = {
 SOURCES = ("__init__.py", "client", "integrations", "local", "recipes", "testing")
 # The classes of `client.cluster` and the like, which no module exports. 0.1.0 has only the first two.
 PARTS = ("cluster.Cluster", "maintenance.Maintenance", "auth.Auth", "quotas.Quotas")
+# griffe does not see constants that are assigned from a tuple. The test of names has them.
+UNPACKED = {f"raftkv.integrations.etcd3.etcdrpc.{name}" for name in ("NONE", "NOSPACE", "CORRUPT", "LOST_WRITES")}
 
 
 def test_names_commands_variables_and_messages_are_still_there(version: str, release: Release) -> None:
@@ -100,7 +102,7 @@ def describe(breakage: griffe.Breakage) -> str:
 
 
 def test_every_call_of_the_python_api_is_still_valid(version: str, release: Release) -> None:
-    names = public_names(release)
+    names = [name for name in public_names(release) if name not in UNPACKED]
     names += [f"raftkv.client.{part}" for part in (PARTS[:2] if version == "0.1.0" else PARTS)]
     old, new = as_module(load(release.directory), names), as_module(load(ROOT), names)
     # griffe takes a base class that has moved for a removed one. The test above checks the public bases.
