@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 from raftkv._pb.kv_pb2 import Compare, RangeRequest, RequestOp, TxnRequest
+
+IN_GRANT_BYTES_MAX: Final = 4096
+"""A lease grant joins a lock only if the name and the value together are at most this long. The node's transaction for
+that holds the name eleven times."""
 
 _LIKE_A_LEASE_ID = re.compile(rb"-?[0-9a-f]{14,16}")
 

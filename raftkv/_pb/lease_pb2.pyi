@@ -41,8 +41,8 @@ class LeaseGrantRequest(_message.Message):
     ttl_ms: _builtins.int
     """In milliseconds, before TTL where it is set; not of etcd."""
     lock_name: _builtins.bytes
-    """Also join the queue of this lock with the new lease. Only the session stream tries that, and only with an ID;
-    not of etcd.
+    """Also join the queue of this lock with the new lease. Only the session stream tries that, only with an ID, and
+    only if the name and the value have at most 4096 bytes together; not of etcd.
     """
     lock_value: _builtins.bytes
     """The value of the lock's key; not of etcd."""

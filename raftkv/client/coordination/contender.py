@@ -50,7 +50,7 @@ from raftkv.client.keys import Namespace, Text, prefix_end, to_bytes
 from raftkv.client.methods import LOCK, RANGE, TXN
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.lock_keys import contender_key, is_contender, join_txn, oldest_key_request
+from raftkv.lock_keys import IN_GRANT_BYTES_MAX, contender_key, is_contender, join_txn, oldest_key_request
 from raftkv.rpc.grpc_library import grpc
 
 if TYPE_CHECKING:
@@ -63,7 +63,6 @@ LEASE_GONE_REASON: Final = "its lease expired or was revoked"
 BACKOFF: Final = Retry()  # supplies the delays between attempts of the `Lock` RPC
 # This many seconds before its wait times out, a contender checks that the cluster still responds.
 CONFIRM_BEFORE_TIMEOUT_S: Final = 1.0
-IN_GRANT_BYTES_MAX: Final = 4096  # the node's transaction holds the name and the value several times
 
 
 async def read_contenders(

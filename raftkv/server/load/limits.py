@@ -95,6 +95,13 @@ class Inflight:
         self.requests += 1
         self.bytes += size
 
+    def try_to_add_bytes(self, size: int) -> bool:
+        """Count more bytes for a request that has entered, if they fit. Its `leave` must then include them."""
+        if self.bytes + size > self.bytes_max:
+            return False
+        self.bytes += size
+        return True
+
     def rejection_if_full(self, unstarted_count: int) -> tuple[str, float] | None:
         """Return (limit name, retry delay) if a new unary call would exceed `requests_max`, and otherwise None.
 
@@ -132,6 +139,9 @@ class InflightShare(Inflight):
             self._parent.leave(size)
             raise self._rejection(self._requests_limit_name, is_unary)
         self.requests += 1
+
+    def try_to_add_bytes(self, size: int) -> bool:
+        return self._parent.try_to_add_bytes(size)
 
     def rejection_if_full(self, unstarted_count: int) -> tuple[str, float] | None:
         return self._parent.rejection_if_full(unstarted_count) or super().rejection_if_full(unstarted_count)

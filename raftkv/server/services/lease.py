@@ -36,7 +36,7 @@ from raftkv._pb.lease_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from raftkv.lock_keys import contender_key, join_txn
+from raftkv.lock_keys import IN_GRANT_BYTES_MAX, contender_key, join_txn
 from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
@@ -235,17 +235,19 @@ class LeaseService:
     def build_lock_command(self, raw: bytes) -> bytes | None:
         """Return the transaction that joins the lock of a valid grant request, or None if it names none.
 
-        A key that is too long also gives None. The client then gets the error from its own transaction.
+        A long name or value also gives None. The client then sends its own transaction, to which the limits apply.
         """
         request = LeaseGrantRequest.FromString(raw)
-        name, lease = request.lock_name, request.ID
-        if not name or lease <= 0 or len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
+        name, value, lease = request.lock_name, request.lock_value, request.ID
+        if not name or lease <= 0 or len(name) + len(value) > IN_GRANT_BYTES_MAX:
+            return None
+        if len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
             return None
         txn = TxnRequest()
         # A free lock needs no sorted range, and takes the fast path of `simple_txns`.
         txn.compare.add(key=name + b"/", range_end=name + b"0", target=Compare.CREATE, create_revision=0)
         put = txn.success.add().request_put
-        put.key, put.value, put.lease = key, (value := request.lock_value), lease
+        put.key, put.value, put.lease = key, value, lease
         txn.failure.add().request_txn.CopyFrom(join_txn(name, lease, value, if_free=request.lock_if_free))
         return txn.SerializeToString()
 

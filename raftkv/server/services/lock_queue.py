@@ -414,13 +414,32 @@ class LockQueue:
 
     async def _claim(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> HeldKey:
         """Rewrite the key, so that earlier calls can no longer withdraw it."""
-        response = await self._propose(
-            caller, _claim_txn(held_key.key, held_key.create_revision, held_key.lease), deadline
-        )
+        request = _claim_txn(held_key.key, held_key.create_revision, held_key.lease)
+        if request.ByteSize() > self._limits.request_bytes_max:
+            response = await self._claim_long_key(caller, held_key, deadline)
+        else:
+            response = await self._propose(caller, request, deadline)
         if not response.succeeded:
             raise KeyGone
         revision = response.header.revision
         return held_key._replace(revision=revision, mod_revision=revision)
+
+    async def _claim_long_key(self, caller: Caller, held_key: HeldKey, deadline: float | None) -> TxnResponse:
+        """Claim with a command that names the key only once: rewrite whichever key is there, and compare afterwards.
+
+        If the key has been replaced meanwhile, its successor gets a new mod_revision, and keeps its value and lease.
+        """
+        put = PutRequest(key=held_key.key, ignore_value=True, ignore_lease=True, prev_kv=True)
+        try:
+            response = await self._propose(caller, TxnRequest(success=[RequestOp(request_put=put)]), deadline)
+        except Refused as error:
+            if error.refusal.code is RefusalCode.KEY_NOT_FOUND:
+                raise KeyGone from None
+            raise
+        found = response.responses[0].response_put.prev_kv
+        if (found.create_revision, found.lease) != (held_key.create_revision, held_key.lease):
+            raise KeyGone
+        return response
 
     # Waiting and reading.
 

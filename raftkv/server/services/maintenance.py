@@ -92,6 +92,7 @@ class MaintenanceService:
     async def alarm(self, raw: bytes, context: Context) -> bytes:
         """List the alarms of all nodes, or activate or deactivate one."""
         request = AlarmRequest.FromString(raw)
+        request.DiscardUnknownFields()  # they could exceed the limit on a request's size
         if request.action not in AlarmRequest.AlarmAction.values():
             raise InvalidField("action", f"{request.action} is not one of GET (0), ACTIVATE (1), DEACTIVATE (2)")
         if request.alarm not in AlarmType.values():

@@ -238,9 +238,11 @@ class SessionService:
         stream.respond_in_task(request, ask())
 
     def _open(self, request: StreamRequest, message: pb.SessionRequest, payload: bytes) -> None:
-        check_session_open(SessionOpen.FromString(payload))
+        open_request = SessionOpen.FromString(payload)
+        check_session_open(open_request)
+        open_request.DiscardUnknownFields()  # they could exceed the limit on a request's size
         caller = request.stream.caller
-        kind, command = caller.wrap_with_identity(CommandKind.SESSION_OPEN, payload)
+        kind, command = caller.wrap_with_identity(CommandKind.SESSION_OPEN, open_request.SerializeToString())
         holder = caller.rate_limit_key
         owned = self._node.machine.session_counts[holder] if isinstance(holder, int) else 0
         resolve = partial(self._pool.resolve, self._pool.claim(holder, None, UNKNOWN_OUTCOME_S, owned))
@@ -291,7 +293,8 @@ class SessionService:
             encode_result: encodes the result as the response.
             uses_space: whether the command needs space in the store.
             unchecked: the transaction, if it has yet to pass `KVService.check_work`.
-            lock: a transaction to follow this grant; see `_grant_and_lock`. It is left out if space is short.
+            lock: a transaction to follow this grant; see `_grant_and_lock`. It is left out if space is short, on
+                disk or among the requests in flight.
         """
         kind, payload = _session_command(message, kind, payload)
         auth = self._node.machine.auth
@@ -311,7 +314,7 @@ class SessionService:
                 if not perhaps_done:
                     raise
         if not may_lack_space and unchecked is None:
-            if lock is None:
+            if lock is None or not request.stream.try_to_grow(request, len(lock)):
                 request.encode_result = encode_result
                 self._node.submit_with_waiter(request, kind, payload, request.deadline)
             else:

@@ -123,7 +123,7 @@ class StreamRequest:
         self.durations = self.route.durations
         self.arrived_at = stream.clock()
         self.trace: RequestTrace | None = None
-        self.size = size  # the payload's length
+        self.size = size  # the payload's length, and what `try_to_grow` has added
         self.deadline: float | None = None  # in `loop.time()`; None if the client has set no timeout
         self.encode_result: Callable[[Any], bytes] = bytes  # encodes the result as the response
         self.on_not_executed: Callable[[], None] | None = None  # called if the node gives up on the command in time
@@ -409,6 +409,14 @@ class SessionStreamHandler:
         request.route.inflight.leave(request.size)
 
     # For request handlers.
+
+    def try_to_grow(self, request: StreamRequest, size: int) -> bool:
+        """Count a command that is derived from a request as in flight with it. Return False if there is no room."""
+        if not request.route.inflight.try_to_add_bytes(size):
+            return False
+        request.size += size
+        self._pending_bytes += size
+        return True
 
     def respond_when_done(
         self, request: StreamRequest, future: asyncio.Future[Any], encode_result: Callable[[Any], bytes]

@@ -7,6 +7,8 @@ import asyncio
 import pytest
 
 from raftkv import InvalidRequest, LockLost, LockTimeout
+from raftkv.lock_keys import IN_GRANT_BYTES_MAX
+from raftkv.server.load.limits import Inflight
 from raftkv.server.services.lease import LeaseService
 from raftkv.state import txn
 
@@ -106,3 +108,35 @@ async def test_a_name_beyond_the_limit_is_refused_and_stores_nothing(virtual):
         with pytest.raises(InvalidRequest, match="64"):
             await client.lock("n" * 60).acquire()
         assert not await client.range("n", prefix=True)
+
+
+@pytest.mark.parametrize(
+    ("length", "settings"),
+    [
+        (IN_GRANT_BYTES_MAX, {}),
+        (IN_GRANT_BYTES_MAX + 1, {}),
+        (200_000, {}),
+        (900, {"max_request_bytes": 1024}),  # the SDK's own transaction would be too large
+    ],
+)
+async def test_a_long_name_is_locked_in_turn(virtual, length, settings):
+    await virtual.start(3, **settings)
+    name = "n" * length
+    async with virtual.client() as client:
+        async with client.lock(name, owner="") as first:
+            waiter = asyncio.ensure_future(client.lock(name, owner="").acquire())
+            await asyncio.sleep(1)
+            assert not waiter.done()
+            fence = first.fence
+        assert (await waiter).fence > fence
+
+
+async def test_a_node_without_room_for_its_transaction_leaves_the_joining_to_the_client(virtual, monkeypatch):
+    await virtual.start()
+    monkeypatch.setattr(Inflight, "try_to_add_bytes", lambda self, size: False)
+    async with virtual.client() as client:
+        await warm_up(client)
+        before = client.stats().calls
+        async with client.lock("a") as lock:
+            assert client.stats().calls == before + 2
+            assert (await lock.holder()).create_revision == lock.fence
