@@ -206,6 +206,32 @@ def test_a_round_trip_changes_nothing(store, tmp_path, seed):
         random_history(store, choose, 50)  # etcd can also change and compact the tree that we wrote
 
 
+def test_a_change_to_the_empty_password_keeps_its_meaning(store, tmp_path):
+    def empty(name):
+        store.log_in("root")
+        store.call("Auth", "UserChangePassword", name=name)
+        return store.save(name)
+
+    def can_log_in(name, password=""):
+        store.metadata = ()
+        return not isinstance(store.attempt("Auth", "Authenticate", name=name, password=password), str)
+
+    is_open = store.kind == "etcd"  # 3.4 stores the hash of the empty password
+    with store.serving(store.etcd, "etcd"):
+        add_users(store)
+        snapshot = empty("anna")
+    raftkv("snapshot", "restore", snapshot, *store.flags("raftkv"))
+    with store.serving(NODE, "raftkv"):
+        assert can_log_in("anna") == is_open
+        backup = empty("long")
+    store.restore_for_etcd(backup)
+    with store.serving(store.etcd, "back"):
+        assert (can_log_in("anna"), can_log_in("long")) == (is_open, False)
+        store.log_in("root")
+        store.call("Auth", "UserChangePassword", name="long", password="new")
+        assert can_log_in("long", "new")
+
+
 def test_etcdctls_backup_keeps_quotas_until_etcd_has_written_to_it(store, tmp_path):
     with store.serving(NODE, "raftkv"), Client(store.address) as client:
         client.put("team/a", "old")

@@ -105,11 +105,12 @@ def votes(client, name):
     return any(member.name == name and not member.is_learner for member in client.cluster.members())
 
 
-def http(address, path, body=None):
+def http(address, path, body=None, *, token=None):
     """Return the status and the text of the answer. The status is 0 if there is none."""
     data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(f"http://{address}{path}", data, {"Authorization": token} if token else {})
     try:
-        with urllib.request.urlopen(f"http://{address}{path}", data, timeout=30) as answer:
+        with urllib.request.urlopen(request, timeout=30) as answer:
             return answer.status, answer.read().decode()
     except urllib.error.HTTPError as error:
         with error:

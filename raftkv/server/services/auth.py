@@ -191,8 +191,13 @@ class AuthService:
     ) -> StoredUser:
         if isinstance(request, pb.AuthUserAddRequest) and request.options.no_password:
             return StoredUser(name=request.name)
+        password = request.password
+        if isinstance(request, pb.AuthUserChangePasswordRequest) and not password and not request.hashedPassword:
+            # As in etcd 3.5, no password is valid after a change to the empty one. One that nobody knows has that
+            # effect on nodes of every version. An empty hash would make the user certificate-only for good.
+            password = self._node.environment.random.randbytes(32).hex()
         # Instead of a password, the client may send its bcrypt hash as `hashedPassword`.
-        password_hash = await self._passwords.hash(request.password, request.hashedPassword)
+        password_hash = await self._passwords.hash(password, request.hashedPassword)
         # `token_key` is the secret that signs this user's tokens.
         token_key = self._node.environment.random.randbytes(32)
         return StoredUser(name=request.name, password_hash=password_hash, token_key=token_key)

@@ -253,6 +253,12 @@ def _long_password(x: Exchange) -> Any:
     return _refused_with(x, "password") if refusal is SAME else refusal
 
 
+def _changed_to_empty_password(x: Exchange) -> Any:
+    if x.method == "UserChangePassword" and not x.request.password and x.etcd.kind == "etcd":
+        x.request.password = "nobody tries this one"
+    return SAME
+
+
 def _root_role(x: Exchange) -> Any:
     if x.succeeded("RoleGet") and x.request.role == "root":
         del x.theirs.perm[:]
@@ -285,6 +291,7 @@ DIFFERENCES = (
     Difference(AUTH, "Accepts a permission with an empty range or unknown type", _invalid_permission),
     Difference(AUTH, "May keep the old permission", _permission_replaced),
     Difference(AUTH, "Ignores the rest of a password after 72 bytes", _long_password),
+    Difference(AUTH, "Accepts the empty password after a change to it", _changed_to_empty_password),
     Difference(AUTH, "Lists only the permissions granted to the `root` role", _root_role),
     Difference(AUTH, "a user who has no password", _without_password),
     Difference(AUTH, "Keeps a watch after revocation", None),

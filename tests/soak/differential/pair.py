@@ -93,10 +93,10 @@ class Pair:
                 streams.rounds_due = max(1, streams.rounds_due)
         if method == "Compact":
             self.compact_revision = request.revision
+        elif method == "UserDelete" or (method == "UserChangePassword" and not request.password):
+            self.passwords.pop(request.name, None)
         elif method in ("UserAdd", "UserChangePassword") and request.name != "certified":
             self.passwords[request.name] = request.password
-        elif method == "UserDelete":
-            self.passwords.pop(request.name, None)
         elif method == "Authenticate":
             self._close_streams(request.name)  # so that a stream always has its caller's current token
         elif method in ("AuthEnable", "AuthDisable"):

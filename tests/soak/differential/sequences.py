@@ -141,11 +141,12 @@ class Requests(Ops):
         grant = ("RoleGrantPermission", {"name": role, "perm": perm if self.chance(97) else None})
         revoke = ("RoleRevokePermission", {"role": role, "key": perm["key"], "range_end": perm["range_end"]})
         options = {"no_password": True} if user == "certified" else self.pick(({}, None))
+        new_password = "p" if user == "root" and not password else password  # or nobody could reset the servers
         method, fields = self.pick((
             grant, grant, grant, revoke, revoke,
             ("RoleAdd", {"name": role}), ("RoleGet", {"role": role}), ("RoleDelete", {"role": role}), ("RoleList", {}),
             ("UserAdd", {"name": user, "password": password, "options": options}), ("UserGet", {"name": user}),
-            ("UserChangePassword", {"name": user, "password": password}), ("UserDelete", {"name": user}),
+            ("UserChangePassword", {"name": user, "password": new_password}), ("UserDelete", {"name": user}),
             ("UserGrantRole", {"user": user, "role": role}), ("UserRevokeRole", {"name": user, "role": role}),
             ("UserList", {}), ("AuthEnable", {}), (self.pick(("AuthEnable", "AuthDisable")), {}),
         ))  # fmt: skip
@@ -155,7 +156,7 @@ class Requests(Ops):
         pair, user = self.pair, self.pick(("root", *USERS))
         if not pair.auth_enabled and self.chance(80):
             return
-        password = pair.passwords.get(user, "p") if self.chance(90) else "wrong"
+        password = pair.passwords.get(user, "") if self.chance(90) else "wrong"
         if pair.auth_enabled and password != pair.passwords.get(user):
             if pair.failed_logins == FAILED_LOGINS_MAX:
                 return

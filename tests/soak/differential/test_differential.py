@@ -8,9 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.local.supervisor import NODE_COMMAND
 from tests.soak.differential import SHRINK_ATTEMPTS, compare, mutants
 from tests.soak.differential.differences import DIFFERENCES, Difference
-from tests.soak.differential.pair import Mismatch
+from tests.soak.differential.pair import Mismatch, running_pair
 from tests.support.kinds import ETCDS
 
 ROOT = Path(__file__).parents[3]
@@ -44,6 +45,20 @@ def test_same_answers_as_etcd(kind: str) -> None:
     assert covered["watch events"]
     assert covered["watch fragments"]
     assert 0 < covered["errors"] < covered["requests"] / 2
+
+
+@with_servers
+@pytest.mark.parametrize("kind", ETCDS)
+def test_a_login_after_a_change_to_the_empty_password(kind: str) -> None:
+    with running_pair(NODE_COMMAND, kind) as pair:
+        for name in ("root", "ann"):
+            pair.call("root", "UserAdd", name=name, password="p", options={})
+        pair.call("root", "RoleAdd", name="root")
+        pair.call("root", "UserGrantRole", user="root", role="root")
+        pair.call("root", "UserChangePassword", name="ann")
+        pair.call("root", "AuthEnable")
+        pair.call("nobody", "Authenticate", name="ann")
+        assert pair.covered["errors"] == 1
 
 
 def mismatch_of(mutant: Callable[[], None], seed: int, shrink_attempts: int = 0) -> Mismatch:

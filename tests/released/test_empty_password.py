@@ -1,0 +1,49 @@
+"""Nodes of every release agree that a change to the empty password leaves no valid one."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client, InvalidRequest
+from tests.support.commands import NODE
+from tests.support.nodes import Nodes, http
+from tests.support.released import RELEASED, unpack_once
+from tests.support.users import QUICK_HASHES
+from tests.support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(300)]
+
+WITH_USERS = RELEASED[RELEASED.index("0.2.0") :]
+
+
+def test_no_node_of_a_mixed_cluster_accepts_it(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    def statuses(password: str) -> set[int]:
+        return {http(each, "/v3/auth/authenticate", {"name": "ann", "password": password})[0] for each in endpoints}
+
+    def add_root() -> bool:
+        try:
+            root.auth.add_user("root", "secret")
+        except InvalidRequest:  # until the leader has heard from every member
+            return False
+        return True
+
+    commands = [NODE, *(unpack_once(version, tmp_path_factory).command for version in WITH_USERS)]
+    with Nodes(tmp_path, len(commands)) as nodes:
+        for name, nodes.command in zip(nodes.names, commands, strict=True):
+            nodes.start(name, *QUICK_HASHES)
+        endpoints = nodes.endpoints
+        for endpoint in endpoints:
+            until(lambda endpoint=endpoint: http(endpoint, "/health")[0] == 200, f"the health of {endpoint}")
+        with Client(endpoints[0], timeout=60, user="root", password="secret") as root:
+            until(add_root)
+            root.auth.grant_role("root", "root")
+            root.auth.add_user("ann", "old")
+            assert http(endpoints[0], "/v3/auth/user/changepw", {"name": "ann", "password": ""})[0] == 200
+            root.auth.enable()
+        assert statuses("") == statuses("old") == {400}
+        with Client(endpoints[1], timeout=60, user="root", password="secret") as root:
+            root.auth.change_password("ann", "new")
+            assert statuses("new") == {200}
+            assert not root.maintenance.alarms()
