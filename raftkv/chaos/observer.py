@@ -29,6 +29,7 @@ class Observer:
         self.roles: dict[str, list[ObservedRole]] = {}  # each node's role changes
         self.leader = ""
         """The leader of the highest term so far."""
+        self.corrupt_alarms: set[str] = set()  # as the nodes have worded them; a repair clears such an alarm again
         self._term = 0
         self._served_at: dict[str, float] = {}  # by node: the start of the last poll that found a serving role
         self._clock = clock
@@ -47,6 +48,7 @@ class Observer:
             if status is None:
                 role = ObservedRole(requested_at, "silent", term=0)
             else:
+                self.corrupt_alarms.update(error.strip() for error in status.errors if "alarm:CORRUPT" in error)
                 name = "leader" if status.is_leader else "follower" if status.leader else "no leader"
                 role = ObservedRole(self._clock(), name, status.raft_term if status.is_leader else 0)
             if role.name in SERVING_ROLES:

@@ -1,7 +1,7 @@
 """Runs one chaos scenario against a cluster.
 
 Clients send requests while the scenario's steps inject and heal faults. After the last fault, the cluster must recover.
-Finally, the checkers examine the history of the clients' operations.
+Finally, the members' stored data is compared, and the checkers examine the history of the clients' operations.
 
 A step describes one fault, which may repeat. A fault has a kind and a target. Some kinds also take an *amount*, such as
 the length of a delay.
@@ -20,19 +20,21 @@ import math
 import random
 import time
 import uuid
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from raftkv.chaos import drivers
+from raftkv.chaos import drivers, replicas
 from raftkv.chaos.errors import ChaosError
 from raftkv.chaos.observer import POLL_S, ObservedRole, Observer
 from raftkv.chaos.report import ChaosReport, Episode
 from raftkv.chaos.scenario import CLIENTS_TARGET, PROCESS_FAULTS, Scenario, ScenarioStep
 from raftkv.chaos.workload import CALL_TIMEOUT_S, Worker
-from raftkv.client import AsyncClient, RaftkvError
+from raftkv.client import AsyncClient, Member, RaftkvError
 from raftkv.host_port import split_host_port
 from raftkv.local.faults.kinds import INJECTED_FAULTS
 from raftkv.local.faults.proxy import Proxy
+from raftkv.local.log_events import NodeLogReader
 from raftkv.testing.checkers import CheckResult, History, Verdict, Violation, check
 
 RECOVERY_S = 30.0
@@ -52,6 +54,7 @@ class ClusterAccess:
     connect: Callable[[Sequence[str]], AsyncClient]  # creates a client for the given endpoints
     driver: drivers.Driver | None
     is_local: bool = False  # whether raftkv started the cluster on this machine
+    logs: Mapping[str, Path] = dataclasses.field(default_factory=dict)  # of a local cluster, by node name
 
 
 class Run:
@@ -79,6 +82,7 @@ class Run:
         self._observer = Observer(self._now, self._on_leader)  # polls each node for its Raft role
         self._prefix = f"raftkv-chaos/{uuid.uuid4().hex[:8]}/"  # all keys of this run have this prefix
         self._node_names: list[str] = []
+        self._node_logs = NodeLogReader(cluster.logs)
         self._episodes: list[Episode] = []  # one for each fault that was injected and healed
         self._timeline: list[tuple[float, str]] = []
         self._stop = asyncio.Event()
@@ -113,7 +117,8 @@ class Run:
             await self._play_steps()
             final_worker = Worker(name="last", client=control_client, history=self._history, seed=self._seed)
             recovery = await self._check_recovery(final_worker, worker_tasks, watches)
-        verdict = Verdict((*check(self._history).results, recovery))
+            comparison = await self._check_replicas(control_client, node_clients)
+        verdict = Verdict((*check(self._history).results, recovery, comparison))
         return ChaosReport(
             self._scenario, self._seed, self._history, self._timeline, self._episodes, self._observer.roles, verdict
         )
@@ -133,10 +138,7 @@ class Run:
 
     async def _connect_to_each_node(self, control_client: AsyncClient) -> dict[str, AsyncClient]:
         """Return a client for each endpoint, by the name of the endpoint's node."""
-        members = {
-            member.id: member.name or f"{member.id:x}"
-            for member in await control_client.cluster.members(timeout=RECOVERY_S)
-        }
+        members = {member.id: _name_of(member) for member in await control_client.cluster.members(timeout=RECOVERY_S)}
         nodes = {}
         for report in await control_client.cluster.status():
             if report.status is None or report.status.member_id not in members:
@@ -306,6 +308,32 @@ class Run:
             "recovery", checked=len(self._node_names), unit="nodes", violations=tuple(map(Violation, problems))
         )
 
+    async def _check_replicas(self, control_client: AsyncClient, node_clients: dict[str, AsyncClient]) -> CheckResult:
+        """Compare the members' data. No fault damages data, so a difference that was repaired is a violation too."""
+        clients = dict(node_clients)
+        with contextlib.suppress(RaftkvError):  # the comparison reports a cluster that does not answer
+            for member in await control_client.cluster.members():
+                if (name := _name_of(member)) in clients:
+                    continue
+                if client := await self._connect_to_advertised(member):
+                    clients[name] = client
+                else:
+                    self._log_event(f"{name} was not compared: it does not answer at an address that it advertises")
+        result = await replicas.compare_replicas(control_client, clients, self._log_event)
+        found = replicas.logged_damage(await asyncio.to_thread(self._node_logs.events))
+        found += [f"an alarm was raised: {alarm}" for alarm in sorted(self._observer.corrupt_alarms)]
+        return dataclasses.replace(result, violations=(*result.violations, *map(Violation, found)))
+
+    async def _connect_to_advertised(self, member: Member) -> AsyncClient | None:
+        """Connect to a member that is not among the endpoints, such as a learner."""
+        for url in member.client_urls:
+            with contextlib.suppress(RaftkvError):
+                client = await self._exit_stack.enter_async_context(self._cluster.connect([url]))
+                (report,) = await client.cluster.status(timeout=replicas.STATUS_TIMEOUT_S)
+                if report.status is not None and report.status.member_id == member.id:  # not so behind NAT
+                    return client
+        return None
+
     async def _cancel_tasks(self) -> None:
         self._stop.set()
         for task in self._tasks:
@@ -344,3 +372,7 @@ class Run:
     def _on_leader(self, node: str, role: ObservedRole) -> None:
         """Add a timeline entry for a new leader that the observer has seen."""
         self._log_event(f"{node} leads in term {role.term}")
+
+
+def _name_of(member: Member) -> str:
+    return member.name or f"{member.id:x}"

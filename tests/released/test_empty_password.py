@@ -31,7 +31,8 @@ def test_no_node_of_a_mixed_cluster_accepts_it(tmp_path: Path, tmp_path_factory:
 
     commands = [NODE, *(unpack_once(version, tmp_path_factory).command for version in WITH_USERS)]
     with Nodes(tmp_path, len(commands)) as nodes:
-        for name, nodes.command in zip(nodes.names, commands, strict=True):
+        for name, command in zip(nodes.names, commands, strict=True):
+            nodes.command = command
             nodes.start(name, *QUICK_HASHES)
         endpoints = nodes.endpoints
         for endpoint in endpoints:

@@ -17,7 +17,7 @@ import os
 import random
 import shlex
 import shutil
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -141,20 +141,19 @@ def run(
 
     async def run_scenario(scenario: scenarios.Scenario, report_path: Path) -> ChaosReport:
         async with contextlib.AsyncExitStack() as exit_stack:
-            logs: dict[str, Path] = {}
             if is_remote:
                 cluster = _remote_cluster(settings, hook)
             elif directory:
                 cluster = _running_cluster(settings, directory.expanduser().absolute())
             else:
-                cluster, logs = await exit_stack.enter_async_context(_new_cluster(scenario.nodes, command))
+                cluster = await exit_stack.enter_async_context(_new_cluster(scenario.nodes, command))
             summary = (
                 f"{len(cluster.endpoints)} nodes, {scenario.clients} clients, {format_duration(scenario.duration_s)}"
             )
             click.echo(f"{summary}, seed {seed}\n", err=is_json)
             report = await Run(scenario, cluster, seed, mistakes, print_event).play()
             print_answer(settings.output, simple=lambda: _show(report), json=report.as_dict())
-            click.echo(_save(report, report_path, history_file, logs), err=is_json)
+            click.echo(_save(report, report_path, history_file, cluster.logs), err=is_json)
             return report
 
     try:
@@ -201,8 +200,8 @@ def check_files(files: Sequence[Path], **options: str | None) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tuple[ClusterAccess, dict[str, Path]]]:
-    """Start a temporary cluster. Yield its `ClusterAccess`, and the path of each node's log by node name."""
+async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[ClusterAccess]:
+    """Start a temporary cluster."""
     from raftkv.chaos.drivers import supervisor_driver
     from raftkv.chaos.run import ClusterAccess
     from raftkv.client import AsyncClient
@@ -215,7 +214,7 @@ async def _new_cluster(nodes: int, command: Sequence[str]) -> AsyncIterator[tupl
             lambda operation, **arguments: execute_operation(cluster, {"op": operation, **arguments})
         )
         logs = {name: cluster.log(name) for name in cluster.names}
-        yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True), logs
+        yield ClusterAccess(cluster.endpoints, AsyncClient, driver, is_local=True, logs=logs)
 
 
 def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
@@ -238,8 +237,9 @@ def _running_cluster(settings: Settings, directory: Path) -> ClusterAccess:
     driver = supervisor_driver(
         lambda operation, **arguments: asyncio.to_thread(ask_cluster, directory, operation, **arguments)
     )
+    logs = {name: layout.log(name) for name in layout.names}
     # Clients connect in the same way as to a remote cluster, but the supervisor injects the faults.
-    return dataclasses.replace(_remote_cluster(settings, hook=()), driver=driver, is_local=True)
+    return dataclasses.replace(_remote_cluster(settings, hook=()), driver=driver, is_local=True, logs=logs)
 
 
 def _remote_cluster(settings: Settings, hook: Sequence[str]) -> ClusterAccess:
@@ -293,7 +293,7 @@ def _show_verdict(verdict: Verdict) -> None:
     click.echo("\n" + output.style(verdict.headline, fg="green" if verdict.ok else "red", bold=True))
 
 
-def _save(report: ChaosReport, report_path: Path, history_file: Path | None, logs: dict[str, Path]) -> str:
+def _save(report: ChaosReport, report_path: Path, history_file: Path | None, logs: Mapping[str, Path]) -> str:
     """Save the report. After a violation, also save the history and the logs. Return a message with the paths."""
     from raftkv.chaos.html_report import render
 

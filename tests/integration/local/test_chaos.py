@@ -66,6 +66,8 @@ def test_a_correct_cluster_passes(tmp_path: Path) -> None:
         assert text in ended.stdout
         assert text in page
     assert "&lt;b&gt;mine" in page
+    assert "holds     identical replicas     3 members" in ended.stdout
+    assert "<b>identical replicas</b><small>3 members" in page
     again = checks(run_raftkv("chaos", "check", tmp_path / "history", "-o", "json"), 0)
     assert all(again[name]["checked"] for name in CHECKERS)
 

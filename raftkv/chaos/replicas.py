@@ -1,0 +1,120 @@
+"""The last check of a chaos run: all members hold the same keys and history, and none was found to differ meanwhile.
+
+The clients read only a few keys, so their history does not show every difference between replicas.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
+
+from raftkv.chaos.observer import POLL_S
+from raftkv.client import AsyncClient, Compacted, FutureRevision, HashKV, RaftkvError, Unavailable
+from raftkv.local.log_events import NodeLogEvent
+from raftkv.testing.checkers import CheckResult, Violation
+
+PATIENCE_S = 30.0
+"""How long a member may take to answer, and to catch up with a revision or a compaction."""
+STATUS_TIMEOUT_S = 5.0
+HASH_TIMEOUT_S = 600.0  # hashing reads the whole store
+DAMAGE_EVENTS = ("replica_differs", "replica_damaged", "replicas_disagree")
+"""What a node logs when it finds wrong data. A repair may follow, after which the hashes agree again."""
+
+
+class _Round(NamedTuple):
+    """What the members have answered about one revision, by their names."""
+
+    revision: int
+    hashes: dict[str, HashKV]
+    errors: dict[str, RaftkvError]
+
+
+def logged_damage(events: Iterable[NodeLogEvent]) -> list[str]:
+    """Describe each kind of damage that each node has logged."""
+    found = (f"{event.node} logged {event.name}" for event in events if event.name in DAMAGE_EVENTS)
+    return list(dict.fromkeys(found))
+
+
+async def compare_replicas(
+    control_client: AsyncClient, members: Mapping[str, AsyncClient], note: Callable[[str], object]
+) -> CheckResult:
+    """Compare the members' HashKV at one revision. Other programs may write and compact meanwhile.
+
+    Args:
+        members: by name, a client whose only endpoint is that member.
+        note: is told why a member was left out. That is no violation.
+    """
+    try:
+        revision, hashes, errors = await _hash_at_one_revision(control_client, members)
+    except RaftkvError as error:
+        note(f"the members were not compared: {error}")
+        return _result(0, [])
+    problems = []
+    for name, failure in errors.items():
+        others = [members[other] for other in hashes]
+        if isinstance(failure, FutureRevision) and await _lacks_revision(members[name], revision, others):
+            problems.append(f"{name} has applied the same entries as the others, but lacks revision {revision}")
+        else:
+            note(f"{name} was not compared: {failure}")
+    # A hash leaves out the compacted history, so it says nothing about a member with another compact revision.
+    groups: dict[int, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for name, found in sorted(hashes.items()):
+        groups[found.compact_revision][found.hash].append(name)
+    compared = len(problems)
+    for compact_revision, names_by_hash in groups.items():
+        names = [name for names in names_by_hash.values() for name in names]
+        if len(names) > 1:
+            compared += len(names)
+        elif len(groups) > 1:
+            note(f"{names[0]} was not compared: no other member has the compact revision {compact_revision}")
+        if len(names_by_hash) > 1:
+            listed = "; ".join(f"{value} on {', '.join(names)}" for value, names in names_by_hash.items())
+            problems.append(f"the stored data differs at revision {revision}: HashKV is {listed}")
+    return _result(compared, problems)
+
+
+def _result(compared: int, problems: Iterable[str]) -> CheckResult:
+    return CheckResult("identical replicas", compared, "members", tuple(map(Violation, problems)))
+
+
+async def _hash_at_one_revision(control_client: AsyncClient, members: Mapping[str, AsyncClient]) -> _Round:
+    """Hash the latest revision on every member. Begin again if a compaction has come between them."""
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + PATIENCE_S
+    while True:
+        revision = (await control_client.range("begun", timeout=PATIENCE_S)).revision
+        answers = await asyncio.gather(*(_hash_of(client, revision, deadline) for client in members.values()))
+        named = list(zip(members, answers, strict=True))
+        hashes = {name: answer for name, answer in named if isinstance(answer, HashKV)}
+        errors = {name: answer for name, answer in named if isinstance(answer, RaftkvError)}
+        is_overtaken = any(isinstance(error, Compacted) for error in errors.values())
+        is_settled = not is_overtaken and len({each.compact_revision for each in hashes.values()}) <= 1
+        if is_settled or clock() >= deadline:
+            return _Round(revision, hashes, errors)
+        await asyncio.sleep(POLL_S)
+
+
+async def _hash_of(client: AsyncClient, revision: int, deadline: float) -> HashKV | RaftkvError:
+    while True:
+        # Ask for the status first, so that a member that is down or frozen does not get the time of a hash.
+        (report,) = await client.cluster.status(timeout=STATUS_TIMEOUT_S)
+        try:
+            if report.status is None:
+                raise Unavailable(report.error)
+            return (await client.maintenance.hash_kv(revision, timeout=HASH_TIMEOUT_S))[0]
+        except (FutureRevision, Unavailable) as error:
+            if asyncio.get_running_loop().time() >= deadline:
+                return error
+        except RaftkvError as error:  # such as a user who is not root, or a learner of etcd
+            return error
+        await asyncio.sleep(POLL_S)
+
+
+async def _lacks_revision(client: AsyncClient, revision: int, others: Iterable[AsyncClient]) -> bool:
+    """Return whether a member lacks a revision although it has applied as many entries as one that has it."""
+    *theirs, own = [(await each.cluster.status(timeout=STATUS_TIMEOUT_S))[0].status for each in (*others, client)]
+    if own is None or own.revision >= revision:
+        return False
+    return any(each is not None and each.raft_applied_index <= own.raft_applied_index for each in theirs)
