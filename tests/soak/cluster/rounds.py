@@ -247,6 +247,8 @@ def play(
             try:
                 async with site.running():
                     await plan(soak)
+                    soak.journal.append("the last comparison")
+                    soak.covered["compared records"] = await site.compare_stored_data()
             except asyncio.CancelledError as error:
                 if task.cancelling():
                     raise

@@ -12,11 +12,13 @@ from random import Random
 from typing import TypeVar
 
 from raftkv import TLS, AsyncClient, FutureRevision, InvalidRequest, OutcomeUnknown, Unavailable
+from raftkv.chaos.replicas import DAMAGE_EVENTS
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.certificates import NODE_NAME, Authority
 from raftkv.local.layout import TLS_FOLDER
 from raftkv.local.status import is_healthy
 from raftkv.local.supervisor import NODE_COMMAND
+from tests.soak.cluster import stored
 from tests.soak.cluster.workload import PREFIX
 from tests.support import backups
 from tests.support.users import PASSWORD, QUICK_HASHES
@@ -134,28 +136,36 @@ class Site:
         assert len(set(hashes.values())) == 1, f"the replicas differ at revision {revision}: {hashes}"
         assert not (alarms := await insist("alarms", self.root.maintenance.alarms)), alarms
 
+    async def compare_stored_data(self) -> int:
+        """Stop the cluster for good, and compare all that its members hold. Return the number of records."""
+        states = await stored.stop_at_one_index(self.cluster, self.members, self.wait_whole)
+        self.check_files()
+        return stored.compare(states)
+
     def check_files(self) -> None:
         """Look for trouble that a node has dealt with by itself."""
         for name in self.cluster.names:
+            self._check_new_log_lines(name, "Traceback", '"internal_error"')
             data = self.cluster.layout.data(name)
             assert not (aside := [*data.glob("evidence-*"), *data.glob("preserved-*")]), f"data was set aside: {aside}"
-            for line in self._new_log_lines(name):
-                assert "Traceback" not in line, f"{name} logged {line}"
-                assert '"internal_error"' not in line, f"{name} logged {line}"
 
-    def _new_log_lines(self, name: str) -> list[str]:
+    def _check_new_log_lines(self, name: str, *forbidden: str) -> None:
+        """No fault damages data, so a node must never report damage, even if it has been repaired since."""
+        offset = self._log_offsets.get(name, 0)
         with self.cluster.log(name).open("rb") as log:
-            log.seek(self._log_offsets.get(name, 0))
+            log.seek(offset)
             text = log.read()
-            self._log_offsets[name] = log.tell()
-        return text.decode(errors="replace").splitlines()
+        self._log_offsets[name] = offset + text.rfind(b"\n") + 1  # the node may be in the middle of a line
+        forbidden += tuple(f'"{event}"' for event in DAMAGE_EVENTS)
+        for line in text.decode(errors="replace").splitlines():
+            assert not any(word in line for word in forbidden), f"{name} logged {line}"
 
     # ---- faults ----
 
     async def upgrade(self) -> None:
         await self.cluster.upgrade((*NODE_COMMAND, "--initial-cluster-state=existing"), gate_s=PATIENCE_S)
         for name in self.members:
-            self._new_log_lines(name)  # what the released version has logged cannot be fixed
+            self._check_new_log_lines(name)  # a traceback of the released version cannot be fixed
 
     async def kill(self) -> None:
         async with self._nuisance():

@@ -4,16 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import sys
 from pathlib import Path
 
 import pytest
 
+from raftkv.chaos.replicas import DAMAGE_EVENTS
+from raftkv.local.supervisor import NODE_COMMAND
 from raftkv.testing.checkers import History
 from tests.soak.cluster import rounds, site, workload
 from tests.soak.cluster.rounds import RESTORE, UPGRADE, WEIGHTS, Soak, play
 from tests.soak.finding import Finding
 from tests.support import ROOT
+from tests.support.operated import forget_key
+from tests.support.released import unpack_once
 
 pytestmark = [
     pytest.mark.full,
@@ -43,7 +48,7 @@ def test_every_kind_of_fault_leaves_the_guarantees_intact() -> None:
             await soak.play(kind)
 
     covered = play(1, plan)
-    assert all(covered[kind] for kind in (*WEIGHTS, "locks", "leases", "finished jobs"))
+    assert all(covered[kind] for kind in (*WEIGHTS, "locks", "leases", "finished jobs", "compared records"))
 
 
 def test_a_mutant_node_that_never_syncs_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,6 +66,41 @@ def test_a_mutant_node_that_never_syncs_is_found(tmp_path: Path, monkeypatch: py
     assert "power cuts of all nodes" in (tmp_path / "faults.txt").read_text()
     assert History.load(tmp_path / "history.jsonl").operations
     assert "node_started" in (tmp_path / "nodes/n1/node.log").read_text()
+
+
+def test_a_replica_that_was_changed_on_disk_is_found(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nodes of 0.5.0 do not check what they hold, so only the last comparison can find it."""
+    monkeypatch.setattr(rounds, "evidence", lambda _: tmp_path)
+    monkeypatch.setattr(site, "MEMBERS_MAX", 3)
+
+    async def plan(soak: Soak) -> None:
+        cluster, root = soak.site.cluster, soak.site.root
+        await soak.site.check_replicas((await root.put("odd", "1")).revision)
+        await cluster.stop("n3")
+        forget_key(cluster.layout.data("n3"), b"odd")
+        await cluster.restart("n3")
+
+    with pytest.raises(Finding, match=r"last comparison(?s:.*)key odd.* is only on n1, n2"):
+        play(1, plan, command=unpack_once("0.5.0", tmp_path_factory).command)
+
+
+@pytest.mark.parametrize("event", DAMAGE_EVENTS)
+def test_damage_that_a_node_has_logged_is_a_finding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    monkeypatch.setattr(rounds, "evidence", lambda _: tmp_path)
+    monkeypatch.setattr(site, "MEMBERS_MAX", 3)
+
+    async def plan(soak: Soak) -> None:
+        await soak.site.cluster.stop("n2")
+        with soak.site.cluster.log("n2").open("a") as log:
+            print(json.dumps({"event": event}), file=log)
+        await soak.site.cluster.restart("n2")
+
+    with pytest.raises(Finding, match=f"n2 logged .*{event}"):
+        play(1, plan, command=NODE_COMMAND)
 
 
 def test_a_stray_cancellation_is_a_finding_and_no_interruption(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
