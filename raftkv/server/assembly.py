@@ -186,7 +186,7 @@ class Node:
             tasks.spawn,
             clock,
         )
-        backups = Backups(storage, raft, space, tasks.spawn, environment.executor)
+        backups = Backups(storage, raft, tasks.spawn, environment.executor)
 
         # Who is a member, and whose data can be trusted.
         self._scrubber = Scrubber(storage, tasks.spawn, environment.executor, environment.thread_clock)

@@ -1,7 +1,7 @@
 """`Reader`, which reads the key space at the current or a past revision.
 
-A reader's source is the *store* (the database itself), a *view*, or an `Overlay`. A view is a point-in-time snapshot of
-the store for another thread. An overlay shows the store together with changes that are not written to it yet.
+A reader's source is the *store* (the database itself), a *view*, or an `Overlay`. A view is the store as it was at one
+moment, for another thread. An overlay shows the store together with changes that are not written to it yet.
 
 A *change id* consists of a revision and the position of the change within that revision. The store has three kinds of
 entries, which `raftkv.state.keys` describes in detail:

@@ -27,13 +27,13 @@ of its key and its whole value, including that checksum, is always `CRC_RESIDUE`
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
+from functools import partial
+from operator import itemgetter
 from pathlib import Path
 
 from raftkv.file_sync import sync_descriptor, sync_directory
@@ -52,7 +52,10 @@ from raftkv.storage.leveldb.engine import (
 )
 from raftkv.storage.leveldb.files import Version, log_files, repair_manifest, repair_unsynced_tail
 from raftkv.storage.leveldb.key_filter import KeyFilter
+from raftkv.storage.leveldb.missing_tables import confirm_miss
 from raftkv.storage.log.keys import CRC_RESIDUE
+from raftkv.storage.recent_writes import RecentWrites
+from raftkv.storage.state_view import StateView
 
 STATE_OPTIONS = EngineOptions(
     # Twice LevelDB's default, which halves the number of flushes and merges. This makes a put 7% cheaper and costs 5 MB
@@ -64,75 +67,10 @@ STATE_OPTIONS = EngineOptions(
     block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
-READ_BATCH_SIZE = 200
-COUNT_BATCH_SIZE = 1000
-PAUSE_S = 0.0001
-"""A `StateView` reader sleeps this long after each batch of records, to release the GIL.
-
-A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
-event loop would wait 5 ms (Python's switch interval) whenever it needs the GIL, which would delay every client.
-"""
+_MEMTABLE_RECORD_BYTES = 40  # what a record takes in a memtable besides its key and value
 FILTER_KEYS_AT_OPEN = 50_000
 """How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
 Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
-
-
-class StateView:
-    """The state as it was when the view was taken. Any thread may read it.
-
-    Until the view is closed, LevelDB keeps replaced and deleted records on disk.
-    """
-
-    def __init__(self, path: Path, snapshot: leveldb.Snapshot, on_close: Callable[[], None]) -> None:
-        self._path = path
-        self._snapshot = snapshot
-        self._on_close = on_close  # called once, when the view is closed
-        self._is_open = True
-
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value of `key`, or None.
-
-        Raises:
-            CorruptRecord: the stored data is corrupt.
-        """
-        return _get(self._snapshot, self._path, key)
-
-    def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs with start <= key < stop in key order, descending if `reverse`.
-
-        A `stop` of None is unbounded.
-        """
-        return _with_pauses(_iterate(self._snapshot, self._path, start, stop, reverse, fill_cache=False))
-
-    def count(self, start: bytes, stop: bytes | None) -> int:
-        """Return the number of pairs that `iterate` would yield.
-
-        Raises:
-            CorruptRecord: the stored data is corrupt.
-        """
-        total, last_key = 0, start
-        try:
-            keys = self._snapshot.iterator(
-                start=start, stop=stop, include_value=False, verify_checksums=True, fill_cache=False
-            )
-            while batch := list(itertools.islice(keys, COUNT_BATCH_SIZE)):
-                total, last_key = total + len(batch), batch[-1]
-                if len(batch) == COUNT_BATCH_SIZE:
-                    time.sleep(PAUSE_S)
-            # This iterator is the faster one, but it hides an error in its last step. So repeat that step.
-            list(verified_records(self._snapshot, last_key, stop, fill_cache=False))
-        except leveldb.Error as error:
-            raise CorruptRecord(self._path, start, f"a record at or after it: {error_text(error)}") from error
-        return total
-
-    def close(self) -> None:
-        """Release the view. Repeated calls do nothing."""
-        if self._is_open:
-            self._is_open = False
-            self._snapshot.close()
-            self._on_close()
-
-    __del__ = close  # several readers may share a view
 
 
 class HeldTables:
@@ -166,8 +104,16 @@ class StateStore:
         # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
         self._maintenance_lock = threading.Lock()
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
-        self._open_view_count = 0  # open `StateView`s and `HeldTables`; `retire` waits for them
-        self._views_changed = threading.Condition()
+        self._readers: dict[int, None] = {}  # the numbers of open `StateView`s and `HeldTables`, oldest first
+        self._readers_changed = threading.Condition()
+        self._newest_reader = 0
+        self._recent_writes = RecentWrites()
+        self._write_lock = threading.Lock()  # a view must not be taken between the noting of a write and the write
+        self._written_bytes = 0  # while readers were open
+        self.closed_readers = 0
+        """How many readers have been closed. Each may have left tables for `remove_replaced`."""
+        self.closed_oldest_readers = 0
+        """How many of them were the oldest at the time. Most tables of the others are kept for an older one anyway."""
         self.repaired: str | None = None
         """A description of the writes that `open` discarded after a power loss, or None. Raft replays those writes."""
 
@@ -243,13 +189,28 @@ class StateStore:
         """
         if key[:1] == self._filter_prefix and not self._may_have(key):
             return None
-        return _get(self._handle, self.path, key)
+        try:
+            # A record's own checksum cannot show that a newer one is hidden.
+            value = self._handle.get(key, verify_checksums=True)
+            if value is None and (value := confirm_miss(self._handle, key)) is None:
+                return None
+        except leveldb.Error as error:
+            raise CorruptRecord(self.path, key, error_text(error)) from error
+        if crc32c(key + value) != CRC_RESIDUE:
+            raise CorruptRecord(self.path, key, "checksum does not match")
+        return value[:-4]
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the current state like `StateView.iterate`. The iterator does not see later writes."""
         if start and start[:1] == self._filter_prefix and not self._filter.may_have_range(start, stop):
             return iter(())
-        return _iterate(self._handle, self.path, start, stop, reverse, fill_cache=True)
+        # This must not be a generator function. LevelDB's iterator has to be created now, or it would see writes made
+        # between this call and the first `next`.
+        try:
+            pairs = verified_records(self._handle, start, stop, reverse=reverse, fill_cache=True)
+        except leveldb.Error as error:  # a table cannot be opened
+            raise CorruptRecord(self.path, start, error_text(error)) from error
+        return _verify_checksums(pairs, self.path, start)
 
     def write(self, puts: Iterable[tuple[bytes, bytes]], deletes: Iterable[bytes]) -> None:
         """Write all puts and deletes as one atomic batch, without a sync. No key may be in both.
@@ -257,25 +218,42 @@ class StateStore:
         Raises:
             NodeFatal: this write or an earlier write failed, so the node must stop.
         """
-        batch = self._engine.batch(sync=False)
-        put = batch.put
-        filter_prefix = self._filter_prefix
-        filter_keys = []
-        for key, value in puts:
-            # Append the checksum. One CRC call on `key + value` is faster than a call for each of them.
-            put(key, value + crc32c(key + value).to_bytes(4, "little"))
-            if key[:1] == filter_prefix:
-                filter_keys.append(key)
-        self._filter.add_all(filter_keys)
-        for key in deletes:
-            batch.delete(key)
-        self._engine.write(batch, sync=False)
+        with self._write_lock:
+            if self._readers:
+                puts, deletes = list(puts), list(deletes)
+                self._note_write(puts, deletes)
+            batch = self._engine.batch(sync=False)
+            put = batch.put
+            filter_prefix = self._filter_prefix
+            filter_keys = []
+            for key, value in puts:
+                # Append the checksum. One CRC call on `key + value` is faster than a call for each of them.
+                put(key, value + crc32c(key + value).to_bytes(4, "little"))
+                if key[:1] == filter_prefix:
+                    filter_keys.append(key)
+            self._filter.add_all(filter_keys)
+            for key in deletes:
+                batch.delete(key)
+            self._engine.write(batch, sync=False)
+
+    def _note_write(self, puts: list[tuple[bytes, bytes]], deletes: list[bytes]) -> None:
+        keys = [*map(itemgetter(0), puts), *deletes]
+        self._recent_writes.add_all(keys, self._newest_reader)
+        value_bytes = sum(map(len, map(itemgetter(1), puts)))
+        self._written_bytes += sum(map(len, keys)) + value_bytes + _MEMTABLE_RECORD_BYTES * len(keys)
 
     def view(self) -> StateView:
-        """Return a consistent view of the current state, which another thread may read concurrently with writes."""
-        with self._views_changed:
-            self._open_view_count += 1
-        return StateView(self.path, self._engine.view(), self._view_closed)
+        """Return a consistent view of the current state, which other threads may read concurrently with writes.
+
+        Raises:
+            CorruptRecord: a table cannot be opened.
+        """
+        with self._write_lock:
+            try:
+                cursor = self._handle.raw_iterator(verify_checksums=True, fill_cache=False)
+            except leveldb.Error as error:
+                raise CorruptRecord(self.path, b"", error_text(error)) from error
+            return StateView(self._engine, cursor, self._add_reader(), self._recent_writes, self._reader_closed)
 
     def hold_tables(self) -> HeldTables:
         """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
@@ -293,9 +271,7 @@ class StateStore:
                 if version == self._engine.version():
                     stack.pop_all()
                     break
-        with self._views_changed:
-            self._open_view_count += 1
-        return HeldTables(version, iterator, self._view_closed)
+        return HeldTables(version, iterator, partial(self._reader_closed, self._add_reader()))
 
     def sync(self) -> None:
         """Make all earlier writes durable. Blocks only the calling thread.
@@ -340,9 +316,9 @@ class StateStore:
                 self._engine.compact(prefix, prefix + AFTER_EVERY_KEY)
 
     def remove_replaced(self) -> None:
-        """Delete the tables that were replaced while they were held. This blocks like `compact`."""
+        """Delete the tables that were replaced while a reader had them. This blocks like `compact`."""
         with self._maintenance_lock:
-            if not self._retired and self._engine.has_unused_tables():
+            if not self._retired and self._engine.unused_bytes():
                 # LevelDB looks for unused files only after a flush or a merge. Compacting an empty range flushes.
                 self._engine.compact(AFTER_EVERY_KEY, AFTER_EVERY_KEY + b"\0")
 
@@ -363,10 +339,23 @@ class StateStore:
         """Return the total size of the state's files."""
         return self._engine.size_bytes()
 
+    def replaced_bytes(self) -> int:
+        """Return how much of `size_bytes` is tables that were kept for readers, or that a running merge is writing."""
+        return self._engine.unused_bytes()
+
+    def flush_bytes(self) -> int:
+        """Return the free space that `remove_replaced` needs, which turns LevelDB's logs into tables."""
+        return self._engine.size_bytes(".log")
+
     @property
     def has_readers(self) -> bool:
-        """Whether a view is open, for which LevelDB may have to keep deleted records."""
-        return self._open_view_count > 0
+        """Whether a view is open or tables are held, so that LevelDB cannot delete the tables that it replaces."""
+        return bool(self._readers)
+
+    @property
+    def memtable_number(self) -> int:
+        """An estimate that rises by one for each memtable that fills up while readers are open."""
+        return self._written_bytes // STATE_OPTIONS.write_buffer_bytes
 
     @property
     def poisoned(self) -> bool:
@@ -384,14 +373,22 @@ class StateStore:
         with self._maintenance_lock:
             self._engine.close()
 
-    def _view_closed(self) -> None:
-        with self._views_changed:
-            self._open_view_count -= 1
-            self._views_changed.notify_all()
+    def _add_reader(self) -> int:
+        with self._readers_changed:
+            self._newest_reader += 1
+            self._readers[self._newest_reader] = None
+            return self._newest_reader
+
+    def _reader_closed(self, number: int) -> None:
+        with self._readers_changed:
+            self.closed_readers += 1
+            self.closed_oldest_readers += number == next(iter(self._readers))
+            del self._readers[number]
+            self._readers_changed.notify_all()
 
     def _remove(self) -> None:
-        with self._views_changed:
-            self._views_changed.wait_for(lambda: not self._open_view_count)
+        with self._readers_changed:
+            self._readers_changed.wait_for(lambda: not self._readers)
         with self._maintenance_lock:
             self._engine.close()
             shutil.rmtree(self.path, ignore_errors=True)  # leftovers are removed at the next start
@@ -417,18 +414,6 @@ def _sync_file(path: Path) -> None:
         os.close(descriptor)
 
 
-def _get(source: leveldb.DB | leveldb.Snapshot, path: Path, key: bytes) -> bytes | None:
-    try:
-        value = source.get(key, verify_checksums=True)  # a record's own checksum cannot show that a newer one is hidden
-    except leveldb.Error as error:
-        raise CorruptRecord(path, key, error_text(error)) from error
-    if value is None:
-        return None
-    if crc32c(key + value) != CRC_RESIDUE:
-        raise CorruptRecord(path, key, "checksum does not match")
-    return value[:-4]
-
-
 def _keys(engine: Engine, first_byte: bytes) -> Iterator[bytes]:
     """Yield the keys that begin with `first_byte`. Keys written after the iteration starts are not included."""
     key = first_byte
@@ -437,35 +422,6 @@ def _keys(engine: Engine, first_byte: bytes) -> Iterator[bytes]:
             yield key
     except leveldb.Error as error:
         raise CorruptRecord(engine.path, key, f"the record at or after it: {error_text(error)}") from error
-
-
-def _with_pauses(pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    """Let other threads run after every READ_BATCH_SIZE pairs."""
-    pairs_until_pause = READ_BATCH_SIZE
-    for pair in pairs:
-        yield pair
-        pairs_until_pause -= 1
-        if not pairs_until_pause:
-            pairs_until_pause = READ_BATCH_SIZE
-            time.sleep(PAUSE_S)
-
-
-def _iterate(
-    source: leveldb.DB | leveldb.Snapshot,
-    path: Path,
-    start: bytes,
-    stop: bytes | None,
-    reverse: bool,
-    *,
-    fill_cache: bool,
-) -> Iterator[tuple[bytes, bytes]]:
-    # This must not be a generator function. LevelDB's iterator has to be created now, or it would see writes made
-    # between this call and the first `next`.
-    try:
-        pairs = verified_records(source, start, stop, reverse=reverse, fill_cache=fill_cache)
-    except leveldb.Error as error:  # a table cannot be opened
-        raise CorruptRecord(path, start, error_text(error)) from error
-    return _verify_checksums(pairs, path, start)
 
 
 def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -171,7 +171,7 @@ def errors_naming_original(copy: Path, original: Path) -> Iterator[None]:
 def _read_identity(log: Path) -> Identity:
     """Return the identity (cluster id, node id and name) that is stored in a copied log."""
     with closing(Engine.open(log, LOG_OPTIONS, create=False)) as engine:
-        value = engine.get(keys.KEY_IDENTITY, verify_checksums=True)
+        value = engine.get(keys.KEY_IDENTITY)
     if value is None:
         raise StoreForeign(log, "a LevelDB, but not a raftkv log", RECOVERY_ADVICE)
     try:

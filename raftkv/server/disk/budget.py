@@ -4,6 +4,9 @@ Such work reserves its bytes first, and is refused if they would come out of the
 the node rejects writes. If other writes use the space up afterwards, the work is interrupted and its files are deleted.
 A defragmentation may draw on the reserve, because it is the way to make room. A snapshot may borrow half of it,
 because the quorum may depend on its receiver, and nobody can delete keys without a quorum.
+
+A long read reserves nothing, so that a backup works on a full disk. It is interrupted only if the replaced tables that
+are kept for it are what makes the disk short.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from typing import Final
 
+from raftkv.server.disk.long_reads import LongReads
 from raftkv.server.errors import NoRoom
 
 RESERVE_BYTES: Final = 128 << 20
@@ -51,6 +55,7 @@ class DiskBudget:
         self._was_used = False  # whether any work has begun or ended since the last `check`
         self._released_at = -math.inf  # when the last work's files will be gone
         self._repaid_at = -math.inf  # the same for work that was interrupted after borrowing
+        self.long_reads = LongReads()
         self.is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
         self.free_bytes = self.total_bytes = 0
@@ -112,11 +117,21 @@ class DiskBudget:
         """Take back `keep_for_retry`, because the files are in use again."""
         self._kept.pop(delete, None)
 
-    def check(self, now: float) -> None:
-        """Look at the disk, and take space back if it is short. Call this about ten times a second."""
+    def check(self, now: float, replaced_bytes: Callable[[], int] = int) -> None:
+        """Look at the disk, and take space back if it is short. Call this about ten times a second.
+
+        Args:
+            replaced_bytes: returns the size of the tables that are kept only for readers.
+        """
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
         is_short = self.free_bytes < reserve
+        if is_short and self.long_reads.has_old(now):
+            # They may neither raise the alarm, nor take more than a third of what a full disk has left.
+            allowed_bytes = min(self.free_bytes // 2, math.inf if self.is_full else reserve - self.free_bytes - 1)
+            if replaced_bytes() > allowed_bytes:
+                self.long_reads.end_old(now)
+                self._was_used = True
         if self._claims or self._kept or self._was_used:
             self._released_at, self._was_used = now + RELEASE_S, False
         for claim in self._claims:

@@ -5,7 +5,7 @@ Space is reclaimed in three stages:
     1. A *compaction*, an ordinary command in the Raft log, declares the history before some revision obsolete.
     2. Each node then *sweeps*: it deletes the obsolete revisions from its state in small steps.
     3. Deleted and overwritten records remain on disk as *dead* space. Once it accumulates, a thread makes LevelDB
-       rewrite its tables.
+       rewrite its tables. The old tables stay until the views that were open meanwhile are closed.
 
 A compaction is proposed in three cases: when the state approaches its quota (an *early compaction*), when a write would
 exceed the quota, and on the schedule set by `--auto-compaction-retention` (an *auto-compaction*).
@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import structlog
@@ -113,12 +113,12 @@ class SpaceManager:
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
         self._dead_bytes_after_rewrite = 0  # the dead space that the last rewrite could not reclaim
-        self._rewrite_count = 0  # the automatic rewrites that have started
-        self._rewrite_was_hindered = False  # see `pinning_old_data`
+        self._replaced_bytes = 0  # `StateStore.replaced_bytes` at the last check
+        self._closed_readers = self._closed_oldest_readers = 0  # the state's counts at the last removal of those tables
         # The state machine whose size measurement was started last. Installing a snapshot replaces `storage.machine`.
         self._measured_machine: StateMachine | None = None
         self._executor = executor(1, "raftkv-space")
-        self._is_auto_compacting = self._is_rewriting = self._is_resizing_ballast = False
+        self._is_auto_compacting = self._is_rewriting = self._is_resizing_ballast = self._is_removing = False
         self._defragment_lock = asyncio.Lock()
         self._closing = threading.Event()
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
@@ -262,7 +262,7 @@ class SpaceManager:
 
         A state normally records its own size, but older raftkv versions did not maintain that record.
         """
-        view = machine.view()  # a read-only snapshot of the database
+        view = machine.view()
         # `set_counted_size` stores the result, plus any growth of the state since `view` was taken.
         set_counted_size = machine.size.begin_count()
 
@@ -293,8 +293,9 @@ class SpaceManager:
         self._spawn(count_in_thread(), "count-state")
 
     def _check_disk(self, now: float) -> None:
-        budget = self._storage.budget
-        budget.check(now)
+        budget, state = self._storage.budget, self._storage.state
+        budget.long_reads.check(now, state.memtable_number)
+        budget.check(now, state.replaced_bytes)
         is_full, free_bytes, total_bytes = budget.is_full, budget.free_bytes, budget.total_bytes
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(
@@ -322,28 +323,41 @@ class SpaceManager:
             await to_thread_uncancellable(ballast.resize, self._storage.directory, size_bytes)
         self._is_resizing_ballast = False
 
-    @contextlib.contextmanager
-    def pinning_old_data(self) -> Iterator[None]:
-        """Mark a long read of the state. What a rewrite cannot reclaim meanwhile gets another try afterwards."""
-        rewrites_ended = self._rewrite_count - self._is_rewriting
-        try:
-            yield
-        finally:
-            self._rewrite_was_hindered |= self._rewrite_count > rewrites_ended
-
     def _check_tables(self) -> None:
-        """Start rewriting the tables if they contain enough dead space."""
-        self._disk_bytes = self._storage.state.size_bytes()
-        machine = self._storage.machine
+        """Start removing the tables that readers have left, and rewriting the others if they have enough dead space."""
+        state, machine = self._storage.state, self._storage.machine
+        # Without a reader now or since the last removal, there can only be the tables of a running merge.
+        has_closed = state.closed_readers != self._closed_readers
+        replaced_bytes = state.replaced_bytes() if state.has_readers or has_closed else 0
+        is_settled, self._replaced_bytes = replaced_bytes == self._replaced_bytes, replaced_bytes
+        self._disk_bytes = state.size_bytes() - replaced_bytes
+        # A removal flushes the memtable early. While writes go on, LevelDB's own next flush does the job for free.
+        is_due = self.disk_is_low or (is_settled and state.closed_oldest_readers != self._closed_oldest_readers)
+        if has_closed and not replaced_bytes:
+            self._closed_readers, self._closed_oldest_readers = state.closed_readers, state.closed_oldest_readers
+        elif has_closed and is_due and not self._is_removing:
+            self._is_removing = True
+            self._spawn(self._remove_replaced(), "remove-replaced-tables")
         if self._is_rewriting or machine.sweeping or not machine.size.known:
             return
-        if self._rewrite_was_hindered:
-            self._dead_bytes_after_rewrite, self._rewrite_was_hindered = 0, False
         dead_bytes = self._disk_bytes - machine.size.bytes
         if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
             self._is_rewriting = True
-            self._rewrite_count += 1
             self._spawn(self._rewrite_tables(), "rewrite-tables")
+
+    async def _remove_replaced(self) -> None:
+        state, budget = self._storage.state, self._storage.budget
+        try:
+            # Not a reservation, which would hold back the alarm for as long as reads keep ending.
+            if budget.room(makes_room=True) >= state.flush_bytes():
+                self._closed_readers, self._closed_oldest_readers = state.closed_readers, state.closed_oldest_readers
+                await to_thread_uncancellable(state.remove_replaced)
+        except OSError:
+            pass  # if the directory has disappeared, the next write will report it
+        except Exception as error:  # noqa: BLE001 - the state could not be written
+            self._storage.exit_fatal(error)
+        finally:
+            self._is_removing = False
 
     async def _drop_tombstones(self) -> None:
         """Have LevelDB forget the keys of a large delete. Until then, every read next to them steps over all."""
@@ -360,7 +374,8 @@ class SpaceManager:
         storage = self._storage
         try:
             await self.defragment()
-            self._dead_bytes_after_rewrite = max(0, storage.state.size_bytes() - storage.machine.size.bytes)
+            current_bytes = storage.state.size_bytes() - storage.state.replaced_bytes()
+            self._dead_bytes_after_rewrite = max(0, current_bytes - storage.machine.size.bytes)
         except NoRoom as error:
             structlog.get_logger().warning("defragmentation_postponed", reason=str(error))
             await asyncio.sleep(NO_ROOM_PAUSE_S)
@@ -413,9 +428,11 @@ class SpaceManager:
                     raise
                 may_wait = False
                 await asyncio.sleep(RETURN_PAUSE_S)
+                await self._remove_replaced()
 
     def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         storage = self._storage
-        if not storage.state.has_readers:
-            merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
+        if storage.state.has_readers and storage.budget.is_full:
+            merge_bytes *= 2  # the input of one level stays while the next is merged, and no reserve is left for that
+        merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
         return storage.budget.reserve("defragmenting", merge_bytes, makes_room=True)

@@ -1,7 +1,7 @@
 """Serves reads of the state without blocking the event loop, which must keep sending heartbeats.
 
-A read begins on the event loop. If it costs too much (`TooMuchWork`), it is restarted in a thread, on a *view*: a
-read-only snapshot of the database. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays
+A read begins on the event loop. If it costs too much (`TooMuchWork`), it is restarted in a thread, on a *view* of
+the database at that moment. Threaded reads share a pool of `THREADS` threads, so a flood of long reads delays
 only other long reads. A thread stops at its next step when the caller has gone.
 
 With LevelDB and 256-byte values, reading one key takes 3 to 4 µs, so `LOOP_COST_MAX` blocks the loop for half a
@@ -17,13 +17,22 @@ import asyncio
 import concurrent.futures
 import contextlib
 import threading
-from collections.abc import AsyncGenerator, Callable, Generator, Iterator
-from typing import TypeVar, cast
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from typing import Any, TypeVar, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
 from raftkv.rpc.buffers import SMALL_BYTES_MAX, HeldBytes, Payload, payload_of
 from raftkv.rpc.methods import Context
-from raftkv.server.errors import InvalidField, RequestError, ResponseTooLarge, ResultWithheld, Stopping
+from raftkv.server.errors import (
+    InvalidField,
+    NoRoom,
+    RequestError,
+    ResponseTooLarge,
+    ResultWithheld,
+    Stopping,
+    TooManyRequests,
+)
+from raftkv.server.load.pools import RETRY_AFTER_S
 from raftkv.server.node_api import NodeApi, fill_header
 from raftkv.server.services.response_room import ResponseRoom
 from raftkv.state import hashing, txn
@@ -48,6 +57,7 @@ TXN_COST_MAX = 2_000_000
 Otherwise a few kilobytes of request could keep every replica from applying anything else for hours."""
 
 THREADS = 2
+_WAITING = "waiting to build a response"
 FIRST_CHUNK_KEYS = 10
 """The number of keys in the first chunk of a streamed range, as in etcd 3.7. A small chunk arrives quickly."""
 CHUNK_BYTES = 512 * 1024
@@ -95,7 +105,7 @@ class BackgroundReads:
             response.age_us = request.max_staleness_us
             return self._if_it_fits(response.SerializeToString(), context)
         except TooMuchWork:
-            reader = self._snapshot()
+            reader = self._view_reader()
             response = RangeResponse(age_us=request.max_staleness_us)
             response.header.revision = reader.revision
             read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
@@ -141,7 +151,7 @@ class BackgroundReads:
         else:
             node.measures.operations.add_txn(request, response, is_read_only=True)
             return encoded
-        reader, filler = self._snapshot(), Filler(0)
+        reader, filler = self._view_reader(), Filler(0)
         await self._check_work(request, reader)
         outline = filler.outline(await self._run(txn.read_txn(reader, request, filler)))
         node.measures.operations.add_txn(request, cast("TxnResponse", outline.response), is_read_only=True)
@@ -158,6 +168,24 @@ class BackgroundReads:
             error.executed = "unknown"
             raise
 
+    def finish_write_later(self, outline: Outline, context: Context) -> Callable[[], Coroutine[Any, Any, Payload]]:
+        """Return a function that calls `finish_write`, for a response that waits until the client reads again."""
+
+        def give_way(_: NoRoom) -> None:
+            outline.reader = None
+
+        async def finish_now() -> Payload:
+            long_reads.remove(waiting)
+            if outline.reader is None:
+                error = TooManyRequests("max_response_bytes", RETRY_AFTER_S)
+                error.executed = "unknown"
+                raise error
+            return await self.finish_write(outline, context)
+
+        long_reads = self._node.disk_budget.long_reads
+        waiting = long_reads.add("waiting for a client to read", give_way)
+        return finish_now
+
     def may_be_too_much_work(self, request: TxnRequest) -> bool:
         """Return whether a transaction must pass `check_work` before it is proposed."""
         with contextlib.suppress(TooMuchWork):
@@ -168,7 +196,7 @@ class BackgroundReads:
 
     async def check_work(self, request: TxnRequest) -> None:
         """Raise InvalidField if the ranges of a transaction exceed `TXN_COST_MAX` in this node's state."""
-        await self._check_work(request, self._snapshot())
+        await self._check_work(request, self._view_reader())
 
     async def _check_work(self, request: TxnRequest, reader: Reader) -> None:
         ranges = txn.ranges_of(request)
@@ -181,7 +209,7 @@ class BackgroundReads:
 
     async def lease_keys(self, lease: int, field_number: int, context: Context | None) -> list[bytes]:
         """Return the keys of a lease, encoded as a repeated field. Raise ResponseTooLarge if there are too many."""
-        reader = self._snapshot()
+        reader = self._view_reader()
 
         def encode(bytes_max: int, kept_bytes_max: int) -> Steps[tuple[list[bytes] | None, int]]:
             parts, part, size = [], bytearray(), 0
@@ -221,12 +249,20 @@ class BackgroundReads:
         cost = 1 if context is None else context.response_cost
         bytes_max = self._node.config.max_response_bytes // cost
         try:
-            async with self._builders:
+            async with self._while_waiting() if self._builders.locked() else contextlib.nullcontext():
+                await self._builders.acquire()
+            try:
                 parts, size = await self._run(encode(bytes_max, UNRESERVED_BYTES_MAX // cost))
+            finally:
+                self._builders.release()
             if parts is None or not self._room.fits(size, context):
                 parts = None
-                async with self._room.reserve(size, context):
+                async with contextlib.AsyncExitStack() as reservation:
+                    async with self._while_waiting():
+                        await reservation.enter_async_context(self._room.reserve(size, context))
                     parts, _ = await self._run(encode(bytes_max, size))
+        except NoRoom:
+            raise TooManyRequests("max_response_bytes", RETRY_AFTER_S) from None
         except TooLarge:
             share = "" if cost == 1 else f"1/{cost} of "
             limit = f"{bytes_max} bytes ({share}--max-response-bytes)"
@@ -234,7 +270,11 @@ class BackgroundReads:
         assert parts is not None, "a view cannot change between two reads"
         return parts
 
-    def _snapshot(self) -> Reader:
+    def _while_waiting(self) -> contextlib.AbstractAsyncContextManager[None]:
+        """Mark a wait during which the caller holds a view."""
+        return self._node.disk_budget.long_reads.interruptible(_WAITING)
+
+    def _view_reader(self) -> Reader:
         """Return a reader of the current state for any thread. Its view is released together with the reader."""
         machine = self._node.machine
         return machine.reader(machine.view())
@@ -280,7 +320,7 @@ class BackgroundReads:
     async def count_keys(self) -> None:
         """Count the keys of a state that does not know their number. From then on, the state keeps track."""
         finish_count = self._node.machine.key_count.begin_count()
-        reader = self._snapshot()
+        reader = self._view_reader()
         try:
             finish_count(await self._run(reader.count(b"", None, reader.now)))
         except Stopping:
@@ -293,19 +333,32 @@ class BackgroundReads:
 
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
+            NoRoom: the client was so slow that the node could not keep that revision's data for it.
         """
         node = self._node
         machine = node.machine
         view = machine.view()
         chunks = _chunks(machine.reader(view), request)
         next_chunk: concurrent.futures.Future[RangeResponse] | None = None
+        errors: list[NoRoom] = []
 
-        def release_view(_: object = None) -> None:  # `add_done_callback` passes the future
+        def close_view(_: object = None) -> None:  # `add_done_callback` passes the future
             chunks.close()
             view.close()
 
+        def release_view() -> None:
+            if next_chunk is None:
+                close_view()
+            else:  # the thread may still be reading a chunk
+                next_chunk.add_done_callback(close_view)
+
+        def give_way(error: NoRoom) -> None:
+            errors.append(error)
+            release_view()
+
+        streaming = node.disk_budget.long_reads.add("streaming the range", give_way)
         try:
-            while True:
+            while not errors:
                 next_chunk = self._submit(lambda: next(chunks))
                 with node.measures.ranges.timer(node.clock):  # each chunk counts as a range
                     chunk = await asyncio.wrap_future(next_chunk)
@@ -314,12 +367,10 @@ class BackgroundReads:
                 yield RangeStreamResponse(range_response=chunk).SerializeToString()
                 if is_last:
                     return
+            raise errors.pop()
         finally:
-            # If the caller was cancelled, the thread may still be reading a chunk. Close the view after that read ends.
-            if next_chunk is None:
-                release_view()
-            else:
-                next_chunk.add_done_callback(release_view)
+            node.disk_budget.long_reads.remove(streaming)
+            release_view()
 
     async def in_thread(self, read: Callable[[Reader], T]) -> T:
         """Run `read` in a thread, on a view of the current state."""

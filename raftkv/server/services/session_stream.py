@@ -27,7 +27,6 @@ import contextlib
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from typing import Any
 
 import grpc
@@ -480,7 +479,7 @@ class SessionStreamHandler:
     def finish(self, request: StreamRequest, result: Any) -> None:
         """Respond with `result`, encoded by `request.encode_result`."""
         if type(result) is Outline:
-            self.on_read_confirmed(request, partial(self._reads.finish_write, result, self.context))
+            self.on_read_confirmed(request, self._reads.finish_write_later(result, self.context))
             return
         self._remove(request)
         try:

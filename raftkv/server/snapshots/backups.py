@@ -17,10 +17,9 @@ import structlog
 from raftkv.raft.core import Raft
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.scrubber import note_damage
-from raftkv.server.disk.space import SpaceManager
 from raftkv.server.errors import NoBackup, NoRoom, Stopping
 from raftkv.server.snapshots.backup_format import SIZE, write_backup
-from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_state, current_meta
+from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_of_state, current_meta
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import NewExecutor, Spawn
 from raftkv.shield import shield
@@ -71,12 +70,9 @@ class BackupStream:
 class Backups:
     """The backups that clients are downloading from this node."""
 
-    def __init__(
-        self, storage: NodeStorage, raft: Raft, space: SpaceManager, spawn: Spawn, executor: NewExecutor
-    ) -> None:
+    def __init__(self, storage: NodeStorage, raft: Raft, spawn: Spawn, executor: NewExecutor) -> None:
         self._storage = storage
         self._raft = raft
-        self._space = space
         self._spawn = spawn
         self._executor = executor
         self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
@@ -113,10 +109,10 @@ class Backups:
             storage, machine = self._storage, self._storage.machine
             failure: Exception | None = None
             try:
-                with self._space.pinning_old_data():
-                    if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
-                        await self._produce_in_worker(theirs, portable)
-                    else:
+                if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
+                    await self._produce_in_worker(theirs, portable)
+                else:
+                    async with storage.budget.long_reads.interruptible("this attempt at a backup"):
                         await self._produce_in_thread(theirs, portable)
             except StateInconsistent as error:
                 note_damage(machine, str(error))
@@ -159,7 +155,7 @@ class Backups:
     async def _produce_in_thread(self, output: socket.socket, portable: bool) -> None:
         meta = current_meta(self._storage, self._raft)
         with contextlib.closing(self._storage.machine.view()) as view:
-            records = RecordsInParts(view)
+            records = StoppableRecords(view)
 
             def stop() -> None:
                 records.stop()

@@ -113,11 +113,11 @@ class SnapshotReceiver:
         corrupt_state = (
             None if storage.machine.applied_index else await to_thread_uncancellable(open_evidence, storage.directory)
         )
-        state_view = (corrupt_state or storage.state).view()  # a read-only, point-in-time view of the database
         try:
-            snapshot = await receive(call, header, storage.directory, state_view)
+            with contextlib.closing(storage.state.view()) as view:
+                # Nothing writes to the evidence, and a view of it would not read on after a damaged block.
+                snapshot = await receive(call, header, storage.directory, corrupt_state or view)
         finally:
-            state_view.close()
             if corrupt_state is not None:
                 close_evidence(corrupt_state)
         if snapshot is None:

@@ -23,7 +23,7 @@ from raftkv.server.disk.scrubber import note_damage
 from raftkv.server.errors import NoRoom
 from raftkv.server.peers.links import DIAL_TIMEOUT_S, SNAPSHOT_PATH, Peers
 from raftkv.server.snapshots.checked import CheckedRecords
-from raftkv.server.snapshots.sources import RecordsInParts, copy_bytes, copy_of_state, current_meta
+from raftkv.server.snapshots.sources import StoppableRecords, copy_bytes, copy_of_state, current_meta
 from raftkv.server.snapshots.transfer import NO_ROOM_PAUSE_S, OutgoingTransfer
 from raftkv.server.snapshots.worker_process import WorkerFailed, WorkerProcess
 from raftkv.server.tasks import Clock, Spawn, in_stoppable_thread, to_thread_uncancellable
@@ -121,7 +121,7 @@ class SnapshotSender:
                     structlog.get_logger().warning("snapshot_written_here", reason=str(error))
             async with storage.budget.reserve(_PURPOSE, file_bytes, may_borrow=True):
                 with contextlib.closing(storage.machine.view()) as view:
-                    records = RecordsInParts(view)
+                    records = StoppableRecords(view)
                     return await in_stoppable_thread(
                         records.stop, self._spool.create, CheckedRecords(records), self._current_meta()
                     )

@@ -1,7 +1,7 @@
 """The two ways to read the whole state, for a snapshot or a backup.
 
 A worker process reads a *copy*, which costs the node's event loop nothing but may take disk space. A thread reads a
-view of the live database, which takes no disk space but competes with the event loop for the GIL.
+view of the live database, which needs no room to begin with, but competes with the event loop for the GIL.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ APPLY_POLLS: Final = 200
 """How long a copy waits for a moment between two batches of entries, in which the files can be copied."""
 OPENING_BYTES_MAX: Final = 64 << 20
 """Opening a copy duplicates LevelDB's logs, turns them into tables, and may merge those with others."""
-PART_BYTES: Final = 1 << 20
 
 
 def current_meta(storage: NodeStorage, raft: Raft) -> SnapshotMeta:
@@ -66,8 +65,8 @@ async def copy_of_state(storage: NodeStorage, name: str) -> AsyncIterator[tuple[
         await to_thread_uncancellable(copy.close)
 
 
-class RecordsInParts:
-    """Reads a view with a new iterator for each part, because an open iterator keeps replaced tables on disk."""
+class StoppableRecords:
+    """Lets the event loop stop a thread that reads a view."""
 
     def __init__(self, view: Records) -> None:
         self._view = view
@@ -78,16 +77,7 @@ class RecordsInParts:
         self._is_stopped = True
 
     def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        while part := self._read_part(start, stop):
-            yield from part
-            start = part[-1][0] + b"\0"
-
-    def _read_part(self, start: bytes, stop: bytes | None) -> list[tuple[bytes, bytes]]:
-        if self._is_stopped:
-            raise SnapshotFailed("the snapshot job was cancelled")
-        part, size_bytes = [], 0
-        for key, value in self._view.iterate(start, stop):
-            part.append((key, value))
-            if (size_bytes := size_bytes + 100 + len(key) + len(value)) >= PART_BYTES:
-                break
-        return part
+        for pair in self._view.iterate(start, stop):
+            if self._is_stopped:
+                raise SnapshotFailed("the snapshot job was cancelled")
+            yield pair

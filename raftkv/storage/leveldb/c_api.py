@@ -1,6 +1,6 @@
 """The part of plyvel's API that raftkv uses (typings/plyvel.pyi), on the system's LevelDB library.
 
-LevelDB requires that iterators and snapshots are released before their database, and that nothing is used afterwards.
+LevelDB requires that iterators are released before their database, and that nothing is used afterwards.
 Python finalizes objects in any order and in any thread. So a database's `_Handle` owns all of these pointers, and every
 call that uses one goes through the handle. As in plyvel, using a closed object raises `RuntimeError`.
 
@@ -15,13 +15,12 @@ import ctypes
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from ctypes import POINTER, c_char, c_char_p, c_int, c_size_t, c_uint8, c_uint64, c_void_p
-from typing import Any, Literal, TypeVar
+from typing import Any
 
 from raftkv.storage.leveldb import library
 
-_T = TypeVar("_T")
 _LIBRARY = library.load()
 _Buffer = POINTER(c_char)  # unlike `c_char_p`, it may contain zero bytes
 _SizeOut = POINTER(c_size_t)
@@ -45,8 +44,6 @@ _property_value = _function("property_value", _Buffer, c_void_p, c_char_p, block
 _approximate_sizes = _function(
     "approximate_sizes", None, c_void_p, c_int, *(POINTER(c_char_p), _SizeOut) * 2, POINTER(c_uint64), blocks=True
 )
-_create_snapshot = _function("create_snapshot", c_void_p, c_void_p, blocks=True)
-_release_snapshot = _function("release_snapshot", None, c_void_p, c_void_p, blocks=True)
 
 _create_iterator = _function("create_iterator", c_void_p, c_void_p, c_void_p, blocks=True)
 _iter_destroy = _function("iter_destroy", None, c_void_p, blocks=True)
@@ -94,13 +91,19 @@ _OPEN_OPTIONS = _Options(
     write_buffer_size=c_size_t,
     max_open_files=c_int,
     block_size=c_size_t,
+    max_file_size=c_size_t,
     compression=c_int,
     cache=c_void_p,
     filter_policy=c_void_p,
 )
-_READ_OPTIONS = _Options("readoptions", verify_checksums=c_uint8, fill_cache=c_uint8, snapshot=c_void_p)
+_READ_OPTIONS = _Options("readoptions", verify_checksums=c_uint8, fill_cache=c_uint8)
 _WRITE_OPTIONS = _Options("writeoptions", sync=c_uint8)
 _WRITE_OPTIONS_BY_SYNC = {sync: _WRITE_OPTIONS.create(sync=sync) for sync in (False, True)}
+_READ_OPTIONS_BY_FLAGS = {
+    (verify, fill): _READ_OPTIONS.create(verify_checksums=verify, fill_cache=fill)
+    for verify in (False, True)
+    for fill in (False, True)
+}
 _COMPRESSIONS = {None: 0, "snappy": 1}
 
 
@@ -114,6 +117,10 @@ class IOError(Error, OSError):
 
 class CorruptionError(Error):
     """A file is damaged."""
+
+
+class IteratorInvalidError(Error):
+    """The iterator is not at a record."""
 
 
 def _take_error(error: c_char_p) -> Error:
@@ -231,7 +238,9 @@ class RawIterator:
 
     def key(self) -> bytes:
         if self._key is None:
-            raise Error(b"the iterator is not at a record") if self._pointer else RuntimeError("the iterator is closed")
+            if not self._pointer:
+                raise RuntimeError("the iterator is closed")
+            raise IteratorInvalidError(b"the iterator is not at a record")
         return self._key
 
     def value(self) -> bytes:
@@ -266,96 +275,7 @@ class RawIterator:
         return _iter_value(self._pointer, self._size)[: self._size.value]
 
 
-class _Readable:
-    """What a database and its snapshots have in common."""
-
-    def __init__(self, handle: _Handle, snapshot: int | None) -> None:
-        self._handle = handle
-        self._snapshot = snapshot
-        self._options: dict[tuple[bool, bool], int] = {}
-
-    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
-        options = self._read_options(verify_checksums, fill_cache)
-        size, error = c_size_t(), c_char_p()
-        buffer = self._handle.call(_get, self._handle.pointer, options, key, len(key), size, error)
-        if error.value is not None:
-            raise _take_error(error)
-        if not buffer:
-            return None
-        value: bytes = buffer[: size.value]
-        _free(buffer)
-        return value
-
-    def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
-        return RawIterator(self._handle, self._read_options(verify_checksums, fill_cache))
-
-    def iterator(
-        self,
-        *,
-        start: bytes,
-        stop: bytes | None,
-        include_value: Literal[False],
-        verify_checksums: bool,
-        fill_cache: bool,
-    ) -> Iterator[bytes]:
-        return _keys(self.raw_iterator(verify_checksums=verify_checksums, fill_cache=fill_cache), start, stop)
-
-    def _read_options(self, verify_checksums: bool, fill_cache: bool) -> int:
-        pointer = self._options.get((verify_checksums, fill_cache))
-        if pointer is None:
-            new = _READ_OPTIONS.create(
-                verify_checksums=verify_checksums, fill_cache=fill_cache, snapshot=self._snapshot
-            )
-            pointer = self._options[verify_checksums, fill_cache] = self._handle.call(
-                self._handle.own, new, _READ_OPTIONS.destroy
-            )
-        return pointer
-
-
-def _keys(cursor: RawIterator, start: bytes, stop: bytes | None) -> Iterator[bytes]:
-    cursor.seek(start)
-    while (key := cursor._key) is not None and (stop is None or key < stop):
-        yield key
-        cursor.next()
-
-
-class Snapshot(_Readable):
-    """The database as it was at one time. If it is closed while other threads read it, the last of them releases it."""
-
-    def __init__(self, handle: _Handle, snapshot: int) -> None:
-        super().__init__(handle, snapshot)
-        self._is_closed = False
-        self._reads: list[None] = []  # an item for each running read
-
-    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
-        return self._read(super().get, key, verify_checksums=verify_checksums, fill_cache=fill_cache)
-
-    def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
-        return self._read(super().raw_iterator, verify_checksums=verify_checksums, fill_cache=fill_cache)
-
-    def close(self) -> None:
-        self._is_closed = True
-        if not self._reads:
-            options, self._options = self._options, {}
-            snapshot, self._snapshot = self._snapshot, None
-            for pointer in filter(None, (*options.values(), snapshot)):
-                self._handle.release(pointer)
-
-    __del__ = close
-
-    def _read(self, read: Callable[..., _T], *arguments: bytes, **options: bool) -> _T:
-        try:
-            self._reads.append(None)
-            if self._is_closed:
-                raise RuntimeError("the snapshot is closed")
-            return read(*arguments, **options)
-        finally:
-            self._reads.pop()
-            if self._is_closed:
-                self.close()
-
-
-class DB(_Readable):
+class DB:
     """An open database."""
 
     def __init__(
@@ -368,6 +288,7 @@ class DB(_Readable):
         max_open_files: int | None = None,
         lru_cache_size: int | None = None,
         block_size: int | None = None,
+        max_file_size: int | None = None,
         compression: str | None = "snappy",
         bloom_filter_bits: int = 0,
     ) -> None:
@@ -379,6 +300,7 @@ class DB(_Readable):
             write_buffer_size=write_buffer_size,
             max_open_files=max_open_files,
             block_size=block_size,
+            max_file_size=max_file_size,
             compression=_COMPRESSIONS[compression],
             cache=cache,
             filter_policy=bloom_filter,
@@ -395,7 +317,7 @@ class DB(_Readable):
         if error.value is not None:
             close()
             raise _take_error(error)
-        super().__init__(_Handle(pointer, close), snapshot=None)
+        self._handle = _Handle(pointer, close)
 
     @property
     def closed(self) -> bool:
@@ -407,13 +329,20 @@ class DB(_Readable):
     def write_batch(self, *, sync: bool = False) -> WriteBatch:
         return WriteBatch(self._handle, sync)
 
-    def snapshot(self) -> Snapshot:
-        handle, database = self._handle, self._handle.pointer  # if `release` referred to the handle, it would never end
+    def get(self, key: bytes, *, verify_checksums: bool = False, fill_cache: bool = True) -> bytes | None:
+        options = _READ_OPTIONS_BY_FLAGS[verify_checksums, fill_cache]
+        size, error = c_size_t(), c_char_p()
+        buffer = self._handle.call(_get, self._handle.pointer, options, key, len(key), size, error)
+        if error.value is not None:
+            raise _take_error(error)
+        if not buffer:
+            return None
+        value: bytes = buffer[: size.value]
+        _free(buffer)
+        return value
 
-        def release(snapshot: int) -> None:
-            _release_snapshot(database, snapshot)
-
-        return Snapshot(handle, handle.call(lambda: handle.own(_create_snapshot(database), release)))
+    def raw_iterator(self, *, verify_checksums: bool = False, fill_cache: bool = True) -> RawIterator:
+        return RawIterator(self._handle, _READ_OPTIONS_BY_FLAGS[verify_checksums, fill_cache])
 
     def compact_range(self, *, start: bytes, stop: bytes) -> None:
         self._handle.call(_compact_range, self._handle.pointer, start, len(start), stop, len(stop))

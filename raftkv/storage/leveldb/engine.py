@@ -36,6 +36,7 @@ from raftkv.storage.errors import (
 )
 from raftkv.storage.leveldb.binding import leveldb
 from raftkv.storage.leveldb.files import LEVELS, Version, current_manifest
+from raftkv.storage.leveldb.missing_tables import confirm_miss
 
 AFTER_EVERY_KEY = b"\xff" * 256
 """Sorts after every key, because no key begins with this many 0xff bytes."""
@@ -66,6 +67,8 @@ class EngineOptions:
     """How many tables may be open. Each takes a descriptor, and memory for its index and its Bloom filter."""
     block_bytes: int = 4 << 10
     """Size of a table's blocks. LevelDB writes a block with one call, and reads and verifies it as a whole."""
+    table_bytes: int = 2 << 20
+    """Size at which a merge begins a new table. 2 MiB is LevelDB's default, and 1 MiB its minimum."""
     compression: str | None = "snappy"  # None disables compression
     bloom_filter_bits: int = 0
     """Bits per key; 0 means no filter."""
@@ -79,7 +82,6 @@ class Engine:
         self.handle = handle
         self._failure: NodeFatal | None = None  # the error of the first failed write
         _open_paths.add(path.resolve())
-        self.get = handle.get  # bound directly, to save a function call on every read
 
     @classmethod
     def open(cls, path: Path, options: EngineOptions, *, create: bool) -> Engine:
@@ -124,12 +126,18 @@ class Engine:
                 lru_cache_size=options.cache_bytes,
                 max_open_files=options.open_files_max,
                 block_size=options.block_bytes,
+                max_file_size=options.table_bytes,
                 compression=options.compression,
                 bloom_filter_bits=options.bloom_filter_bits,
             )
         except (leveldb.Error, OSError) as error:
             raise explain_open_failure(path, error) from error
         return cls(path, handle)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None. A damaged block or a missing table raises `leveldb.Error`."""
+        value = self.handle.get(key, verify_checksums=True)
+        return confirm_miss(self.handle, key) if value is None else value
 
     def iterate(self, start: bytes, stop: bytes | None, *, fill_cache: bool = True) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the records in [start, stop), verifying block checksums."""
@@ -138,10 +146,6 @@ class Engine:
     def iterate_back(self, stop: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Iterate backwards over the records before `stop`, verifying block checksums."""
         return verified_records(self.handle, b"", stop, reverse=True, fill_cache=False)
-
-    def view(self) -> leveldb.Snapshot:
-        """Return a LevelDB snapshot: the database as it is now. While it is open, replaced records stay on disk."""
-        return self.handle.snapshot()
 
     def batch(self, *, sync: bool) -> leveldb.WriteBatch:
         """Return a new write batch. With `sync`, writing the batch also syncs it. Pass the same `sync` to `write`."""
@@ -253,7 +257,7 @@ class Engine:
         # Recent writes span all keys, so their merge may take in the logs, and all of levels 0 and 1.
         # LevelDB rounds the sizes, so half a MiB less per level keeps the result an upper bound.
         deep_bytes = sum(max(0, (mib << 20) - (1 << 19)) for level, _, mib in self._levels() if level >= 2)
-        total_bytes = self.size_bytes()
+        total_bytes = self.size_bytes() - self.unused_bytes()
         return min(total_bytes, max(total_bytes - deep_bytes, self.size_between(start, stop) + MERGE_EDGES_BYTES))
 
     def version(self) -> Version:
@@ -266,10 +270,9 @@ class Engine:
             if manifest.stat().st_size == manifest_bytes:
                 return Version(table_counts, manifest.name, manifest_bytes)
 
-    def has_unused_tables(self) -> bool:
-        """Return whether the directory has more tables than the database. Those of a running merge count too."""
-        file_count = sum(1 for _ in self.path.glob("*.ldb"))
-        return file_count > sum(table_count for _, table_count, _ in self._levels())
+    def unused_bytes(self) -> int:
+        """Return the size of the tables that the database has replaced, and of those that a merge is writing."""
+        return max(0, self.size_bytes(".ldb") - self.size_between(b"", AFTER_EVERY_KEY))
 
     def _levels(self) -> list[tuple[int, int, int]]:
         """Return the number, the count of tables, and the size in MiB (to the nearest) of each level in use."""
@@ -277,12 +280,12 @@ class Engine:
         rows = re.findall(rb"^ *(\d) +(\d+) +(\d+) ", self.handle.get_property(b"leveldb.stats") or b"", re.MULTILINE)
         return [(int(level), int(table_count), int(mib)) for level, table_count, mib in rows]
 
-    def size_bytes(self) -> int:
-        """Return the total size of the database's files."""
+    def size_bytes(self, suffix: str = "") -> int:
+        """Return the total size of the database's files, or of those with this suffix."""
         total = 0
         for file in list(os.scandir(self.path)):
             try:
-                total += file.stat().st_size
+                total += file.stat().st_size if file.name.endswith(suffix) else 0
             except FileNotFoundError:  # LevelDB's own thread removes merged tables
                 continue
         return total
@@ -295,7 +298,7 @@ class Engine:
 
 
 def verified_records(
-    source: leveldb.DB | leveldb.Snapshot, start: bytes, stop: bytes | None, *, reverse: bool = False, fill_cache: bool
+    source: leveldb.DB, start: bytes, stop: bytes | None, *, reverse: bool = False, fill_cache: bool
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterate over the records in [start, stop) as they are at this call. A damaged block raises `leveldb.Error`.
 
@@ -315,13 +318,18 @@ def _forwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> 
         cursor.next()
 
 
-def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+def seek_before(cursor: leveldb.RawIterator, stop: bytes | None) -> None:
+    """Move to the last key before `stop`. None is after every key."""
     if stop is not None:
         cursor.seek(stop)
-    if cursor.valid():
+    if stop is not None and cursor.valid():
         cursor.prev()
     else:
         cursor.seek_to_last()
+
+
+def _backwards(cursor: leveldb.RawIterator, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    seek_before(cursor, stop)
     while cursor.valid() and (key := cursor.key()) >= start:
         yield key, cursor.value()
         cursor.prev()

@@ -88,7 +88,7 @@ def log_has_members(path: Path) -> bool:
             if torn_write
             else closing(Engine.open(path, EngineOptions(), create=False)) as engine
         ):
-            value = engine.get(keys.KEY_SNAPSHOT_META, verify_checksums=True)  # the compacted prefix and its conf state
+            value = engine.get(keys.KEY_SNAPSHOT_META)  # the compacted prefix and its conf state
         return value is not None and bool(keys.decode_meta(value).conf.members())
     except (leveldb.Error, BadRecord, OSError) as error:
         raise explain_open_failure(path, error) from error
@@ -193,7 +193,7 @@ def check_identity(engine: Engine, identity: Identity, *, create: bool) -> Ident
         StoreUnusable: see `LogStore.open`.
     """
     path = engine.path
-    value = engine.get(keys.KEY_IDENTITY, verify_checksums=True)
+    value = engine.get(keys.KEY_IDENTITY)
     if value is None:
         if next(engine.iterate(b"", None), None) is not None:
             raise StoreForeign(path, "a LevelDB, but not a raftkv log", "point --data-dir at the node's own directory")
@@ -296,8 +296,8 @@ def load(engine: Engine, watermark: Watermark) -> LoadedLog:
             f"the last write ended at index {tail.last_index}, term {tail.last_term}, commit {tail.commit}",
             DAMAGED_STORE_ADVICE,
         )
-    history = engine.get(keys.KEY_HISTORY, verify_checksums=True)
-    term_starts = engine.get(keys.KEY_TERM_STARTS, verify_checksums=True)
+    history = engine.get(keys.KEY_HISTORY)
+    term_starts = engine.get(keys.KEY_TERM_STARTS)
     return LoadedLog(
         tail,
         meta,
@@ -347,7 +347,7 @@ def _verify_entries(engine: Engine, log_index: LogIndex, tail_key: bytes) -> Non
 
 
 def _get_required(engine: Engine, key: bytes, description: str) -> bytes:
-    value = engine.get(key, verify_checksums=True)
+    value = engine.get(key)
     if value is None:
         raise StoreDamaged(engine.path, f"the record with the {description} is missing", DAMAGED_STORE_ADVICE)
     return value

@@ -44,6 +44,7 @@ class State(MemoryStore):
     """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
 
     filter_incomplete = has_readers = False
+    closed_readers = closed_oldest_readers = memtable_number = 0
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
         super().__init__()
@@ -62,13 +63,15 @@ class State(MemoryStore):
     def size_bytes(self) -> int:
         return 0
 
+    replaced_bytes = flush_bytes = size_bytes
+
     def fill_filter(self, count: int) -> bool:
         return False
 
     def retire(self, *_: object) -> None:
         pass
 
-    close = compact = compact_prefixes = retire
+    close = compact = compact_prefixes = remove_replaced = retire
 
     def next_part(self, start: bytes, bytes_max: int) -> tuple[bytes, int]:
         return AFTER_EVERY_KEY, 0

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.storage import state_store
+from raftkv.storage import state_store, state_view
 from raftkv.storage.data_dir import next_state_name, remove_leftovers
 from raftkv.storage.errors import (
     CorruptRecord,
@@ -358,7 +358,7 @@ def test_compaction_gives_back_what_was_deleted_before_it_was_in_any_table(
 def test_a_view_counts_as_many_as_it_has(tmp_path: Path) -> None:
     """Also if that takes several steps."""
     store = StateStore.open(tmp_path / "state-1", create=True)
-    step = state_store.COUNT_BATCH_SIZE
+    step = state_view.COUNT_BATCH_SIZE
     store.write([(b"%06d" % number, b"") for number in range(3 * step)], ())
     view = store.view()
     store.write([(b"later", b"")], ())

@@ -19,6 +19,7 @@ import pytest
 from raftkv.raft.types import ConfState, SnapshotMeta
 from raftkv.server.disk import space
 from raftkv.server.disk.budget import RESERVE_BYTES, DiskBudget
+from raftkv.server.disk.long_reads import LONG_S
 from raftkv.server.errors import NoBackup, NoRoom
 from raftkv.server.snapshots.backups import Backups
 from raftkv.server.snapshots.portable import PortableBackup, open_any_backup
@@ -55,7 +56,7 @@ class Node:
         )
         self.space = space.SpaceManager(config, self, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
         raft = SimpleNamespace(conf_at=lambda _: META.conf)
-        self.backups = Backups(self, raft, self.space, self.spawn, ThreadPoolExecutor)
+        self.backups = Backups(self, raft, self.spawn, ThreadPoolExecutor)
 
     def spawn(self, coroutine, name):
         self.tasks.append(asyncio.create_task(coroutine))
@@ -172,16 +173,44 @@ async def test_tables_that_only_the_copy_has_kept_go_with_it(node):
     assert not old_tables & set(node.state.path.glob("*.ldb"))
 
 
-async def test_a_defragmentation_that_a_backup_has_hindered_is_repeated(node, producer, monkeypatch):
+async def check_tables(node):
+    """Let the node look at its tables a few times, and wait for what it starts."""
+    for _ in range(3):
+        started = len(node.tasks)
+        node.space._check_tables()
+        await asyncio.gather(*node.tasks[started:])
+
+
+async def test_the_space_of_a_defragmentation_during_a_backup_comes_back_after_it(node, producer, monkeypatch):
     monkeypatch.setattr(space, "DEAD_MIN_BYTES", 1 << 20)
     node.state.compact()
     async with node.backups.open(portable=False):
         node.state.write((), [key for key, _ in node.content])
         node.free_bytes = DISK_BYTES
-        node.space._check_tables()
-        await node.tasks[-1]
-        assert node.state.size_bytes() > 4 << 20
+        await check_tables(node)
+        assert node.state.size_bytes() > node.state.replaced_bytes() > 4 << 20
+        started = len(node.tasks)
+        await check_tables(node)
+        assert len(node.tasks) == started, "another defragmentation would free nothing"
     await asyncio.wait(node.tasks)
+    await check_tables(node)
+    assert node.state.size_bytes() < 1 << 20
+
+
+async def test_a_backup_in_a_thread_gives_way_only_if_its_tables_fill_the_disk(node):
+    node.state.compact()
+    node.free_bytes = RESERVE_BYTES
+    async with node.backups.open(portable=False) as backup:
+        node.free_bytes = 5 << 20
+        for now in (0, LONG_S):
+            node.space._check_disk(now)
+        await backup.read(1 << 20)
+        assert node.state.has_readers
+        node.state.compact()
+        node.space._check_disk(2 * LONG_S)
+        await asyncio.wait(node.tasks)
+        with pytest.raises(NoRoom, match="disk has filled up"):
+            await backup.read(backup.remaining_bytes)
     node.space._check_tables()
     await asyncio.wait(node.tasks)
-    assert node.state.size_bytes() < 1 << 20
+    assert node.state.replaced_bytes() == 0

@@ -50,7 +50,7 @@ def test_both_bindings_continue_each_others_database(c_api, tmp_path, compressio
     keys = [b"", *(bytes(rng.choices(b"\0a\xff", k=rng.randrange(1, 7))) for _ in range(200))]
     for turn, binding in enumerate([usual, c_api] * 4):
         database = binding.DB(path, create_if_missing=True, compression=compression, bloom_filter_bits=10)
-        before, snapshot = sorted(model.items()), database.snapshot()
+        before, earlier = sorted(model.items()), engine.verified_records(database, b"", None, fill_cache=False)
         changes = {key: rng.choice([None, b"", b"\0" * 900, rng.randbytes(99)]) for key in rng.sample(keys, 99)}
         write(database, changes)
         if turn % 3:
@@ -59,14 +59,11 @@ def test_both_bindings_continue_each_others_database(c_api, tmp_path, compressio
             rows = database.get_property(b"leveldb.stats").splitlines()[3:]
             assert sum(int(row.split()[1]) for row in rows) > 0, "the levels' tables are counted"
         assert database.get_property(b"unknown") is None
-        assert records(snapshot) == before
-        assert [snapshot.get(key) for key in keys] == [model.get(key) for key in keys]
+        assert list(earlier) == before
         model = {key: value for key, value in (model | changes).items() if value is not None}
         assert [database.get(key, verify_checksums=True) for key in keys] == [model.get(key) for key in keys]
         part = sorted(item for item in model.items() if b"\0a" <= item[0] < b"a\xff")
         assert records(database, b"\0a", b"a\xff", reverse=True) == part[::-1]
-        options = {"include_value": False, "verify_checksums": True, "fill_cache": False}
-        assert list(database.iterator(start=b"\0a", stop=b"a\xff", **options)) == [key for key, _ in part]
         database.close()
 
 
@@ -93,35 +90,31 @@ def test_an_iterator_stays_within_its_records(c_api, database):
     cursor = database.raw_iterator()
     cursor.seek(b"c")
     for use in (cursor.next, cursor.prev, cursor.key, cursor.value):
-        with pytest.raises(c_api.Error, match="not at a record"):
+        with pytest.raises(c_api.IteratorInvalidError, match="not at a record"):
             use()
 
 
 @pytest.mark.parametrize("closed", ["database", "parts"])
 def test_nothing_can_be_used_after_it_is_closed(database, closed):
-    snapshot, batch = database.snapshot(), database.write_batch()
-    cursor = snapshot.raw_iterator()
+    cursor, batch = database.raw_iterator(), database.write_batch()
     cursor.seek(b"a")
-    uses = [cursor.next, cursor.value, cursor.seek_to_last, snapshot.raw_iterator, lambda: snapshot.get(b"a")]
+    uses = [cursor.next, cursor.value, cursor.seek_to_last]
     if closed == "database":
         database.close()
-        uses += [batch.write, database.snapshot, database.raw_iterator, lambda: database.get(b"a")]
+        uses += [batch.write, database.raw_iterator, lambda: database.get(b"a")]
     else:
-        snapshot.close()
-        assert cursor.value() == b"1", "an iterator outlives its snapshot"
         cursor.close()
     for use in uses:
         with pytest.raises(RuntimeError, match="closed"):
             use()
-    for each in (cursor, snapshot, database) * 2:
+    for each in (cursor, database) * 2:
         each.close()
 
 
 def test_what_is_dropped_is_released(database, tmp_path):
-    """A snapshot keeps deleted records, and an iterator keeps tables."""
+    """An iterator keeps tables."""
     database.compact_range(start=b"", stop=b"z")
-    snapshot, cursor = database.snapshot(), database.raw_iterator()
-    del snapshot, cursor
+    database.raw_iterator()
     write(database, {b"a": None, b"b": None})
     database.compact_range(start=b"", stop=b"z")
     assert not list(tmp_path.glob("*.ldb"))
@@ -131,9 +124,10 @@ def test_what_is_dropped_is_released(database, tmp_path):
 def test_a_database_is_closed_with_its_last_user(c_api, tmp_path, in_cycle):
     users = [c_api.DB(str(tmp_path), create_if_missing=True)]
     write(users[0], {b"a": b"1"})
-    users += [users[0].snapshot(), users[0].raw_iterator()]
+    users += [users[0].raw_iterator()]
     del users[0]
-    assert users[0].get(b"a") == b"1"
+    users[0].seek(b"a")
+    assert users[0].value() == b"1"
     if in_cycle:
         users.append(users)
     del users
@@ -165,31 +159,14 @@ def test_closing_waits_for_the_calls_of_other_threads(c_api, database, monkeypat
     assert (was_waiting, found) == (True, [b"1"])
 
 
-@pytest.mark.parametrize(
-    ("function", "read"),
-    [("_get", lambda snapshot: snapshot.get(b"a")), ("_create_iterator", lambda snapshot: records(snapshot)[0][1])],
-)
-def test_a_snapshot_that_is_closed_during_a_read_is_released_after_it(c_api, database, monkeypatch, function, read):
-    snapshot, call, release, released = database.snapshot(), getattr(c_api, function), c_api._release_snapshot, []
-
-    def close_first(*arguments):
-        snapshot.close()  # as another thread could
-        assert not released
-        return call(*arguments)
-
-    monkeypatch.setattr(c_api, function, close_first)
-    monkeypatch.setattr(c_api, "_release_snapshot", lambda *arguments: released.append(release(*arguments)))
-    assert (read(snapshot), len(released)) == (b"1", 1)
-
-
 FORK_AND_EXIT = """
 import os, sys
 from raftkv.storage.leveldb import c_api
 database = c_api.DB(sys.argv[1], create_if_missing=True)
-snapshot, cursor, batch = database.snapshot(), database.raw_iterator(), database.write_batch()
+cursor, batch = database.raw_iterator(), database.write_batch()
 if not os.fork():
     descriptors = len(os.listdir("/dev/fd"))
-    del database, snapshot, cursor, batch
+    del database, cursor, batch
     sys.exit(descriptors - len(os.listdir("/dev/fd")))
 print(os.wait()[1])
 """

@@ -133,5 +133,5 @@ def test_an_unused_top_directory_is_not_searched(tmp_path: Path, monkeypatch: py
         for start in (b"cold/", b"cold/deep/", b"c/", b"cnew/", b"hother/"):
             assert len(list(store.iterate(start, start[:-1] + b"0"))) == 1
         assert len(list(store.iterate(b"cfree/", b"cz"))) == 3
-        monkeypatch.setattr(state_store, "_iterate", None)
+        monkeypatch.setattr(state_store, "verified_records", None)
         assert not list(store.iterate(b"cfree/", b"cfree0"))

@@ -1,0 +1,210 @@
+"""`StateView`, the state at one moment, without a LevelDB snapshot.
+
+While a snapshot is open, a merge can split the versions of one key between two tables, and a later merge can then bring
+a deleted key back (see `leveldb.split_keys`). An open iterator also shows one moment, but has no effect on merges. It
+keeps the tables and memtables of that moment instead.
+
+A view therefore owns one iterator, the *cursor*, and all its iterations take turns with it, a batch at a time. A lookup
+with the cursor would miss the Bloom filters and step over deleted keys, so `get` reads the live database unless the key
+has been written since.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Iterator
+from itertools import chain, islice, takewhile
+from operator import itemgetter
+
+from raftkv.storage.checksum import crc32c
+from raftkv.storage.errors import CorruptRecord
+from raftkv.storage.leveldb.binding import leveldb
+from raftkv.storage.leveldb.engine import Engine, error_text, seek_before
+from raftkv.storage.leveldb.missing_tables import confirm_miss
+from raftkv.storage.log.keys import CRC_RESIDUE
+from raftkv.storage.recent_writes import RecentWrites
+
+READ_BATCH_SIZE = 200
+READ_BATCH_BYTES = 128 << 10
+COUNT_BATCH_SIZE = 1000
+PAUSE_S = 0.0001
+"""A reader sleeps this long after each full batch of records, to release the GIL.
+
+A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
+event loop would wait 5 ms (Python's switch interval) whenever it needs the GIL, which would delay every client.
+"""
+
+
+class StateView:
+    """The state as it was when the view was taken. Any number of threads may read it.
+
+    Until the view is closed, it keeps the tables that LevelDB replaces on disk, and up to two memtables in memory.
+    Once it has met a damaged or missing table, all its iterations raise `CorruptRecord`.
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        cursor: leveldb.RawIterator,
+        number: int,
+        recent_writes: RecentWrites,
+        on_close: Callable[[int], None],
+    ) -> None:
+        self._path = engine.path
+        self._live = engine.handle
+        self._cursor = cursor
+        self._number = number  # 0 once closed, so that every key appears to have been written
+        self._was_written = recent_writes.may_have
+        self._on_close = on_close  # called once, with the number
+        self._lock = threading.Lock()  # for the cursor and the two fields below
+        self._position: bytes | None = None  # the key at which a batch has left the cursor
+        self._gap: tuple[bytes, bytes | None] = (b"", b"")  # a range that has no keys
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the value of `key`, or None.
+
+        Raises:
+            CorruptRecord: the stored data is corrupt.
+        """
+        try:
+            value = self._live.get(key, verify_checksums=True)
+            if value is None:
+                value = confirm_miss(self._live, key)
+            if self._was_written(key, self._number):  # asked after the read, because a write may overtake it
+                value = self._get_with_cursor(key)
+        except leveldb.Error as error:
+            raise CorruptRecord(self._path, key, error_text(error)) from error
+        if value is None:
+            return None
+        if crc32c(key + value) != CRC_RESIDUE:
+            raise CorruptRecord(self._path, key, "checksum does not match")
+        return value[:-4]
+
+    def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the pairs with start <= key < stop in key order, descending if `reverse`.
+
+        A `stop` of None is unbounded.
+        """
+        last_key, size, unpaused, has_more = None, 1, 0, True  # batches grow, because many callers want few pairs
+        while has_more:
+            pairs: list[tuple[bytes, bytes]] = []
+            try:
+                has_more = self._read_batch(pairs, size, start, stop, last_key, reverse)
+            except CorruptRecord:
+                yield from pairs  # the caller may not want more than these
+                raise
+            yield from pairs
+            if has_more:
+                last_key, size = pairs[-1][0], min(2 * size, READ_BATCH_SIZE)
+                if (unpaused := unpaused + len(pairs)) >= READ_BATCH_SIZE:
+                    unpaused = 0
+                    time.sleep(PAUSE_S)
+
+    def count(self, start: bytes, stop: bytes | None) -> int:
+        """Return the number of pairs that `iterate` would yield.
+
+        Raises:
+            CorruptRecord: the stored data is corrupt.
+        """
+        cursor, total, last_key = self._cursor, 0, None
+        while True:
+            keys: list[bytes] = []
+            try:
+                with self._lock, contextlib.suppress(leveldb.IteratorInvalidError):  # raised after the last key
+                    self._move_on(start, stop, last_key, reverse=False)
+                    keys.extend(islice(_keys_from(cursor, stop), COUNT_BATCH_SIZE))
+                    self._position = keys[-1] if len(keys) == COUNT_BATCH_SIZE else None
+            except leveldb.Error as error:
+                raise self._unreadable(last_key or start, error) from error
+            total += len(keys)
+            if len(keys) < COUNT_BATCH_SIZE:
+                return total
+            last_key = keys[-1]
+            time.sleep(PAUSE_S)
+
+    def close(self) -> None:
+        """Release the view. Repeated calls do nothing, and reads raise `RuntimeError`."""
+        with self._lock:
+            number, self._number = self._number, 0
+            if number:
+                self._cursor.close()
+        if number:
+            self._on_close(number)
+
+    __del__ = close  # several readers may share a view
+
+    def _get_with_cursor(self, key: bytes) -> bytes | None:
+        cursor = self._cursor
+        with self._lock:
+            self._check_open()
+            gap_start, gap_stop = self._gap
+            if gap_start <= key and (gap_stop is None or key < gap_stop):
+                return None  # or each key of a large delete would step over all the others
+            self._position = None
+            cursor.seek(key)
+            found = cursor.key() if cursor.valid() else None
+            if found == key:
+                return cursor.value()
+            self._gap = key, found
+            return None
+
+    def _read_batch(
+        self,
+        pairs: list[tuple[bytes, bytes]],
+        size: int,
+        start: bytes,
+        stop: bytes | None,
+        last_key: bytes | None,
+        reverse: bool,
+    ) -> bool:
+        """Add the next `size` pairs after `last_key` to `pairs`, or fewer large ones. Return False at the end."""
+        cursor, key, bytes_left = self._cursor, last_key or start, READ_BATCH_BYTES
+        step = cursor.prev if reverse else cursor.next
+        with self._lock:
+            try:
+                self._move_on(start, stop, last_key, reverse)
+                while cursor.valid():
+                    key = cursor.key()
+                    if key < start if reverse else stop is not None and key >= stop:
+                        break
+                    value = cursor.value()
+                    if crc32c(record := key + value) != CRC_RESIDUE:
+                        raise CorruptRecord(self._path, key, "checksum does not match")
+                    pairs.append((key, value[:-4]))
+                    size -= 1
+                    if not size or (bytes_left := bytes_left - len(record)) < 0:
+                        self._position = key
+                        return True
+                    step()
+            except leveldb.Error as error:
+                raise self._unreadable(key, error) from error
+        return False
+
+    def _move_on(self, start: bytes, stop: bytes | None, last_key: bytes | None, reverse: bool) -> None:
+        """Move the cursor to the key that follows `last_key`, or to the first one of the range."""
+        self._check_open()
+        cursor, position, self._position = self._cursor, self._position, None
+        if last_key is not None:
+            if position != last_key:
+                cursor.seek(last_key)
+            (cursor.prev if reverse else cursor.next)()
+        elif reverse:
+            seek_before(cursor, stop)
+        else:
+            cursor.seek(start)
+
+    def _check_open(self) -> None:
+        if not self._number:
+            raise RuntimeError("the view is closed")
+
+    def _unreadable(self, key: bytes, error: leveldb.Error) -> CorruptRecord:
+        return CorruptRecord(self._path, key, f"the record at or after it: {error_text(error)}")
+
+
+def _keys_from(cursor: leveldb.RawIterator, stop: bytes | None) -> Iterator[bytes]:
+    """Iterate from the cursor's key on, without running Python code for each. The cursor stays at the last one."""
+    steps: Iterator[object] = chain((None,), iter(cursor.next, True))
+    keys = map(itemgetter(1), zip(steps, iter(cursor.key, None), strict=False))
+    return keys if stop is None else takewhile(stop.__gt__, keys)

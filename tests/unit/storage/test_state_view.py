@@ -1,0 +1,148 @@
+"""A view shows one moment through one LevelDB iterator, whatever is written, merged or read meanwhile."""
+
+from __future__ import annotations
+
+import re
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from dataclasses import replace
+from itertools import islice, zip_longest
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+import raftkv
+from raftkv.storage import state_view
+from raftkv.storage.state_store import STATE_OPTIONS, StateStore
+
+PAIRS = [(b"%05d" % number, b"old %d" % number) for number in range(0, 5000, 2)]
+
+
+@pytest.fixture
+def state(tmp_path):
+    options = replace(STATE_OPTIONS, write_buffer_bytes=64 << 10)
+    with closing(StateStore.open(tmp_path / "state-1", create=True, options=options)) as state:
+        state.write(PAIRS, ())
+        yield state
+
+
+def test_no_code_takes_a_leveldb_snapshot():
+    """The typings offer none, so mypy rejects a call. This also covers the C API, and calls that mypy cannot see."""
+    package = Path(raftkv.__file__).parent
+    bindings = [package.parent / "typings" / "plyvel.pyi", package / "storage" / "leveldb" / "c_api.py"]
+    for file in bindings:
+        assert not re.search(r"(class|def) snapshot|_snapshot|snapshot=", file.read_text(), re.IGNORECASE), file
+    for file in (package / "storage").rglob("*.py"):
+        assert not re.search(r"(?<!log)\.snapshot\(", file.read_text()), file  # the Raft log has a method of that name
+
+
+def test_an_open_view_does_not_make_merges_keep_old_versions(state):
+    with closing(state.view()) as view:
+        state.write((), [key for key, _ in PAIRS])
+        state.compact()
+        assert state._engine.size_between(b"", b"z") == 0
+        assert list(view.iterate(b"", None)) == PAIRS
+
+
+def test_reads_take_turns_with_the_cursor(state):
+    with closing(state.view()) as view:
+        state.write([(b"%05d" % number, b"new") for number in range(0, 5000, 3)], [b"00002", b"04996"])
+        iterations = view.iterate(b"", None), view.iterate(b"", None, reverse=True), view.iterate(b"01", b"03")
+        seen = []
+        for number, pairs in enumerate(zip_longest(*iterations)):
+            seen.append(pairs)
+            assert view.get(b"%05d" % number) == (None if number % 2 else b"old %d" % number)
+            if number % 97 == 0:
+                assert view.count(b"00010", None) == len(PAIRS) - 5
+        assert seen == list(zip_longest(PAIRS, PAIRS[::-1], PAIRS[500:1500]))
+
+
+def test_each_view_has_its_own_moment(state):
+    views = []
+    for number in range(20):
+        views.append(state.view())
+        state.write([(b"key", b"%d" % number)] if number % 3 else (), () if number % 3 else [b"key"])
+    assert [view.get(b"key") for view in views[1:]] == [b"%d" % each if each % 3 else None for each in range(19)]
+
+
+def test_a_write_may_overtake_a_lookup(state):
+    with closing(state.view()) as view:
+
+        def write_first(key, **options):
+            state.write([(key, b"new")], ())
+            return state._handle.get(key, **options)
+
+        view._live = SimpleNamespace(get=write_first)
+        assert (view.get(b"00002"), view.get(b"00003")) == (b"old 2", None)
+
+
+def test_threads_share_a_view_during_writes_and_merges(state):
+    stopped, model = threading.Event(), dict(PAIRS)
+
+    def read(seed):
+        rng = Random(seed)
+        while not stopped.is_set():
+            key, first = b"%05d" % rng.randrange(5000), rng.randrange(len(PAIRS))
+            assert view.get(key) == model.get(key)
+            assert list(islice(view.iterate(PAIRS[first][0], None), 300)) == PAIRS[first : first + 300]
+            assert view.count(PAIRS[first][0], None) == len(PAIRS) - first
+
+    with closing(state.view()) as view, ThreadPoolExecutor(3) as pool:
+        readers = [pool.submit(read, seed) for seed in range(3)]
+        try:
+            for number in range(0, 5000, 10):
+                state.write([(b"%05d" % (number + 1), bytes(1000))], [b"%05d" % number])
+        finally:
+            stopped.set()
+        for reader in readers:
+            reader.result()
+
+
+def test_only_written_keys_are_looked_up_with_the_cursor_and_a_gap_only_once(state):
+    state.write((), [key for key, _ in PAIRS[100:]])
+    with closing(state.view()) as view:
+        view._cursor = cursor = mock.Mock(wraps=view._cursor)
+        assert [view.get(key) for key, _ in PAIRS[99:101]] == [PAIRS[99][1], None]
+        assert cursor.seek.call_count == 0
+        state.write(PAIRS[100:], ())
+        assert not any(view.get(key) for key, _ in PAIRS[100:])
+        assert cursor.seek.call_count == 1
+
+
+def test_large_values_are_not_read_far_ahead(state):
+    state.write([(b"large/%02d" % number, bytes(state_view.READ_BATCH_BYTES)) for number in range(20)], ())
+    with closing(state.view()) as view:
+        view._cursor = cursor = mock.Mock(wraps=view._cursor)
+        assert len(list(islice(view.iterate(b"large/", None), 9))) == cursor.value.call_count == 9
+
+
+def test_a_closed_view_gives_no_answer(state):
+    view = state.view()
+    begun = view.iterate(b"", None)
+    next(begun)
+    view.close()
+    for read in (lambda: view.get(b"00002"), lambda: view.count(b"", None), lambda: list(begun)):
+        with pytest.raises(RuntimeError, match="closed"):
+            read()
+
+
+def test_the_tables_of_a_view_are_counted_and_can_be_removed_after_it(state):
+    state.compact()
+    table_bytes = sum(table.stat().st_size for table in state.path.glob("*.ldb"))
+    with closing(state.view()):
+        assert state.replaced_bytes() == 0
+        state.compact()
+        state.remove_replaced()
+        assert state.replaced_bytes() == table_bytes
+    state.remove_replaced()
+    assert state.replaced_bytes() == 0
+
+
+def test_memtables_are_counted_while_a_view_is_open(state):
+    with closing(state.view()):
+        state.write([(b"large", bytes(2 * STATE_OPTIONS.write_buffer_bytes))], ())
+    assert state.memtable_number == 2
