@@ -53,6 +53,7 @@ from raftkv.storage.leveldb.engine import (
 from raftkv.storage.leveldb.files import Version, log_files, repair_manifest, repair_unsynced_tail
 from raftkv.storage.leveldb.key_filter import KeyFilter
 from raftkv.storage.leveldb.missing_tables import confirm_miss
+from raftkv.storage.leveldb.split_keys import protect_split_keys
 from raftkv.storage.log.keys import CRC_RESIDUE
 from raftkv.storage.recent_writes import RecentWrites
 from raftkv.storage.state_view import StateView
@@ -129,6 +130,8 @@ class StateStore:
     ) -> StateStore:
         """Open the state in the directory `path`. After a power loss, discard any writes that follow a lost write.
 
+        This also protects the deleted keys that an earlier release has left in danger; see `split_keys`.
+
         Args:
             path: the state's directory.
             create: create a new state if there is none.
@@ -148,6 +151,7 @@ class StateStore:
             if has_database(path) and not is_locked(path):
                 repair_manifest(path)
                 repaired = repair_unsynced_tail(path)
+                protect_split_keys(path)
         except OSError as error:
             raise explain_open_failure(path, error) from error
         options = options or STATE_OPTIONS

@@ -12,6 +12,7 @@ The file formats, with sizes in bytes:
     fragment  masked CRC32C (4), payload length (2), type (1), payload
     record    the payload of one fragment of type FULL, or the joined payloads of fragments FIRST, MIDDLE..., LAST
     batch     a record in a log file: sequence number of the first operation (8), count of operations (4), operations
+    operation type (1), key, and a value unless it is a deletion; each of the two is preceded by its length as a varint
     MANIFEST  has the format of a log file; each record is an *edit* of the list of SSTables. An edit adds or removes
               tables, and sets fields such as the number of the oldest log that is still needed
 
@@ -29,7 +30,7 @@ import os
 import re
 import shutil
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -42,14 +43,14 @@ _HEADER = struct.Struct("<IHB")  # fragment header: checksum, payload length, ty
 _TYPE_OFFSET = 6  # of the type byte in a fragment header
 _BATCH_HEADER = struct.Struct("<QI")  # sequence number, count of operations
 _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4  # the types of fragments
+_DELETION = 0  # the type of an operation, and of a table's entry
 _MASK_DELTA = 0xA282EAD8
 LEVELS = 7
 _LAST_LEVEL = LEVELS - 1  # LevelDB starts no merge from this level
 # The tags of the fields in an edit of the manifest.
 _EDIT_COMPARATOR, _EDIT_LOG_NUMBER, _EDIT_COMPACT_POINTER, _EDIT_DELETED_TABLE, _EDIT_NEW_TABLE = 1, 2, 5, 6, 7
-_SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, 3, 4, 9)
-"""The tags that are followed by one number only. Tag 3 is the next file number, tag 4 is the last sequence number, and
-tag 9 is the previous log number."""
+_EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG = 3, 4, 9
+_SINGLE_NUMBER_TAGS = (_EDIT_LOG_NUMBER, _EDIT_NEXT_FILE, _EDIT_LAST_SEQUENCE, _EDIT_PREVIOUS_LOG)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,16 @@ class LogRecord:
         """The half-open range of sequence numbers that this batch uses."""
         first_seq, count = _BATCH_HEADER.unpack_from(self.payload)
         return first_seq, first_seq + count
+
+    def keys(self) -> Iterator[bytes]:
+        """Yield the keys that this batch puts or deletes."""
+        payload, offset = self.payload, _BATCH_HEADER.size
+        while offset < len(payload):
+            kind = payload[offset]
+            key, offset = _read_string(payload, offset + 1)
+            if kind != _DELETION:
+                _, offset = _read_string(payload, offset)
+            yield key
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +108,36 @@ class Version(NamedTuple):
     manifest: str
     """The name of the manifest."""
     manifest_bytes: int
+
+
+class InternalKey(NamedTuple):
+    """One version of a key."""
+
+    key: bytes
+    sequence: int
+    is_tombstone: bool
+
+    @classmethod
+    def decode(cls, encoded: bytes) -> InternalKey:
+        return cls(encoded[:-8], int.from_bytes(encoded[-7:], "little"), encoded[-8] == _DELETION)
+
+
+class Table(NamedTuple):
+    """A table file, with its first and its last key."""
+
+    number: int
+    smallest: bytes
+    largest: bytes
+
+
+class Manifest(NamedTuple):
+    """The result of all edits of a manifest."""
+
+    levels: list[list[Table]]
+    log_number: int
+    """That of the oldest log that LevelDB would replay."""
+    next_file_number: int
+    last_sequence: int
 
 
 def log_files(path: Path) -> list[Path]:
@@ -148,6 +189,22 @@ def read_log(path: Path) -> LogContent:
     return LogContent(records, f"{fault} at offset {offset}", end, _has_record_start(data, offset))
 
 
+def log_of_deletes(first_sequence: int, keys: Sequence[bytes]) -> bytes:
+    """Return a log file with one batch that deletes `keys`."""
+    operations = b"".join(bytes((_DELETION,)) + _varint(len(key)) + key for key in keys)
+    return _file_of_record(_BATCH_HEADER.pack(first_sequence, len(keys)) + operations)
+
+
+def _file_of_record(payload: bytes) -> bytes:
+    room = _BLOCK_BYTES - _HEADER.size
+    parts = [payload[offset : offset + room] for offset in range(0, len(payload), room)]
+    kinds = [_FULL] if len(parts) == 1 else [_FIRST, *[_MIDDLE] * (len(parts) - 2), _LAST]
+    return b"".join(
+        _HEADER.pack(_mask(crc32c(bytes((kind,)) + part)), len(part), kind) + part
+        for kind, part in zip(kinds, parts, strict=True)
+    )
+
+
 def _skip_trailer(offset: int) -> int:
     """Return the offset of the next fragment. LevelDB skips the end of a block if a header does not fit there."""
     remaining_bytes = _BLOCK_BYTES - offset % _BLOCK_BYTES
@@ -166,13 +223,17 @@ def _read_fragment(data: bytes, offset: int) -> tuple[int, bytes] | str | None:
         return None
     if kind not in (_FULL, _FIRST, _MIDDLE, _LAST):
         return f"an unknown record type {kind}"
-    if _unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
+    if unmask(checksum) != crc32c(data[offset + _TYPE_OFFSET : end]):  # covers the type byte and the payload
         return "a checksum that does not match"
     return kind, data[offset + _HEADER.size : end]
 
 
-def _unmask(masked: int) -> int:
-    """Recover the CRC32C from a fragment's masked checksum. Masking rotates the CRC and adds a constant."""
+def _mask(checksum: int) -> int:
+    return (((checksum >> 15) | (checksum << 17)) + _MASK_DELTA) & 0xFFFFFFFF
+
+
+def unmask(masked: int) -> int:
+    """Recover the CRC32C from a masked checksum. Masking rotates the CRC and adds a constant."""
     rotated = (masked - _MASK_DELTA) & 0xFFFFFFFF
     return ((rotated >> 17) | (rotated << 15)) & 0xFFFFFFFF
 
@@ -220,6 +281,28 @@ def oldest_needed_log(path: Path) -> int | None:
     return number
 
 
+def read_manifest(path: Path) -> Manifest | None:
+    """Return what the current manifest says. Return None, or raise, as `oldest_needed_log` does."""
+    levels: list[dict[int, Table]] = [{} for _ in range(LEVELS)]
+    numbers = dict.fromkeys(_SINGLE_NUMBER_TAGS, 0)
+    try:
+        content = read_log(current_manifest(path))
+        if content.fault is not None:
+            return None
+        for record in content.records:
+            for tag, number, table in _edit_fields(record.payload):
+                if table is None:
+                    numbers[tag] = number
+                elif tag == _EDIT_NEW_TABLE:
+                    levels[number][table.number] = table
+                else:
+                    levels[number].pop(table.number, None)
+    except (FileNotFoundError, IsADirectoryError, ValueError, IndexError):
+        return None
+    tables = [list(level.values()) for level in levels]
+    return Manifest(tables, numbers[_EDIT_LOG_NUMBER], numbers[_EDIT_NEXT_FILE], numbers[_EDIT_LAST_SEQUENCE])
+
+
 def cut_manifest(manifest: Path, version: Version) -> set[int]:
     """Truncate a copy of a manifest after the edit that led to `version`, and return the numbers of its tables.
 
@@ -239,15 +322,14 @@ def cut_manifest(manifest: Path, version: Version) -> set[int]:
 
 
 def manifest_of_tables(keys: Mapping[int, bytes], table_bytes: int) -> bytes:
-    """Return a manifest that lists one table for each key, by table number. The list must fit into one block."""
+    """Return a manifest that lists one table for each key, by table number."""
     # No log is needed, the next file number is free, and the last sequence number is 0.
-    numbers = [_EDIT_LOG_NUMBER, 0, 3, max(keys) + 1, 4, 0]
+    numbers = [_EDIT_LOG_NUMBER, 0, _EDIT_NEXT_FILE, max(keys) + 1, _EDIT_LAST_SEQUENCE, 0]
     edit = b"".join(map(_varint, numbers))
     for number, key in keys.items():
         bound = _varint(len(key) + 8) + key + bytes(8)  # a key is followed by its sequence number and type
         edit += b"".join(map(_varint, (_EDIT_NEW_TABLE, _LAST_LEVEL, number, table_bytes))) + bound + bound
-    checksum = crc32c(bytes((_FULL,)) + edit)
-    return _HEADER.pack((((checksum >> 15) | (checksum << 17)) + _MASK_DELTA) & 0xFFFFFFFF, len(edit), _FULL) + edit
+    return _file_of_record(edit)
 
 
 def _varint(number: int) -> bytes:
@@ -268,22 +350,32 @@ def _edited_tables(edit: bytes) -> Iterator[tuple[int, int, bool]]:
 
     A table that moves to another level is yielded twice: first as removed, then as added.
     """
+    for tag, level, table in _edit_fields(edit):
+        if table is not None:
+            yield level, table.number, tag == _EDIT_NEW_TABLE
+
+
+def _edit_fields(edit: bytes) -> Iterator[tuple[int, int, Table | None]]:
+    """Yield (tag, value, None) for each number, and (tag, level, table) for each table. A removed one has no keys."""
     offset = 0
     while offset < len(edit):
-        tag, offset = _read_varint(edit, offset)
-        number, offset = _read_varint(edit, offset)  # a length, a level or a value, depending on the tag
+        tag, offset = read_varint(edit, offset)
+        number, offset = read_varint(edit, offset)  # a length, a level or a value, depending on the tag
         if tag == _EDIT_COMPARATOR:
             offset += number  # skip the comparator's name
         elif tag == _EDIT_COMPACT_POINTER:
             _, offset = _read_string(edit, offset)
         elif tag in (_EDIT_DELETED_TABLE, _EDIT_NEW_TABLE):
-            table_number, offset = _read_varint(edit, offset)
-            yield number, table_number, tag == _EDIT_NEW_TABLE
+            table_number, offset = read_varint(edit, offset)
+            smallest = largest = b""
             if tag == _EDIT_NEW_TABLE:
-                _, offset = _read_varint(edit, offset)  # the table's size
-                _, offset = _read_string(edit, offset)  # its smallest key
-                _, offset = _read_string(edit, offset)  # its greatest key
-        elif tag not in _SINGLE_NUMBER_TAGS:
+                _, offset = read_varint(edit, offset)  # the table's size
+                smallest, offset = _read_string(edit, offset)
+                largest, offset = _read_string(edit, offset)
+            yield tag, number, Table(table_number, smallest[:-8], largest[:-8])  # without sequence number and type
+        elif tag in _SINGLE_NUMBER_TAGS:
+            yield tag, number, None
+        else:
             raise ValueError(f"unknown tag {tag} in a manifest edit")
 
 
@@ -291,16 +383,17 @@ def _log_number(edit: bytes) -> int | None:
     """Return the log number that an edit sets, or None."""
     offset = 0
     while offset < len(edit):
-        tag, offset = _read_varint(edit, offset)
+        tag, offset = read_varint(edit, offset)
         if tag == _EDIT_LOG_NUMBER:
-            return _read_varint(edit, offset)[0]
+            return read_varint(edit, offset)[0]
         if tag != _EDIT_COMPARATOR:  # LevelDB writes nothing else before the log number
             return None
         _, offset = _read_string(edit, offset)
     return None
 
 
-def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+def read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the number at `offset`, and the offset after it."""
     number = shift = 0
     while True:
         byte = data[offset]
@@ -312,7 +405,7 @@ def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
 
 
 def _read_string(data: bytes, offset: int) -> tuple[bytes, int]:
-    length, offset = _read_varint(data, offset)
+    length, offset = read_varint(data, offset)
     return data[offset : offset + length], offset + length
 
 

@@ -107,7 +107,8 @@ def opened_copy(
     # database's table.
     for number in tables:
         os.link(source / f"{number:06}.ldb", directory / f"{number:06}.ldb")
-    # Bypass `StateStore.open`, which repairs damage from a power loss. A copy needs no such repairs.
+    # Bypass `StateStore.open`, which repairs damage from a power loss or an earlier release. The original has
+    # had these repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
         copy = StateStore(engine, engine.handle, filter_prefix=b"")  # b"" disables the in-memory Bloom filter of keys
