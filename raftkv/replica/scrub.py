@@ -22,8 +22,8 @@ ASK_WAIT_S = 30.0
 """How long a member whose pass is due waits for the leader's request."""
 OVERDUE_S = 3 * INTERVAL_S
 """After this long without a pass, or without a step of the running one, the scrub counts as stopped."""
-STEP_COST = 400
-"""About two milliseconds."""
+STEP_COST = 200
+"""About a millisecond."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -514,9 +514,11 @@ def test_a_replica_loses_an_entry(virtual, fires, name, operator):
 def test_the_scrub_finds_no_room(virtual, fires, monkeypatch, name, operator):
     async def cause():
         [member] = await start(virtual, 1)
+        await write(virtual, member)
         member.node.storage.disk_space = lambda: (100 << 20, 1 << 40)
+        member.node.storage.state.replaced_bytes = lambda: 80 << 20
 
-    monkeypatch.setattr(scrub, "INTERVAL_S", 10)
+    monkeypatch.setattr(scrub, "STEP_COST", 1)
     monkeypatch.setattr(scrub, "OVERDUE_S", 30)
     fires(cause())
     operator.find(name)

@@ -20,7 +20,7 @@ from raftkv.state.commands import JUMP_SIZE
 from tests.compat.installed import installed
 from tests.released import program, program_with_adapters, program_with_torch
 from tests.support.commands import NODE, call_raftkv
-from tests.support.nodes import Nodes, http
+from tests.support.nodes import Nodes, facts, http
 from tests.support.released import TODAY, VERSIONS, WITH_ADAPTERS, Release, unpack_once
 from tests.support.waiting import until
 
@@ -139,6 +139,17 @@ def check_use(client: Client, endpoints: Sequence[str], version: str) -> None:
         check_services(client, endpoints)
 
 
+def check_scrub(nodes: Nodes) -> None:
+    """Entries that different versions have written pass the check, and are equal."""
+
+    def last_passes() -> set[tuple[int, str] | None]:
+        passes = [facts(nodes, name, "scrub_finished") for name in nodes.names]
+        return {(each[-1]["index"], each[-1]["digest"]) if each else None for each in passes}
+
+    until(lambda: len(found := last_passes()) == 1 and None not in found, "equal results of the scrub")
+    assert not [name for name in nodes.names if '"replica_d' in nodes.log(name)]
+
+
 def test_what_a_release_has_stored_opens_whole(version: str, release: Release, tmp_path: Path) -> None:
     with Nodes(tmp_path, 3) as nodes:
         stored = write(nodes, version, release, tmp_path / "backup")
@@ -152,6 +163,7 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
         with connect(nodes.endpoints, version) as client:
             check_use(client, nodes.endpoints, version)
             latest = program.everything(client)
+        check_scrub(nodes)
         stop(nodes)
 
         # The way back, as docs/operate/compatibility.md describes it.
@@ -169,7 +181,7 @@ def test_what_a_release_has_stored_opens_whole(version: str, release: Release, t
     with Nodes(tmp_path / "restored", 1) as nodes:
         where = ("--name=n1", f"--data-dir={nodes.directory / 'n1'}", f"--initial-cluster=n1={nodes.peer['n1']}")
         code, _, error = call_raftkv("snapshot", "restore", tmp_path / "backup", *where)
-        assert code == 0, error
+        assert (code, error) == (0, b"")
         nodes.start("n1")
         with connect(nodes.endpoints, version) as client:
             assert program.everything(client) == stored["keys"]

@@ -339,17 +339,34 @@ async def test_a_node_without_a_leader_checks_itself(virtual):
     await until(lambda: "replica_damaged" in conditions(virtual.members[0]), scrub.ASK_WAIT_S + 5)
 
 
-async def test_passes_repeat_and_stop_on_a_full_disk_which_is_reported(virtual, monkeypatch):
+async def test_passes_repeat_and_give_way_to_defragmentation_until_that_is_reported(virtual, monkeypatch):
     monkeypatch.setattr(scrub, "INTERVAL_S", 60)
     monkeypatch.setattr(scrub, "OVERDUE_S", 180)
     [member] = await virtual.start(1)
     await asyncio.sleep(200)
     assert (len(logged(virtual, "scrub_finished")), conditions(member)) == (4, set())
-    member.node.storage.disk_space = lambda: (1 << 20, 1 << 40)
-    await until(lambda: "scrub_overdue" in conditions(member), 200)
+    monkeypatch.setattr(scrub, "STEP_COST", 1)
+    async with virtual.client() as client:
+        await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(50)))
+        for _ in range(90):
+            await client.maintenance.defragment()
+            await asyncio.sleep(2)
+    assert conditions(member) == {"scrub_overdue"}
     assert logged(virtual, "scrub_postponed")
-    del member.node.storage.disk_space
-    await until(lambda: "scrub_overdue" not in conditions(member), 20)
+    await until(lambda: not conditions(member), 20)
+
+
+async def test_a_pass_gives_way_if_the_tables_that_it_keeps_fill_the_disk(virtual, monkeypatch):
+    monkeypatch.setattr(scrub, "STEP_COST", 1)
+    [member] = await virtual.start(1)
+    async with virtual.client() as client:
+        await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(100)))
+    member.node.storage.disk_space = lambda: (100 << 20, 1 << 40)
+    await asyncio.sleep(6)
+    assert member.node.api.scrub.running
+    assert not logged(virtual, "scrub_postponed"), "it keeps nothing yet"
+    member.node.storage.state.replaced_bytes = lambda: 80 << 20
+    await until(lambda: logged(virtual, "scrub_postponed"), 1)
 
 
 async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monkeypatch):

@@ -19,6 +19,8 @@ MEMTABLES_MAX: Final = 8
 """The reads of one purpose may have begun during this many different memtables, of 8 MiB each."""
 LONG_S: Final = 1.0
 """A younger read is left alone when the disk runs short, because it is likely to end by itself."""
+SCRUBBING: Final = "scrubbing"
+"""The purpose of the one long read that nobody waits for."""
 
 
 @dataclass(eq=False)
@@ -95,6 +97,11 @@ class LongReads:
         """End the reads that have lasted `LONG_S`, to free the tables that they keep."""
         for read in self._old(now):
             self._end(read, "the node's disk has filled up meanwhile")
+
+    def end_scrub(self) -> None:
+        """End a pass of the scrub, which would keep the tables that a defragmentation replaces."""
+        for read in [read for read in self._reads if read.purpose == SCRUBBING]:
+            self._end(read, "a defragmentation needs its space")
 
     def _old(self, now: float) -> list[LongRead]:
         return [read for read in self._reads if read.seen_at is not None and now - read.seen_at >= LONG_S]

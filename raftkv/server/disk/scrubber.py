@@ -11,13 +11,14 @@ from typing import Final
 import structlog
 
 from raftkv.replica.scrub import Scrub, ScrubPass
+from raftkv.server.disk.long_reads import SCRUBBING
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoRoom
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.tasks import Clock, NewExecutor, Spawn
 from raftkv.state.machine import StateMachine
 
-PAUSE_FACTOR: Final = 64
+PAUSE_FACTOR: Final = 70
 """Each pause lasts this many times the processor time of its step. With the wake-ups, that is under 2% of a core."""
 
 
@@ -44,8 +45,7 @@ class Scrubber:
 
     async def _run(self, scrub: Scrub, scrub_pass: ScrubPass) -> None:
         try:
-            # The view keeps replaced tables on the disk, so the pass gives way if the disk fills up.
-            async with self._storage.budget.reserve("scrubbing", 0):
+            async with self._storage.budget.long_reads.interruptible(SCRUBBING):
                 has_more = True
                 while has_more and scrub.goes_on():
                     has_more, used_s = await asyncio.wrap_future(self._executor.submit(self._step, scrub_pass))

@@ -373,7 +373,7 @@ class SpaceManager:
     async def _rewrite_tables(self) -> None:
         storage = self._storage
         try:
-            await self.defragment()
+            await self.defragment(is_urgent=self.disk_is_low)
             current_bytes = storage.state.size_bytes() - storage.state.replaced_bytes()
             self._dead_bytes_after_rewrite = max(0, current_bytes - storage.machine.size.bytes)
         except NoRoom as error:
@@ -386,8 +386,10 @@ class SpaceManager:
         finally:
             self._is_rewriting = False
 
-    async def defragment(self) -> None:
+    async def defragment(self, *, is_urgent: bool = True) -> None:
         """Rewrite the state's LevelDB tables to reclaim their dead space. As in etcd, this outlasts its caller.
+
+        Unless `is_urgent`, a running scrub goes on, and the space returns when it ends.
 
         Raises:
             NoRoom: even the smallest part does not fit. The space of the parts before it was reclaimed.
@@ -398,7 +400,7 @@ class SpaceManager:
         async def run() -> None:
             try:
                 async with self._defragment_lock:
-                    await self._rewrite_in_parts()
+                    await self._rewrite_in_parts(is_urgent)
             except NoRoom as error:
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 - the state could not be written
@@ -411,11 +413,13 @@ class SpaceManager:
         if failures:
             raise failures[0]
 
-    async def _rewrite_in_parts(self) -> None:
+    async def _rewrite_in_parts(self, is_urgent: bool) -> None:
         storage, start, may_wait = self._storage, b"", False
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
         while start != AFTER_EVERY_KEY:
+            if is_urgent:
+                storage.budget.long_reads.end_scrub()
             state, room = storage.state, storage.budget.room(makes_room=True)
             part_bytes = max(PART_BYTES_MIN, min(PART_BYTES_MAX, (room - MERGE_EDGES_BYTES) // 2))
             stop, merge_bytes = await to_thread_uncancellable(state.next_part, start, part_bytes)
