@@ -1,34 +1,46 @@
-"""Remembers, in a fixed amount of memory, which keys may have been written since a view of the state was taken.
+"""Remembers, in bounded memory, which keys were written since each open view of the state was taken.
 
-Views are numbered in ascending order. A write stamps two slots per key, chosen by its hash, with the number of the
-newest view. If either slot has a lower number than some view, the key is unchanged since that view. So this is a Bloom
-filter that serves all views at once, and never needs to be cleared.
+Views are numbered in ascending order. A write notes the hash of each key with the number of the newest view. The notes
+are kept in two generations. When the older one is dropped, every key counts as written for the views that it concerned.
 """
 
 from __future__ import annotations
 
-import mmap
 from collections.abc import Iterable
+from itertools import repeat
 
-SLOT_MASK = (1 << 19) - 1
-"""The slots take 4 MiB. After 30,000 keys were written, one other key in 85 appears to have been."""
-SECOND_SLOT_SHIFT = 32
+GENERATION_KEYS = 80_000
+"""A generation of this many keys takes about 5 MB."""
 
 
 class RecentWrites:
-    """The slots of one state. One thread stamps them, and any thread may read them."""
+    """The notes of one state. One thread adds to them, and any thread may ask."""
+
+    __slots__ = ("_older_view", "forgotten_view", "newer", "older", "written_view")
 
     def __init__(self) -> None:
-        # Anonymous pages take no memory until they are written.
-        self.slots = memoryview(mmap.mmap(-1, 8 * (SLOT_MASK + 1), flags=mmap.MAP_PRIVATE)).cast("Q")
+        self.newer: dict[int, int] = {}  # the hash of a key -> the newest view at its last write
+        self.older: dict[int, int] = {}
+        self._older_view = 0  # the highest number in `older`
+        self.written_view = 0
+        """The newest view at the last noted write. Nothing was written since any later one."""
+        self.forgotten_view = 0
+        """For this view and earlier ones, every key counts as written, so writes need not be noted."""
 
     def add_all(self, keys: Iterable[bytes], newest_view: int) -> None:
         """Note keys that are about to be written."""
-        slots = self.slots
-        for key_hash in map(hash, keys):
-            slots[key_hash & SLOT_MASK] = slots[key_hash >> SECOND_SLOT_SHIFT & SLOT_MASK] = newest_view
+        self.written_view = newest_view
+        self.newer.update(zip(map(hash, keys), repeat(newest_view)))
+        if len(self.newer) >= GENERATION_KEYS:  # the order is the reverse of that in `may_have`
+            self.forgotten_view, self._older_view = self._older_view, newest_view
+            self.older = self.newer
+            self.newer = {}
 
     def may_have(self, key: bytes, view: int) -> bool:
         """Return False if `key` definitely was not written since the view with this number was taken."""
-        slots, key_hash = self.slots, hash(key)
-        return slots[key_hash & SLOT_MASK] >= view and slots[key_hash >> SECOND_SLOT_SHIFT & SLOT_MASK] >= view
+        key_hash = hash(key)
+        return self.newer.get(key_hash, 0) >= view or self.older.get(key_hash, 0) >= view or view <= self.forgotten_view
+
+    def clear(self) -> None:
+        """Free the notes. No view may be open."""
+        self.newer, self.older = {}, {}

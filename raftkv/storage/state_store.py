@@ -33,6 +33,7 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from operator import itemgetter
 from pathlib import Path
 
@@ -68,7 +69,6 @@ STATE_OPTIONS = EngineOptions(
     block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
-_MEMTABLE_RECORD_BYTES = 40  # what a record takes in a memtable besides its key and value
 FILTER_KEYS_AT_OPEN = 50_000
 """How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
 Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
@@ -107,10 +107,10 @@ class StateStore:
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
         self._readers: dict[int, None] = {}  # the numbers of open `StateView`s and `HeldTables`, oldest first
         self._readers_changed = threading.Condition()
-        self._newest_reader = 0
+        self._reader_count = 0  # of all time, and so the number of the newest
+        self._newest_open_reader = 0  # 0 if there is none
         self._recent_writes = RecentWrites()
         self._write_lock = threading.Lock()  # a view must not be taken between the noting of a write and the write
-        self._written_bytes = 0  # while readers were open
         self.closed_readers = 0
         """How many readers have been closed. Each may have left tables for `remove_replaced`."""
         self.closed_oldest_readers = 0
@@ -223,9 +223,9 @@ class StateStore:
             NodeFatal: this write or an earlier write failed, so the node must stop.
         """
         with self._write_lock:
-            if self._readers:
+            if (newest := self._newest_open_reader) > self._recent_writes.forgotten_view:
                 puts, deletes = list(puts), list(deletes)
-                self._note_write(puts, deletes)
+                self._recent_writes.add_all(chain(map(itemgetter(0), puts), deletes), newest)
             batch = self._engine.batch(sync=False)
             put = batch.put
             filter_prefix = self._filter_prefix
@@ -239,12 +239,6 @@ class StateStore:
             for key in deletes:
                 batch.delete(key)
             self._engine.write(batch, sync=False)
-
-    def _note_write(self, puts: list[tuple[bytes, bytes]], deletes: list[bytes]) -> None:
-        keys = [*map(itemgetter(0), puts), *deletes]
-        self._recent_writes.add_all(keys, self._newest_reader)
-        value_bytes = sum(map(len, map(itemgetter(1), puts)))
-        self._written_bytes += sum(map(len, keys)) + value_bytes + _MEMTABLE_RECORD_BYTES * len(keys)
 
     def view(self) -> StateView:
         """Return a consistent view of the current state, which other threads may read concurrently with writes.
@@ -356,10 +350,10 @@ class StateStore:
         """Whether a view is open or tables are held, so that LevelDB cannot delete the tables that it replaces."""
         return bool(self._readers)
 
-    @property
     def memtable_number(self) -> int:
-        """An estimate that rises by one for each memtable that fills up while readers are open."""
-        return self._written_bytes // STATE_OPTIONS.write_buffer_bytes
+        """Return a number that identifies the memtable that takes the writes now: that of its log."""
+        names = os.listdir(self.path)  # noqa: PTH208 - creating a `Path` for each of many files is slow
+        return max((int(name[:-4]) for name in names if name.endswith(".log") and name[:-4].isdecimal()), default=0)
 
     @property
     def poisoned(self) -> bool:
@@ -379,15 +373,18 @@ class StateStore:
 
     def _add_reader(self) -> int:
         with self._readers_changed:
-            self._newest_reader += 1
-            self._readers[self._newest_reader] = None
-            return self._newest_reader
+            self._newest_open_reader = self._reader_count = number = self._reader_count + 1
+            self._readers[number] = None
+            return number
 
     def _reader_closed(self, number: int) -> None:
         with self._readers_changed:
             self.closed_readers += 1
             self.closed_oldest_readers += number == next(iter(self._readers))
             del self._readers[number]
+            self._newest_open_reader = next(reversed(self._readers), 0)
+            if not self._readers:
+                self._recent_writes.clear()
             self._readers_changed.notify_all()
 
     def _remove(self) -> None:

@@ -11,11 +11,10 @@ has been written since.
 
 from __future__ import annotations
 
-import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from itertools import chain, islice, takewhile
+from itertools import chain, islice, repeat, starmap, takewhile
 from operator import itemgetter
 
 from raftkv.storage.checksum import crc32c
@@ -28,7 +27,10 @@ from raftkv.storage.recent_writes import RecentWrites
 
 READ_BATCH_SIZE = 200
 READ_BATCH_BYTES = 128 << 10
-COUNT_BATCH_SIZE = 1000
+COUNT_BATCH_SIZE = 1024
+COUNT_STRIDE = 16
+"""A long count looks only at every 16th key, and goes back once it has passed the end."""
+_FIRST_COUNT_BATCH_SIZE = 64
 PAUSE_S = 0.0001
 """A reader sleeps this long after each full batch of records, to release the GIL.
 
@@ -56,7 +58,7 @@ class StateView:
         self._live = engine.handle
         self._cursor = cursor
         self._number = number  # 0 once closed, so that every key appears to have been written
-        self._was_written = recent_writes.may_have
+        self._writes = recent_writes
         self._on_close = on_close  # called once, with the number
         self._lock = threading.Lock()  # for the cursor and the two fields below
         self._position: bytes | None = None  # the key at which a batch has left the cursor
@@ -68,12 +70,25 @@ class StateView:
         Raises:
             CorruptRecord: the stored data is corrupt.
         """
+        writes, number = self._writes, self._number
         try:
-            value = self._live.get(key, verify_checksums=True)
-            if value is None:
-                value = confirm_miss(self._live, key)
-            if self._was_written(key, self._number):  # asked after the read, because a write may overtake it
+            if number <= writes.forgotten_view:
                 value = self._get_with_cursor(key)
+            else:
+                value = self._live.get(key, verify_checksums=True)
+                if value is None:
+                    value = confirm_miss(self._live, key)
+                # Ask after the read, because a write may overtake it. The second test only spares most keys the call.
+                if (
+                    number <= writes.written_view
+                    and (
+                        (key_hash := hash(key)) in writes.newer
+                        or key_hash in writes.older
+                        or number <= writes.forgotten_view
+                    )
+                    and writes.may_have(key, number)
+                ) or not self._number:
+                    value = self._get_with_cursor(key)
         except leveldb.Error as error:
             raise CorruptRecord(self._path, key, error_text(error)) from error
         if value is None:
@@ -108,20 +123,15 @@ class StateView:
         Raises:
             CorruptRecord: the stored data is corrupt.
         """
-        cursor, total, last_key = self._cursor, 0, None
+        total, last_key = self._count_batch(start, stop, None, _FIRST_COUNT_BATCH_SIZE, stride=1)
+        if total < _FIRST_COUNT_BATCH_SIZE:
+            return total
         while True:
-            keys: list[bytes] = []
-            try:
-                with self._lock, contextlib.suppress(leveldb.IteratorInvalidError):  # raised after the last key
-                    self._move_on(start, stop, last_key, reverse=False)
-                    keys.extend(islice(_keys_from(cursor, stop), COUNT_BATCH_SIZE))
-                    self._position = keys[-1] if len(keys) == COUNT_BATCH_SIZE else None
-            except leveldb.Error as error:
-                raise self._unreadable(last_key or start, error) from error
-            total += len(keys)
-            if len(keys) < COUNT_BATCH_SIZE:
-                return total
-            last_key = keys[-1]
+            counted, last_key = self._count_batch(start, stop, last_key, COUNT_BATCH_SIZE, COUNT_STRIDE)
+            total += counted
+            if counted < COUNT_BATCH_SIZE:
+                rest, _ = self._count_batch(start, stop, last_key, COUNT_STRIDE, stride=1)
+                return total + rest
             time.sleep(PAUSE_S)
 
     def close(self) -> None:
@@ -161,15 +171,15 @@ class StateView:
     ) -> bool:
         """Add the next `size` pairs after `last_key` to `pairs`, or fewer large ones. Return False at the end."""
         cursor, key, bytes_left = self._cursor, last_key or start, READ_BATCH_BYTES
-        step = cursor.prev if reverse else cursor.next
+        step, get_key, get_value = cursor.prev if reverse else cursor.next, cursor.key, cursor.value
         with self._lock:
             try:
                 self._move_on(start, stop, last_key, reverse)
-                while cursor.valid():
-                    key = cursor.key()
+                while True:
+                    key = get_key()
                     if key < start if reverse else stop is not None and key >= stop:
-                        break
-                    value = cursor.value()
+                        return False
+                    value = get_value()
                     if crc32c(record := key + value) != CRC_RESIDUE:
                         raise CorruptRecord(self._path, key, "checksum does not match")
                     pairs.append((key, value[:-4]))
@@ -178,9 +188,30 @@ class StateView:
                         self._position = key
                         return True
                     step()
+            except leveldb.IteratorInvalidError:  # no key is left
+                return False
             except leveldb.Error as error:
                 raise self._unreadable(key, error) from error
-        return False
+
+    def _count_batch(
+        self, start: bytes, stop: bytes | None, last_key: bytes | None, size: int, stride: int
+    ) -> tuple[int, bytes | None]:
+        """Count up to `size` keys after `last_key`, in whole strides. Return their number and the new `last_key`."""
+        cursor, keys = self._cursor, list[bytes]()
+        # These iterators run no Python code per key.
+        steps = islice(chain((None,), starmap(cursor.next, repeat(()))), stride - 1, size, stride)
+        found = map(itemgetter(1), zip(steps, starmap(cursor.key, repeat(())), strict=False))
+        with self._lock:
+            try:
+                self._move_on(start, stop, last_key, reverse=False)
+                keys.extend(found if stop is None else takewhile(stop.__gt__, found))
+            except leveldb.IteratorInvalidError:  # no key is left
+                pass
+            except leveldb.Error as error:
+                raise self._unreadable(last_key or start, error) from error
+            if len(keys) * stride == size:
+                self._position = keys[-1]
+        return len(keys) * stride, keys[-1] if keys else last_key
 
     def _move_on(self, start: bytes, stop: bytes | None, last_key: bytes | None, reverse: bool) -> None:
         """Move the cursor to the key that follows `last_key`, or to the first one of the range."""
@@ -201,10 +232,3 @@ class StateView:
 
     def _unreadable(self, key: bytes, error: leveldb.Error) -> CorruptRecord:
         return CorruptRecord(self._path, key, f"the record at or after it: {error_text(error)}")
-
-
-def _keys_from(cursor: leveldb.RawIterator, stop: bytes | None) -> Iterator[bytes]:
-    """Iterate from the cursor's key on, without running Python code for each. The cursor stays at the last one."""
-    steps: Iterator[object] = chain((None,), iter(cursor.next, True))
-    keys = map(itemgetter(1), zip(steps, iter(cursor.key, None), strict=False))
-    return keys if stop is None else takewhile(stop.__gt__, keys)

@@ -77,12 +77,14 @@ class LongReads:
                 raise
             raise errors.pop() from None
 
-    def check(self, now: float, memtable: int) -> None:
+    def check(self, now: float, memtable_number: Callable[[], int]) -> None:
         """End the oldest reads if too many memtables are kept. Call this about ten times a second."""
+        if new_reads := [read for read in self._reads if read.seen_at is None]:
+            memtable = memtable_number()
+            for read in new_reads:
+                read.seen_at, read.memtable = now, memtable
         kept: dict[str, set[int]] = {}
         for read in reversed(list(self._reads)):
-            if read.seen_at is None:
-                read.seen_at, read.memtable = now, memtable
             memtables = kept.setdefault(read.purpose, set())
             if read.memtable in memtables or len(memtables) < MEMTABLES_MAX:
                 memtables.add(read.memtable)

@@ -44,7 +44,7 @@ class State(MemoryStore):
     """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
 
     filter_incomplete = has_readers = False
-    closed_readers = closed_oldest_readers = memtable_number = 0
+    closed_readers = closed_oldest_readers = 0
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
         super().__init__()
@@ -63,7 +63,7 @@ class State(MemoryStore):
     def size_bytes(self) -> int:
         return 0
 
-    replaced_bytes = flush_bytes = size_bytes
+    replaced_bytes = flush_bytes = memtable_number = size_bytes
 
     def fill_filter(self, count: int) -> bool:
         return False

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 import raftkv
-from raftkv.storage import state_view
+from raftkv.storage import recent_writes, state_view
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 PAIRS = [(b"%05d" % number, b"old %d" % number) for number in range(0, 5000, 2)]
@@ -142,7 +142,37 @@ def test_the_tables_of_a_view_are_counted_and_can_be_removed_after_it(state):
     assert state.replaced_bytes() == 0
 
 
-def test_memtables_are_counted_while_a_view_is_open(state):
-    with closing(state.view()):
-        state.write([(b"large", bytes(2 * STATE_OPTIONS.write_buffer_bytes))], ())
-    assert state.memtable_number == 2
+def test_each_memtable_has_another_number(state):
+    state.compact()
+    first = state.memtable_number()
+    state.write([(b"large", bytes(100_000))], ())
+    assert state.memtable_number() == first
+    state.write([(b"next", b"")], ())
+    assert state.memtable_number() > first
+
+
+def test_views_stay_right_when_more_is_written_than_is_remembered(state, monkeypatch):
+    monkeypatch.setattr(recent_writes, "GENERATION_KEYS", 10)
+    rng, model, views, notes = Random(1), dict(PAIRS[:40]), [], state._recent_writes
+    for step in range(600):
+        if rng.random() < 0.15:
+            views.append((state.view(), dict(model)))
+        if views and rng.random() < 0.15:
+            views.pop(rng.randrange(len(views)))[0].close()
+        changes = dict.fromkeys(rng.sample(sorted(model), 3), b"%d" % step)
+        state.write(iter(changes.items()), ())
+        model |= changes
+        for view, expected in views:
+            assert {key: view.get(key) for key in model} == expected
+        assert len(notes.newer) + len(notes.older) < 25
+    assert notes.forgotten_view
+    views = view = None
+    assert not notes.newer | notes.older
+
+
+@pytest.mark.parametrize("stop", [None, b"04"])
+def test_a_count_is_exact_wherever_it_ends(state, stop):
+    with closing(state.view()) as view:
+        keys = [key for key, _ in PAIRS if stop is None or key < stop]
+        for count in (*range(1, 120), *range(1070, 1110)):
+            assert view.count(keys[-count], stop) == count
