@@ -143,6 +143,20 @@ def test_a_node_stops_during_a_backup_that_nobody_reads(nodes, client, disk):
 
 
 @pytest.mark.full
+def test_a_stalled_backup_gives_way_before_its_tables_stop_writes(nodes, client, disk):
+    load(client, disk, 40)
+    disk.leave_free(RESERVE_MIB + 20)  # no room for a copy, so a thread reads a view
+    free_bytes = shutil.disk_usage(disk.path).free
+    with raftkv.Client(nodes.endpoints) as saver, contextlib.closing(saver.maintenance.snapshot()) as backup:
+        next(backup)
+        client.maintenance.defragment()
+        until(lambda: shutil.disk_usage(disk.path).free > free_bytes - 10 * MIB, "the replaced tables are gone")
+        check_takes_writes(nodes, client)
+        with pytest.raises(raftkv.RaftkvError, match="disk has filled up"):
+            list(backup)
+
+
+@pytest.mark.full
 def test_defragmenting_a_low_disk_works_in_parts(nodes, client, disk):
     load(client, disk, 150)
     disk.leave_free(RESERVE_MIB + 8)

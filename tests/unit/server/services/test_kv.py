@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -177,6 +178,38 @@ async def test_a_streamed_range_stays_at_its_revision(served: Served) -> None:
     rest = [kv async for chunk in stream for kv in chunk.range_response.kvs]
     assert len(first.range_response.kvs) + len(rest) == 2000
     assert {kv.value for kv in rest} == {b"x" * 1000}
+
+
+async def test_a_stalled_range_stream_gives_up_its_view(served: Served) -> None:
+    await fill(served, 3000, b"x" * 10_000)
+    views, view = [], served.node.machine.view
+    served.node.machine.view = lambda: views.append(view()) or views[-1]
+    stream = served.kv.RangeStream(pb.RangeRequest(key=b"key/", range_end=b"key0"))
+    await stream.read()
+    long_reads = served.node.disk_budget.long_reads
+    await eventually(lambda: long_reads.has_old(math.inf))
+    long_reads.end_old(math.inf)
+    await eventually(lambda: not views[0].count(b"", None))  # a closed view in memory is empty
+
+    async def read_on() -> None:
+        while await stream.read():
+            pass
+
+    error = await failure(read_on())
+    assert error.code() is Code.RESOURCE_EXHAUSTED
+    assert "streaming the range was given up" in error.details()
+
+
+async def test_a_response_that_waits_for_room_gives_up_its_view(served: Served) -> None:
+    await fill(served, 1000, b"x" * 1000)
+    long_reads, outgoing = served.node.disk_budget.long_reads, served.services.buffers.outgoing
+    request = pb.RangeRequest(key=b"key/", range_end=b"key0")
+    async with outgoing.reserve(1 << 40):
+        call = asyncio.ensure_future(failure(served.kv.Range(request)))
+        await eventually(lambda: long_reads.has_old(math.inf))
+        long_reads.end_old(math.inf)
+        assert (await call).code() is Code.RESOURCE_EXHAUSTED
+    assert len((await served.kv.Range(request)).kvs) == 1000
 
 
 async def test_a_cancelled_range_stream_no_longer_counts(served: Served) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
@@ -475,6 +476,17 @@ async def test_answers_of_writes_that_are_not_read_wait_only_within_the_limit_on
     errors = [answer.error for answer in (await talk.receive(100)).values() if not answer.payload]
     assert {(error.reason, error.executed) for error in errors} == {("TOO_MANY_REQUESTS", "unknown")}
     assert served.services.inflight.requests == 0
+
+
+async def test_answers_of_writes_that_are_not_read_give_up_their_views(
+    served: Served, talk: Talk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await leave_unread(served, talk, "put", monkeypatch)
+    long_reads = served.node.disk_budget.long_reads
+    long_reads.end_old(math.inf)
+    errors = [answer.error for answer in (await talk.receive(100)).values() if not answer.payload]
+    assert {(error.reason, error.executed) for error in errors} == {("TOO_MANY_REQUESTS", "unknown")}
+    assert not long_reads.has_old(math.inf)
 
 
 async def test_writes_with_few_unread_bytes_leave_the_share_of_writes_free_too(served: Served, talk: Talk) -> None:
