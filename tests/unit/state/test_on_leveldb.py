@@ -1,0 +1,184 @@
+"""The state machine on real LevelDB holds what it holds in memory, while merges never stop.
+
+Keys are long, and buffers and tables are as small as LevelDB allows, so that a few hundred keys fill several tables.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
+from raftkv.state.keys import LIVE_KEY_PREFIX, prefix_end
+from raftkv.state.store import KeyValueView
+from raftkv.storage import state_store
+from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
+from raftkv.storage.leveldb.files import read_manifest
+from raftkv.storage.leveldb.split_keys import split_keys
+from raftkv.storage.state_store import STATE_OPTIONS, StateStore
+from tests.unit.state.driver import Driver, group
+from tests.unit.storage.old_releases import StateWithSnapshots
+
+OPTIONS = replace(STATE_OPTIONS, write_buffer_bytes=64 << 10, table_bytes=1 << 20, block_bytes=1024)
+DIRECTORIES, KEYS_PER_DIRECTORY, VIEWS_MAX, STEPS = 6, 40, 3, 120
+LEASES = (1, 2)
+
+
+class Differs(AssertionError):
+    """LevelDB has given a wrong result."""
+
+
+class Run:
+    """One seeded history, applied to a state on LevelDB and to one in memory. Only the timing of merges varies."""
+
+    def __init__(self, path: Path, seed: int, store_class: type[StateStore] = StateStore) -> None:
+        self.path, self.rng, self.store_class = path, Random(seed), store_class
+        self.keys = [
+            [(b"%d/%02d" % (directory, n)).ljust(self.rng.randint(8000, 16_000)) for n in range(KEYS_PER_DIRECTORY)]
+            for directory in range(DIRECTORIES)
+        ]
+        self.model = Driver()
+        self.views: list[tuple[KeyValueView, KeyValueView]] = []
+        self.open()
+
+    def open(self) -> None:
+        self.state = self.store_class.open(self.path, create=True, filter_prefix=LIVE_KEY_PREFIX, options=OPTIONS)
+        self.real = Driver(self.state)
+        self.real.machine.spill_changes = self.model.machine.spill_changes = self.real.machine.step_cost = 8
+
+    def close(self) -> None:
+        while self.views:
+            self.views.pop()[0].close()
+        self.state.close()
+
+    def play(self, steps: int = STEPS) -> None:
+        weights = {
+            self.put_some: 8,
+            self.put_many: 5,
+            self.delete_some: 4,
+            self.delete_many: 4,
+            self.revoke: 1,
+            self.compact_history: 4,
+            self.open_view: 4,
+            self.close_view: 3,
+            self.merge_range: 4,
+            self.defragment: 1,
+            self.restart: 1,
+            self.crash_in_a_large_command: 0.5,
+        }
+        for step in self.rng.choices(list(weights), list(weights.values()), k=steps):
+            step()
+            self.compare(self.state, self.model.store, LIVE_KEY_PREFIX, prefix_end(LIVE_KEY_PREFIX))
+        self.state.compact()
+        self.compare(self.state, self.model.store, b"", None)
+
+    def compare(self, real, model, start: bytes, stop: bytes | None) -> None:
+        reverse = self.rng.random() < 0.3
+        found, expected = (list(each.iterate(start, stop, reverse=reverse)) for each in (real, model))
+        if found != expected:
+            extra, lost = (sorted(key[:8] for key, _ in {*a} - {*b}) for a, b in ((found, expected), (expected, found)))
+            raise Differs(f"records that should not exist: {extra}; lost: {lost}")
+        for key in self.rng.sample(self.rng.choice(self.keys), 5):
+            if real.get(LIVE_KEY_PREFIX + key) != model.get(LIVE_KEY_PREFIX + key):
+                raise Differs(f"the lookup of {key[:8]!r}")
+
+    def apply(self, *requests: object) -> None:
+        """Apply one entry. Whenever it pauses, readers must see nothing of it."""
+        entry = (self.model.machine.applied_index + 1, 1, [group(*requests)])
+        for _ in self.real.machine.apply_steps([entry], None, lambda: True):
+            directory = LIVE_KEY_PREFIX + b"%d/" % self.rng.randrange(DIRECTORIES)
+            self.compare(self.real.machine.visible, self.model.store, directory, prefix_end(directory))
+        self.model.machine.apply(*entry)
+
+    def some_keys(self, count: int) -> list[bytes]:
+        return self.rng.sample(self.rng.choice(self.keys), count)
+
+    def put_some(self) -> None:
+        lease = self.rng.choice((0, 0, *LEASES))
+        grant = [LeaseGrantRequest(ID=lease, TTL=60)] if lease else []
+        self.apply(
+            *grant, *(PutRequest(key=key, value=self.rng.randbytes(9), lease=lease) for key in self.some_keys(3))
+        )
+
+    def put_many(self) -> None:
+        self.apply(*(PutRequest(key=key, value=self.rng.randbytes(9)) for key in self.some_keys(KEYS_PER_DIRECTORY)))
+
+    def delete_some(self) -> None:
+        self.apply(*(DeleteRangeRequest(key=key) for key in self.some_keys(3)))
+
+    def delete_many(self) -> None:
+        prefix = b"%d/" % self.rng.randrange(DIRECTORIES)
+        self.apply(DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix), prev_kv=self.rng.random() < 0.3))
+
+    def revoke(self) -> None:
+        self.apply(LeaseRevokeRequest(ID=self.rng.choice(LEASES)))
+
+    def compact_history(self) -> None:
+        self.apply(CompactionRequest(revision=max(1, self.model.machine.revision - self.rng.randrange(10))))
+        self.real.sweep(20)
+        self.model.sweep(20)
+
+    def open_view(self) -> None:
+        if len(self.views) < VIEWS_MAX:
+            self.views.append((self.real.machine.view(), self.model.machine.view()))
+
+    def close_view(self) -> None:
+        if self.views:
+            real, model = self.views.pop(self.rng.randrange(len(self.views)))
+            try:
+                self.compare(real, model, b"", None)
+                assert real.count(b"", None) == model.count(b"", None)
+            finally:
+                real.close()
+
+    def merge_range(self) -> None:
+        """As LevelDB does by itself, but at a moment that the seed decides."""
+        self.state.compact_prefixes([LIVE_KEY_PREFIX + self.rng.choice([b"", *(key[:2] for key in self.some_keys(1))])])
+
+    def defragment(self) -> None:
+        start = b""
+        while start != AFTER_EVERY_KEY:
+            stop, _ = self.state.next_part(start, 3 << 20)
+            self.state.compact(start, stop)
+            start = stop
+
+    def restart(self) -> None:
+        self.close()
+        self.open()
+        self.compare(self.state, self.model.store, b"", None)
+
+    def crash_in_a_large_command(self) -> None:
+        entry = (self.model.machine.applied_index + 1, 1, [group(DeleteRangeRequest(key=b"\0", range_end=b"\0"))])
+        steps = self.real.machine.apply_steps([entry], None, lambda: self.real.machine.visible is not self.state)
+        if next(steps, "finished") == "finished":  # too few keys to spill
+            self.model.machine.apply(*entry)
+        steps.close()
+        self.restart()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [7, *(pytest.param(seed, marks=pytest.mark.full) for seed in range(7))])
+def test_leveldb_holds_what_memory_holds(tmp_path: Path, seed: int) -> None:
+    with closing(Run(tmp_path, seed)) as run:
+        run.play()
+    assert not split_keys(read_manifest(tmp_path))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_model_finds_keys_that_leveldb_snapshots_bring_back(tmp_path: Path, monkeypatch) -> None:
+    """This is the state of raftkv 0.5.0. More than half of all seeds find its fault."""
+    monkeypatch.setattr(state_store, "protect_split_keys", lambda _: 0)
+
+    def play_seeds() -> None:
+        for seed in range(7, 37):
+            with closing(Run(tmp_path / str(seed), seed, StateWithSnapshots)) as run:
+                run.play()
+
+    with pytest.raises(Differs):
+        play_seeds()
