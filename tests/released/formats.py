@@ -22,6 +22,7 @@ KINDS = {
     r"storage\.watermark\.": "watermark",
     r"local\.layout\.": "local_cluster",
     r"state\.hashing\.": "replica_hash",
+    r"state\.consistency\.": "scrub_digest",
     r"replica\.levels\.|server\.peers\.greeting\.|.*FEATURE_LEVEL$": "feature_levels",
 }
 NOT_OURS = {"storage.etcd.bolt._MAGIC", "storage.etcd.bolt._FORMAT", "storage.leveldb.files._LAST_LEVEL"}
