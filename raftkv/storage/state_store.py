@@ -105,7 +105,7 @@ class StateStore:
         # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
         self._maintenance_lock = threading.Lock()
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
-        self._readers: dict[int, None] = {}  # the numbers of open `StateView`s and `HeldTables`, oldest first
+        self._readers: set[int] = set()  # the numbers of open `StateView`s and `HeldTables`
         self._readers_changed = threading.Condition()
         self._reader_count = 0  # of all time, and so the number of the newest
         self._newest_open_reader = 0  # 0 if there is none
@@ -373,16 +373,17 @@ class StateStore:
 
     def _add_reader(self) -> int:
         with self._readers_changed:
-            self._newest_open_reader = self._reader_count = number = self._reader_count + 1
-            self._readers[number] = None
+            self._reader_count = number = self._reader_count + 1
+            self._readers.add(number)
+            self._newest_open_reader = number  # last, because the garbage collector may close a view at any point
             return number
 
     def _reader_closed(self, number: int) -> None:
         with self._readers_changed:
             self.closed_readers += 1
-            self.closed_oldest_readers += number == next(iter(self._readers))
-            del self._readers[number]
-            self._newest_open_reader = next(reversed(self._readers), 0)
+            self.closed_oldest_readers += number == min(self._readers)
+            self._readers.remove(number)
+            self._newest_open_reader = max(self._readers, default=0)
             if not self._readers:
                 self._recent_writes.clear()
             self._readers_changed.notify_all()

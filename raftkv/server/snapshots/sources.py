@@ -36,7 +36,7 @@ def current_meta(storage: NodeStorage, raft: Raft) -> SnapshotMeta:
 
 def copy_bytes(storage: NodeStorage) -> int:
     """Return the most space that a copy takes. It only links the tables, but the live state may replace them all."""
-    size_bytes = storage.state.size_bytes()
+    size_bytes = storage.state.size_bytes() - storage.state.replaced_bytes()
     return size_bytes + min(2 * size_bytes, OPENING_BYTES_MAX)
 
 
