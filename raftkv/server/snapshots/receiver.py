@@ -27,6 +27,7 @@ from raftkv.server.tasks import in_stoppable_thread, to_thread_uncancellable
 from raftkv.storage import ballast
 from raftkv.storage.errors import NodeFatal, SnapshotFailed
 from raftkv.storage.set_aside import close_evidence, open_evidence
+from raftkv.storage.snapshots.assembly import LocalRecords
 from raftkv.storage.snapshots.received_file import received_bytes, remove_received
 
 
@@ -114,9 +115,10 @@ class SnapshotReceiver:
             None if storage.machine.applied_index else await to_thread_uncancellable(open_evidence, storage.directory)
         )
         try:
-            with contextlib.closing(storage.state.view()) as view:
-                # Nothing writes to the evidence, and a view of it would not read on after a damaged block.
-                snapshot = await receive(call, header, storage.directory, corrupt_state or view)
+            records = LocalRecords(corrupt_state or storage.state)
+            # This view only keeps the state open, in case an earlier snapshot replaces it meanwhile.
+            with contextlib.closing(storage.state.view()):
+                snapshot = await receive(call, header, storage.directory, records)
         finally:
             if corrupt_state is not None:
                 close_evidence(corrupt_state)

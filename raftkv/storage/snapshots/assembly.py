@@ -37,6 +37,7 @@ from raftkv.storage.snapshots.received_file import (
     build_state,
     validated_snapshot_id,
 )
+from raftkv.storage.state_store import StateStore
 
 COMPARE_STEP_BYTES = 4 << 20
 """How many bytes of the snapshot one call of `next_wants` compares with local data."""
@@ -55,6 +56,17 @@ class Want:
     """The digest of the sender's version of the block. Only set together with `pieces`."""
     pieces: Pieces | None = None
     """This node's version of the block. Only set if the range is a single block that differs from the local data."""
+
+
+class LocalRecords:
+    """Reads a state with a new view for each range, because a view does not read on after a damaged block."""
+
+    def __init__(self, state: StateStore) -> None:
+        self._state = state
+
+    def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        with contextlib.closing(self._state.view()) as view:
+            yield from view.iterate(start, stop)
 
 
 class AssembledSnapshot(ReceivedFile):
@@ -91,7 +103,7 @@ class AssembledSnapshot(ReceivedFile):
             meta: the index, term and cluster membership of the snapshot.
             total: size of the snapshot in bytes.
             block_list: the sender's encoded block list.
-            state: a consistent view of this node's state.
+            state: this node's records. They may change meanwhile, because each block is checked by its digest.
         Raises:
             SnapshotFailed: the id, size or list is invalid, or the disk fails.
         """

@@ -22,7 +22,7 @@ from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import ChunkRefused, SnapshotFailed
 from raftkv.storage.snapshots import format as snapshot_format
 from raftkv.storage.snapshots import received_file
-from raftkv.storage.snapshots.assembly import AssembledSnapshot
+from raftkv.storage.snapshots.assembly import AssembledSnapshot, LocalRecords
 from raftkv.storage.snapshots.blocks import Pieces, decode_block_list, list_blocks, make_recipe
 from raftkv.storage.snapshots.files import SnapshotFile, SnapshotSpool
 from raftkv.storage.snapshots.format import Records
@@ -173,8 +173,8 @@ def test_damaged_blocks_are_requested(tmp_path: Path, file: SnapshotFile, conten
         store.compact()
     tables = sorted((tmp_path / "state-1").glob("*.ldb"), key=lambda path: path.stat().st_size)
     flip(tables[-1], int(tables[-1].stat().st_size * at))
-    with closing(StateStore.open(tmp_path / "state-1", create=False)) as store, closing(store.view()) as view:
-        receiving = begin(tmp_path, file, view)
+    with closing(StateStore.open(tmp_path / "state-1", create=False)) as store:
+        receiving = begin(tmp_path, file, LocalRecords(store))
         assert transfer(file, receiving) < 0.2 * file.size  # one record alone is that large
     assert state_in(tmp_path / receiving.finish()) == content
 
