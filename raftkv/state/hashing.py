@@ -7,7 +7,7 @@ The hashes are truncated BLAKE2b. They differ from etcd's hashes, which depend o
   hashes stay different.
 - *HashKV* covers the keys as of a given revision, and the records (stored changes) up to that revision. It excludes
   compacted data, even if the *sweep*, which deletes such data in the background, has not reached it yet. Replicas with
-  the same revision and compact revision therefore have the same HashKV. During a sweep, HashKV needs an extra lookup
+  the same revision and compact revision therefore have the same HashKV. HashKV needs an extra lookup
   for each record older than the compact revision, to find out whether the record is still readable.
 - The *dump* is the whole replicated state in a canonical order.
 """

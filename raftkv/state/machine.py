@@ -774,7 +774,6 @@ class StateMachine:
             self.visible if view is None else view,
             self.revision,
             self.compact_revision,
-            swept=self._sweep_position is None,
             listings=self._listings if view is None and not self.is_applying else None,
             count=None if view is None else view.count,
             counts=self._counts,

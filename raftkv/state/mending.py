@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
+from raftkv._pb.state_pb2 import StoredQuota
 from raftkv.state import keys
 from raftkv.state.consistency import StateInconsistent, header_in, readable
 from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, LIVE_KEY_PREFIX, RECORD_HEAD, RECORD_HEAD_BYTES, StateHeader
@@ -40,7 +41,7 @@ def mend(store: KeyValueStore) -> Mended | None:
     writes = _apply_later_records(store, header, _drop_keys_without_record(store))
     write_all(store, writes)
     lease_writes = _attach_to_leases(store)
-    write_all(store, lease_writes | {keys.KEY_COUNT_KEY: None})
+    write_all(store, lease_writes | _count_again(store))
     changed = sorted((key[1:], meta) for key, meta in (writes | lease_writes).items() if key[:1] == LIVE_KEY_PREFIX)
     return Mended(problem, [key for key, meta in changed if not meta], [key for key, meta in changed if meta])
 
@@ -99,3 +100,14 @@ def _attach_to_leases(store: KeyValueStore) -> _Writes:
         else:
             writes[attachment] = b""
     return writes | dict.fromkeys(stray)
+
+
+def _count_again(store: KeyValueStore) -> _Writes:
+    """Forget the number of keys and the usage of the quotas, which the new cluster then counts by itself."""
+    writes: _Writes = {keys.KEY_COUNT_KEY: None}
+    for store_key, value in store.iterate(keys.QUOTA_PREFIX, keys.QUOTA_END):
+        stored = StoredQuota.FromString(value)
+        stored.quota.used_keys = stored.quota.used_bytes = 0
+        stored.uncounted = stored.quota.prefix
+        writes[store_key] = stored.SerializeToString(deterministic=True)
+    return writes

@@ -78,7 +78,6 @@ class Reader:
         "listings",
         "now",
         "revision",
-        "swept",
     )
 
     def __init__(
@@ -87,7 +86,6 @@ class Reader:
         revision: int,
         compact_revision: int,
         *,
-        swept: bool = False,
         listings: ListingCache | None = None,
         count: Callable[[bytes, bytes | None], int] | None = None,
         counts: RangeCounts | None = None,
@@ -97,9 +95,6 @@ class Reader:
         self.iterate = source.iterate
         self.revision = revision
         self.compact_revision = compact_revision
-        self.swept = swept
-        """Whether all compacted data has been deleted from the store, which happens gradually after a compaction.
-        If some remains, `records` has to filter it out."""
         self.count_entries = count  # quickly counts the entries in [start, stop); only a view provides it
         self._counts = counts
         self.listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
@@ -292,12 +287,12 @@ class Reader:
     def records(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
         """Yield (change id, record) for all changes up to `revision` that are still readable, oldest first.
 
-        Compacted records are skipped even if they are still in the store. Replicas with the same compact revision
-        therefore give the same result.
+        Compacted records are skipped even if they are still in the store, or have come back. Replicas with the same
+        compact revision therefore give the same result.
         """
         entries = self.iterate(RECORD_PREFIX, RECORD_PREFIX + CHANGE_ID.pack(revision + 1, 0))
         pairs = ((key[1:], record) for key, record in entries)
-        return pairs if self.swept else self._still_readable(pairs)
+        return self._still_readable(pairs)
 
     def _still_readable(self, pairs: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
         """Drop each record from before the compact revision, unless it holds its key's value at that revision."""

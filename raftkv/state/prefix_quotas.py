@@ -172,7 +172,7 @@ class PrefixQuotas:
         hash_input = []
         for stored, quota, store_key in self._cached_quotas:
             quota.used_keys += added_keys
-            quota.used_bytes += added_bytes
+            quota.used_bytes = max(0, quota.used_bytes + added_bytes)  # see `update_usage`
             pending[store_key] = encoded = stored.SerializeToString(deterministic=True)
             hash_input.append(store_key + encoded)
         return hash_input
@@ -188,8 +188,9 @@ class PrefixQuotas:
             size = 0 if flags & TOMBSTONE else key_length + value_length
             old_size = _record_size(reader, replaced_id) if quotas and replaced_id != NO_CHANGE_ID else 0
             for stored in quotas:
-                stored.quota.used_keys += bool(size) - bool(old_size)
-                stored.quota.used_bytes += size - old_size
+                # A key that a storage fault has brought back is subtracted twice.
+                stored.quota.used_keys = max(0, stored.quota.used_keys + bool(size) - bool(old_size))
+                stored.quota.used_bytes = max(0, stored.quota.used_bytes + size - old_size)
                 changed[stored.quota.prefix] = stored
             yield 1 + len(quotas) + (len(record) + old_size) // BYTES_PER_COST
         for stored in changed.values():

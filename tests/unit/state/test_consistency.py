@@ -87,6 +87,8 @@ def test_an_entry_that_comes_back_is_found_unless_it_is_compacted():
         sound = digest(driver.store)
         for entry in deleted:
             found = digest(changed(driver.store, [entry]))
+            if found == sound:
+                assert StateMachine(changed(driver.store, [entry])).hash_kv(0) == driver.machine.hash_kv(0)
             kind = entry[0][:3] if entry[0][:1] in b"elm" else entry[0][:1]
             outcomes[kind, "fails" if found is None else "same" if found == sound else "differs"] += 1
     assert set(outcomes) == {
@@ -136,6 +138,25 @@ def test_a_key_that_came_back_can_be_deleted_again_although_it_is_the_last():
     driver = Driver(changed(driver.store, [entry]))
     assert driver.delete(b"k").deleted == 1
     assert digest(driver.store) is None
+
+
+def test_a_key_that_came_back_under_a_quota_can_be_deleted_again_and_mending_corrects_the_usage():
+    driver = Driver()
+    driver.apply(QuotaSetRequest(prefix=b"q/", max_keys=9))
+    for key in (b"q/gone", b"q/kept"):
+        driver.put(key, b"value")
+    entry = (b"cq/gone", driver.store.get(b"cq/gone"))
+    driver.delete(b"q/gone")
+    driver = Driver(changed(driver.store, [entry]))
+    driver.delete(b"q/gone")
+    mended = driver.store.copy()
+    assert driver.put(b"q/kept", b"").header.revision
+    assert driver.delete(b"q/kept").deleted == 1
+    assert mend(mended)
+    restored = Driver(mended)
+    restored.apply()
+    quota = restored.machine.quotas.by_prefix[b"q/"].quota
+    assert (quota.used_keys, quota.used_bytes) == (1, len(b"q/keptvalue"))
 
 
 def test_ids_are_not_found_across_their_boundaries():

@@ -30,7 +30,6 @@ from raftkv.state.keys import (
 )
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
 from raftkv.state.restoring import (
     BUMP_MAX,
     BUMP_MIN,
@@ -197,11 +196,9 @@ def test_the_history_is_taken_out_by_the_sweep() -> None:
     new.sweep()
     assert new.machine.hash_kv(0) == before
     assert [key for key, _ in new.store.iterate(RECORD_PREFIX, b"s")] != []
-    reader = Reader(new.store, new.machine.revision, new.machine.compact_revision, swept=True)
-    assert [place for place, _ in reader.records(new.machine.revision)] == [
-        place for place, _ in new.machine.reader().records(new.machine.revision)
-    ]
-    assert len(list(reader.records(new.machine.revision))) == 1, "the one of b"
+    stored = [key[1:] for key, _ in new.store.iterate(RECORD_PREFIX, b"s")]
+    assert stored == [place for place, _ in new.machine.reader().records(new.machine.revision)]
+    assert len(stored) == 1, "the one of b"
 
 
 def test_nodes_begin_alike_and_differ_from_any_other_beginning() -> None:
