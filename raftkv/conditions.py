@@ -149,7 +149,8 @@ _ROWS: Final = (
     ),
     Condition(
         "scrub_overdue", "warning", "The node has not finished a check of its stored data for three hours.",
-        "Look for scrub_postponed in its log, and free space on its disk. Otherwise restart the node.",
+        "Look for scrub_postponed in its log, and free space on its disk. Otherwise restart the node "
+        "whose pass `raftkv doctor -o json` shows as running.",
         "the-scrub-has-stopped",
     ),
     Condition(

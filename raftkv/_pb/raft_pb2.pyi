@@ -243,10 +243,16 @@ class HashAsk(_message.Message):
     ROUND_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
+    SCRUBS_FIELD_NUMBER: _builtins.int
+    IS_DISPUTED_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     round: _builtins.int
     index: _builtins.int
     format: _builtins.int
+    scrubs: _builtins.bool
+    """The sender asks for passes of the scrub."""
+    is_disputed: _builtins.bool
+    """The voters differ, and nothing shows which is right."""
     def __init__(
         self,
         *,
@@ -254,10 +260,12 @@ class HashAsk(_message.Message):
         round: _builtins.int = ...,
         index: _builtins.int = ...,
         format: _builtins.int = ...,
+        scrubs: _builtins.bool = ...,
+        is_disputed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "index", b"index", "round", b"round", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "index", b"index", "is_disputed", b"is_disputed", "round", b"round", "scrubs", b"scrubs", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -329,12 +337,14 @@ class ScrubReport(_message.Message):
     IS_UNSOUND_FIELD_NUMBER: _builtins.int
     IS_DUE_FIELD_NUMBER: _builtins.int
     IS_RUNNING_FIELD_NUMBER: _builtins.int
+    IS_SUSPECT_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     digest: _builtins.bytes
     is_unsound: _builtins.bool
     is_due: _builtins.bool
     is_running: _builtins.bool
+    is_suspect: _builtins.bool
     format: _builtins.int
     def __init__(
         self,
@@ -344,11 +354,12 @@ class ScrubReport(_message.Message):
         is_unsound: _builtins.bool = ...,
         is_due: _builtins.bool = ...,
         is_running: _builtins.bool = ...,
+        is_suspect: _builtins.bool = ...,
         format: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "format", b"format", "index", b"index", "is_due", b"is_due", "is_running", b"is_running", "is_unsound", b"is_unsound"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "format", b"format", "index", b"index", "is_due", b"is_due", "is_running", b"is_running", "is_suspect", b"is_suspect", "is_unsound", b"is_unsound"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,15 +376,15 @@ class HashVerdict(_message.Message):
     HASH_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     ROUND_FIELD_NUMBER: _builtins.int
-    MUST_WAIT_FIELD_NUMBER: _builtins.int
+    SENTENCE_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     index: _builtins.int
     hash: _builtins.int
     format: _builtins.int
     round: _builtins.int
     """The state that has answered in this round is wrong, even if it has that hash."""
-    must_wait: _builtins.bool
-    """Stop serving, but keep the data. Only sent to nodes that scrub."""
+    sentence: _builtins.int
+    """See `Sentence` in raftkv/replica/corruption_check.py. Nodes that do not scrub only get 0."""
     def __init__(
         self,
         *,
@@ -382,11 +393,11 @@ class HashVerdict(_message.Message):
         hash: _builtins.int = ...,
         format: _builtins.int = ...,
         round: _builtins.int = ...,
-        must_wait: _builtins.bool = ...,
+        sentence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "hash", b"hash", "index", b"index", "must_wait", b"must_wait", "round", b"round", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["format", b"format", "hash", b"hash", "index", b"index", "round", b"round", "sentence", b"sentence", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

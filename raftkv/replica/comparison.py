@@ -10,7 +10,10 @@ A repair sets a member's data aside, so a healthy replica must never be taken fo
   have the same damage, because one may have received its state from the other.
 - The majority must agree on the stored content too.
 
-Versions before 0.6.0 do not scrub. They count toward a majority for the rolling hash, but never against content.
+Versions before 0.6.0 do not scrub, so a majority that needs them is enough only to repair another such member.
+
+A member whose rolling hash is outvoted with less certainty is a *suspect*. It stops serving, but keeps its data, and is
+cleared if that majority turns out to be damaged.
 """
 
 from __future__ import annotations
@@ -33,16 +36,20 @@ class Finding:
     """The rolling hash of each member that has replied."""
     reports: Mapping[NodeId, ScrubReport]
     """The report of each of them that scrubs."""
-    majority_hash: int | None
-    """The hash of a majority of the voters, none of which is known to be unsound; None if there is none."""
+    right_hash: int | None
+    """The hash of a majority of the voters that are not known to be unsound. Without one, that of the sound voters if
+    they all agree. Otherwise None."""
     sound_voters: frozenset[NodeId]
     """The voters that may lead and supply a repair."""
     wrong: frozenset[NodeId]
     """The members that a sound majority can repair."""
+    suspects: frozenset[NodeId]
     unsound: frozenset[NodeId]
     """The members that know that their data is wrong."""
+    is_disputed: bool | None
+    """Whether voters differ although none of them is known to be wrong. None if the passes cannot be compared."""
     lacks_majority: bool
-    """Whether the replicas differ, and nothing shows which is right."""
+    """Whether the replicas differ, and no pass that is under way will show which is right."""
 
 
 def judge(
@@ -63,24 +70,46 @@ def judge(
     agreeing = {node for node in counted if hashes[node] == majority_hash}
     groups = Counter(contents[node] for node in sorted(agreeing) if node in contents)
     content, content_votes = max(groups.items(), key=lambda group: group[1], default=((0, b""), 0))
-    is_content_disputed = len(set(contents.values())) > len({at for at, _ in contents.values()})
-    other_hash = {node for node in hashes if hashes[node] != majority_hash}
+    other_hash = set() if majority_hash is None else {node for node in hashes if hashes[node] != majority_hash}
     wrong: set[NodeId] = set()
+    sound = counted & contents.keys() - other_hash
     if content_votes >= needed:
         other_content = {node for node, each in contents.items() if each[0] == content[0] and each != content}
         wrong = other_hash | other_content | unsound
         sound = {node for node in agreeing if contents.get(node) == content}
     elif content_votes + len(agreeing - reports.keys()) >= needed and len(groups) <= 1:
-        wrong = other_hash
-        sound = {node for node in agreeing if node in contents or node not in reports}
-    else:
-        sound = counted & contents.keys()
+        wrong = other_hash - reports.keys()
 
-    is_waiting = any(report.is_running for report in reports.values())  # the missing result may decide
-    if majority_hash is None:
-        lacks_majority = len(set(hashes.values())) > 1 or is_content_disputed
-    else:
-        lacks_majority = is_content_disputed and not (wrong or is_waiting)
-    return Finding(
-        index, dict(hashes), dict(reports), majority_hash, frozenset(sound), frozenset(wrong), unsound, lacks_majority
+    # Without a majority, the remaining voters are right only if they all agree.
+    candidates = counted - other_hash - wrong
+    split_indexes = _split_indexes([contents[node] for node in candidates if node in contents])
+    is_disputed: bool | None = False
+    if content_votes < needed:
+        if split_indexes or len({hashes[node] for node in candidates}) > 1:
+            is_disputed = True
+        elif len({contents.get(node) for node in candidates if node in reports}) > 1:
+            is_disputed = None
+    right_hash = majority_hash
+    if right_hash is None and sound and not is_disputed:
+        right_hash = hashes[min(sound)]
+    may_decide = any(
+        reports[node].is_running and reports[node].index not in split_indexes for node in candidates & reports.keys()
     )
+    lacks_majority = len(set(hashes.values())) > 1 if majority_hash is None else False
+    return Finding(
+        index,
+        dict(hashes),
+        dict(reports),
+        right_hash,
+        frozenset(sound),
+        frozenset(wrong),
+        frozenset(other_hash - wrong - unsound),
+        unsound,
+        is_disputed,
+        lacks_majority or (bool(is_disputed) and not may_decide),
+    )
+
+
+def _split_indexes(contents: Collection[tuple[int, bytes]]) -> set[int]:
+    """Return the indexes for which there is more than one digest."""
+    return {index for index, count in Counter(index for index, _ in set(contents)).items() if count > 1}

@@ -17,8 +17,8 @@ Late and repeated messages accuse nobody:
   installs a snapshot.
 - A member accepts a verdict only for the state that has replied in that round, or whose hash contradicts the verdict.
 
-A wrong member stops serving at once. So does one that has failed its own check, if a sound voter can serve instead. A
-leader that is either of these transfers its leadership first. A voter is repaired in four steps:
+A wrong or suspect member stops serving at once. So does one that has failed its own check, if a sound voter can serve
+instead. A leader that stops serving transfers its leadership to a sound voter. A voter is repaired in four steps:
 
 1. The leader raises a CORRUPT alarm for the node, unless another voter has one. So voters are repaired one at a time,
    even across leader changes.
@@ -36,9 +36,10 @@ with the older version would apply the alarm to the whole cluster. A wrong membe
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol
 
 from raftkv._pb.maintenance_pb2 import CORRUPT, AlarmRequest
@@ -56,7 +57,19 @@ SHORT_PAUSE_S = 1.0
 REPLY_MAX_S = 5.0
 """A member that is up but does not reply within this time is left out of the round."""
 PASS_GAP_S = 5.0
-"""The least time between two requests for a pass. A member that cannot finish one makes each next one due."""
+PASS_GAP_S_MAX = 1800.0
+"""The least time between two requests for a pass. It doubles while a member keeps failing to finish one."""
+
+
+class Sentence(enum.IntEnum):
+    """What a verdict asks of its member. Versions that do not scrub know only REPAIR."""
+
+    REPAIR = 0
+    WAIT = 1
+    """Stop serving, and keep the data until the repair."""
+    SUSPECT = 2
+    """Stop serving, until a further verdict."""
+    CLEARED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,6 +83,10 @@ class StateHashRequest:
     index: int
     format: int = HASH_FORMAT
     """The sender's hash format. A receiver with a different format does not reply."""
+    scrubs: bool = False
+    """Whether the sender asks for passes of the scrub."""
+    is_disputed: bool = False
+    """See `StateMachine.is_disputed`. The next leader must know it before its own first round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +111,7 @@ class StateHashVerdict:
     format: int = HASH_FORMAT
     round: int = 0
     """The round in which the member's reply was wrong; 0 from a version that does not scrub."""
-    must_wait: bool = False
-    """Whether the member only stops serving, and keeps its data for now."""
+    sentence: Sentence = Sentence.REPAIR
 
 
 CheckMessage = StateHashRequest | StateHashReply | StateHashVerdict | ScrubRequest
@@ -207,7 +223,7 @@ class CorruptionCheckHost(Protocol):
         ...
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
-        """Handle the discovery that this node's own state is wrong. Unless `verdict.must_wait`, begin its repair."""
+        """Handle the discovery that this node's own state is wrong. Begin its repair if the verdict says so."""
         ...
 
 
@@ -227,10 +243,10 @@ class CorruptionCheck:
         self._round_number = first_round  # of the last round
         self._round: Round | None = None  # the round in progress; only set on the leader
         self._last_reply: tuple[StateMachine, int, int] | None = None  # the state that has replied, term and round
-        self._last_reported: tuple[StateMachine, bool] | None = None  # the state that is wrong, and `must_wait`
+        self._last_reported: tuple[StateMachine, Sentence] | None = None  # the last verdict, and the state concerned
         self._round_deadline = 0.0
         self._next_round_at = 0.0
-        self._next_pass_at = -math.inf
+        self._next_pass_at, self._pass_gap_s = -math.inf, PASS_GAP_S
         self._was_leading = False  # at the last call of `work`
         self._pending_request: tuple[NodeId, StateHashRequest] | None = None  # with its sender, until it is applied
         self.lacks_majority = False
@@ -241,6 +257,8 @@ class CorruptionCheck:
         if isinstance(message, StateHashRequest):
             if message.format == HASH_FORMAT:
                 self._pending_request = (sender, message)
+                if message.scrubs:
+                    self.scrub.led_at, self._host.machine.is_disputed = self._clock(), message.is_disputed
                 self.applied()
         elif isinstance(message, StateHashReply):
             if self._round is not None:
@@ -274,14 +292,22 @@ class CorruptionCheck:
         machine = self._host.machine
         if self._last_reply != (machine, verdict.term, verdict.round) and not is_wrong(machine.hashes, verdict):
             return
-        if self._last_reported not in ((machine, False), (machine, verdict.must_wait)):
-            self._last_reported = (machine, verdict.must_wait)
-            machine.is_diverged = True  # from now on, this node refuses requests
-            self._host.on_corrupt_state(verdict)
+        if not verdict.round:  # the majority of an older leader has not been checked
+            verdict = replace(verdict, sentence=Sentence.SUSPECT)
+        is_final = machine.is_diverged and not machine.is_suspect
+        if is_final and verdict.sentence in (Sentence.SUSPECT, Sentence.CLEARED):
+            return
+        if self._last_reported not in ((machine, Sentence.REPAIR), (machine, verdict.sentence)):
+            self._last_reported = (machine, verdict.sentence)
+            machine.is_diverged = verdict.sentence is not Sentence.CLEARED  # a diverged node refuses requests
+            machine.is_suspect = verdict.sentence is Sentence.SUSPECT
+            if machine.is_diverged:
+                self._host.on_corrupt_state(verdict)
 
     def connected(self) -> None:
         """Schedule a round soon after a member has reconnected, because its disk may have changed meanwhile."""
         self._next_round_at = min(self._next_round_at, self._clock() + SHORT_PAUSE_S)
+        self._next_pass_at, self._pass_gap_s = min(self._next_pass_at, self._clock() + PASS_GAP_S), PASS_GAP_S
 
     def work(self) -> None:
         """Start or conclude a round if that is due. Call this several times a second."""
@@ -302,13 +328,18 @@ class CorruptionCheck:
             finding = finished_round.judge(host.voters(), host.voters_on_record())
             self._conclude(finished_round.request, finding)
             is_scrubbing = self._keep_scrubbing(finding, now)
-            is_repairing = finding.wrong or host.machine.diverged_members  # the members with a CORRUPT alarm
+            is_repairing = (
+                finding.wrong or finding.suspects or host.machine.diverged_members
+            )  # the members with a CORRUPT alarm
             self._next_round_at = now + (SHORT_PAUSE_S if is_scrubbing or is_repairing else ROUND_PAUSE_S)
 
     def _begin_round(self, now: float) -> None:
         host = self._host
-        self._round_number = (self._round_number + 1) % (1 << 63)
-        request = StateHashRequest(host.term, self._round_number, host.machine.applied_index)
+        self._round_number = self._round_number % (1 << 63) + 1
+        machine = host.machine
+        request = StateHashRequest(
+            host.term, self._round_number, machine.applied_index, scrubs=True, is_disputed=machine.is_disputed
+        )
         self._round = Round(request, host.active_members())
         self._round_deadline = now + REPLY_MAX_S
         for member in host.active_members():
@@ -316,32 +347,46 @@ class CorruptionCheck:
 
     def _keep_scrubbing(self, finding: Finding, now: float) -> bool:
         """Ask for a pass if one is due. Return whether a result is awaited."""
-        if not needs_pass(finding.reports.values()):
-            return any(report.is_running for report in finding.reports.values())
-        if now >= self._next_pass_at:
-            self._next_pass_at = now + PASS_GAP_S
-            for member in finding.reports:
-                self._send(member, ScrubRequest(self._host.last_index))
+        reports = finding.reports.values()
+        if all(report.index for report in reports) and len({report.index for report in reports}) == 1:
+            self._pass_gap_s = PASS_GAP_S
+        if not needs_pass(reports):
+            return any(report.is_running for report in reports)
+        if now < self._next_pass_at:
+            return self._next_pass_at - now < ROUND_PAUSE_S
+        self._next_pass_at, self._pass_gap_s = now + self._pass_gap_s, min(2 * self._pass_gap_s, PASS_GAP_S_MAX)
+        for member in finding.reports:
+            self._send(member, ScrubRequest(self._host.last_index))
         return True
 
     def _conclude(self, request: StateHashRequest, finding: Finding) -> None:
         """Send the verdicts, and advance the repairs."""
         host = self._host
-        self.lacks_majority = finding.lacks_majority
+        if finding.is_disputed is not None:
+            host.machine.is_disputed = finding.is_disputed
+        # A dispute that was reported lasts until it is settled, also while the next pass runs.
+        self.lacks_majority = finding.lacks_majority or (self.lacks_majority and host.machine.is_disputed)
         if finding.lacks_majority:
             host.on_no_majority(finding)
-        stopped = finding.wrong | finding.unsound if finding.sound_voters else frozenset()
-        if host.node_id in stopped:  # it must supply no repair
-            repairs: Collection[NodeId] = ()
-            host.hand_over(min(finding.sound_voters))
+        sentences = {
+            member: Sentence.CLEARED
+            for member, report in finding.reports.items()
+            if report.is_suspect and finding.hashes[member] == finding.right_hash
+        }
+        sentences |= dict.fromkeys(finding.suspects, Sentence.SUSPECT)
+        sentences |= dict.fromkeys(
+            finding.wrong | finding.unsound if finding.sound_voters else finding.wrong, Sentence.WAIT
+        )
+        if sentences.get(host.node_id) in (Sentence.WAIT, Sentence.SUSPECT):  # it must supply no repair
+            if finding.sound_voters:
+                host.hand_over(min(finding.sound_voters))
         else:
-            repairs = self._advance_repairs(finding)
-        for member in sorted(stopped):
-            # Older versions would not wait.
-            if member in repairs or member in finding.reports:
-                right_hash = finding.hashes[member] if finding.majority_hash is None else finding.majority_hash
+            sentences |= dict.fromkeys(self._advance_repairs(finding), Sentence.REPAIR)
+        for member, sentence in sorted(sentences.items()):
+            if sentence is Sentence.REPAIR or member in finding.reports:
+                right_hash = finding.hashes[member] if finding.right_hash is None else finding.right_hash
                 verdict = StateHashVerdict(
-                    request.term, finding.index, right_hash, round=request.round, must_wait=member not in repairs
+                    request.term, finding.index, right_hash, round=request.round, sentence=sentence
                 )
                 self._send(member, verdict)
 
@@ -350,11 +395,11 @@ class CorruptionCheck:
         host = self._host
         if not host.has_store_records():
             return finding.wrong  # they keep their data, so nobody needs to wait
-        if finding.majority_hash is None:
+        if finding.right_hash is None:
             return ()
         alarmed, learners, joining = host.machine.diverged_members, host.learners(), host.joining_learners()
         for member in sorted(alarmed - finding.wrong - finding.unsound):
-            if member in host.members() and finding.hashes.get(member) != finding.majority_hash:
+            if member in host.members() and finding.hashes.get(member) != finding.right_hash:
                 continue  # the member has not reported the correct hash yet
             if member in host.voters() and member not in host.voters_on_record():
                 host.readmit(member)

@@ -10,6 +10,7 @@ the leader that has asked for it. A member that nobody asks, because it has no l
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
@@ -19,7 +20,7 @@ from raftkv.state.machine import StateMachine
 INTERVAL_S = 3600.0
 """The pause between the end of one pass and the next."""
 ASK_WAIT_S = 30.0
-"""How long a member whose pass is due waits for the leader's request."""
+"""How long a member whose pass is due waits for the leader's request. It is longer than the pause between rounds."""
 OVERDUE_S = 3 * INTERVAL_S
 """After this long without a pass, or without a step of the running one, the scrub counts as stopped."""
 STEP_COST = 200
@@ -44,6 +45,8 @@ class ScrubReport:
     """Whether the replica has failed its own check, or was told that it is wrong."""
     is_due: bool = False
     is_running: bool = False
+    is_suspect: bool = False
+    """Whether it has stopped serving on suspicion; see `raftkv.replica.comparison`."""
     format: int = DIGEST_FORMAT
 
 
@@ -101,6 +104,8 @@ class Scrub:
         self.finished_at = self._stepped_at = clock()
         """When the last pass was finished; before the first, when the node started."""
         self._ended_at = self.finished_at  # also of a pass that was given up
+        self.led_at = -math.inf
+        """When a leader that asks for passes was last heard."""
 
     @property
     def last(self) -> ScrubPass | None:
@@ -120,7 +125,8 @@ class Scrub:
         machine, last = self._machine(), self.last
         index, digest = (0, b"") if last is None else (last.index, last.digest)
         is_due = last is None or self._clock() - self.finished_at >= INTERVAL_S
-        return ScrubReport(index, digest, machine.is_unsound, is_due, is_running=self.running is not None)
+        is_unsound = bool(machine.damage) or (machine.is_diverged and not machine.is_suspect)
+        return ScrubReport(index, digest, is_unsound, is_due, self.running is not None, machine.is_suspect)
 
     def on_request(self, request: ScrubRequest) -> None:
         """Begin a pass as soon as the requested index is applied."""
@@ -137,7 +143,9 @@ class Scrub:
 
     def work(self) -> None:
         """Begin a pass that the leader has failed to ask for. Call this every few seconds at least."""
-        due_at = self._ended_at if self.last is None else max(self._ended_at, self.finished_at + INTERVAL_S)
+        due_at = self._ended_at
+        if self.last is not None:  # the leader may be waiting for a slower member, to compare it with this result
+            due_at = max(due_at, self.finished_at + INTERVAL_S, self.led_at)
         if self._clock() >= due_at + ASK_WAIT_S and self._machine().applied_index:
             self._begin()
 
@@ -156,5 +164,5 @@ class Scrub:
         """Take the result of the running pass, if it has one."""
         ended, self.running, self._ended_at = self.running, None, self._clock()
         if ended is not None and (ended.digest or ended.problem):
-            ended.machine.damage = ended.problem
+            ended.machine.damage = ended.problem or ended.machine.damage
             self._last, self.finished_at = ended, self._ended_at

@@ -216,6 +216,10 @@ class StateMachine:
         """The members whose replicas have diverged. Their CORRUPT alarms do not stop other members."""
         self.is_diverged = False
         """Whether this replica has diverged. The node sets this flag and stops serving requests."""
+        self.is_suspect = False
+        """Whether `is_diverged` may yet be taken back."""
+        self.is_disputed = False
+        """Whether the voters differ, and nothing shows which is right. A snapshot would then give one a second vote."""
         self.damage = ""
         """How this replica has failed its own check (`raftkv.state.consistency`), if it has. The node sets this."""
         self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ import pytest
 import raftkv
 from raftkv._pb.auth_pb2 import Role
 from raftkv.replica import corruption_check, scrub
+from raftkv.server.disk import scrubber
 from raftkv.server.runtime import runtime
 from raftkv.server.snapshots.checked import CheckedRecords
 from raftkv.state import consistency, keys, machine
@@ -383,3 +385,105 @@ async def test_a_slow_pass_outlasts_its_leader_and_is_not_overdue(virtual, monke
             assert not any("scrub_overdue" in conditions(member) for member in virtual.members)
     await until(lambda: logged(virtual, "set aside"), 20)
     assert logged(virtual, "set aside") == ["n1"]
+
+
+async def slow_down(virtual, monkeypatch):
+    """From now on, a pass takes about a minute."""
+    async with virtual.client() as client:
+        await asyncio.gather(*(client.put(f"k{number}", "v") for number in range(30)))
+    monkeypatch.setattr(scrub, "STEP_COST", 1)
+    monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 1000)
+
+
+@pytest.mark.parametrize("damaged_count", [1, 2])
+async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virtual, monkeypatch, damaged_count):
+    gone = await start(virtual, 3)
+    await slow_down(virtual, monkeypatch)
+    damaged, odd = virtual.members[:damaged_count], virtual.members[0 if damaged_count == 1 else 2]
+    for member in virtual.members:
+        await member.crash()
+        member.disk.state.write([gone] * (member in damaged), ())
+    for member in virtual.members:
+        member.start()
+    async with virtual.client() as client:
+        await client.delete("gone")
+    await until(lambda: "replica_differs" in conditions(odd), 5)
+    await asyncio.sleep(20)
+    assert not logged(virtual, "set aside")
+    await until(lambda: not conditions(odd) - {"replicas_disagree"})
+    assert logged(virtual, "set aside") == ([odd.name] if damaged_count == 1 else [])
+
+
+async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeypatch):
+    await start(virtual, 3, snapshot_entries=10, snapshot_catchup_entries=3)
+    [leader] = virtual.leaders()
+    late = next(each for each in virtual.members if each is not leader)
+    await late.stop()
+    async with virtual.client(leader) as client:
+        for _ in range(40):
+            await client.put("k", "v")
+    leader.node.storage.state.write([A_ROLE], ())
+    leader.node.api.scrub._last = None
+    await until(lambda: "replicas_disagree" in conditions(leader))
+    await slow_down(virtual, monkeypatch)
+    monkeypatch.setattr(scrub, "INTERVAL_S", 10)
+    late.start()
+    for _ in range(150):
+        await asyncio.sleep(1)
+        assert "replicas_disagree" in conditions(leader)
+    assert not logged(virtual, "set aside", "snapshot_installed")
+
+
+async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
+    await start(virtual, 3)
+    await slow_down(virtual, monkeypatch)
+    monkeypatch.setattr(scrubber, "PAUSE_FACTOR", 100)
+    monkeypatch.setattr(scrub, "INTERVAL_S", 5)
+    slow = next(each for each in virtual.members if each not in virtual.leaders())
+    slow.node.storage.state.write([A_ROLE], ())
+    slow.node._scrubber._thread_clock = itertools.count(0.0, 0.015).__next__
+    async with virtual.client() as client, asyncio.timeout(200):
+        while not logged(virtual, "set aside"):
+            await client.delete("none")
+            await asyncio.sleep(5)
+    assert logged(virtual, "set aside") == [slow.name]
+
+
+async def test_a_member_that_finishes_no_pass_does_not_keep_the_others_busy(virtual):
+    await start(virtual, 3)
+    own = next(each for each in virtual.members if each not in virtual.leaders()).node.api.scrub
+    own._last, own._run = None, lambda *_: own.end()
+    await asyncio.sleep(300)
+    assert len(logged(virtual, "scrub_finished")) < 30
+
+
+async def test_a_repair_is_finished_although_a_second_voter_is_found_damaged_meanwhile(virtual):
+    gone = await start(virtual, 3)
+    first, second = [each for each in virtual.members if each not in virtual.leaders()]
+    await damage([first], A_ROLE)
+    await until(lambda: logged(virtual, "set aside"))
+    second.node.storage.state.write([gone], ())
+    scrubber.note_damage(second.node.api.machine, "found by a backup")
+    await until(lambda: logged(virtual, "set aside") == [first.name, second.name] and is_settled(virtual))
+
+
+async def test_a_voter_that_a_repair_needs_is_not_removed(virtual):
+    await start(virtual, 3)
+    [leader] = virtual.leaders()
+    wrong, needed = [each for each in virtual.members if each is not leader]
+    await damage([wrong], A_ROLE)
+    await until(lambda: wrong.node.tasks.stopping)
+    async with virtual.client(leader, retry=None) as client:
+        with pytest.raises(raftkv.RaftkvError, match=f"{wrong.name} is being repaired"):
+            await client.cluster.remove(needed.node.api.node_id)
+    await until(lambda: is_settled(virtual))
+
+
+async def test_of_two_voters_the_damaged_one_is_removed_as_the_manual_says(virtual):
+    gone = await start(virtual, 2)
+    damaged, sound = virtual.members
+    await damage([damaged], gone)
+    await until(lambda: "replica_differs" in conditions(damaged) and virtual.leaders() == [sound])
+    async with virtual.client(sound) as client:
+        await client.cluster.remove(damaged.node.api.node_id)
+        await client.put("k", "v")

@@ -59,9 +59,8 @@ def scrub_line(survey: Survey) -> str:
     if not ages:
         return f"Last scrub: none since the nodes started.{running}" if found else ""
     phrases = _PHRASES | {"sound": "consistent data on"} if len(survey.members) == 1 else _PHRASES
-    results = (
-        f"{phrase} {', '.join(names)}"
-        for result, phrase in phrases.items()
-        if (names := [each.member for each in found if each.result == result])
-    )
+    groups: dict[tuple[Result, int], list[str]] = {}  # members agree only with those at the same index
+    for each in sorted(found, key=lambda each: list(phrases).index(each.result)):
+        groups.setdefault((each.result, each.index * (each.result == "agrees")), []).append(each.member)
+    results = (f"{phrases[result]} {', '.join(names)}" for (result, _), names in groups.items())
     return f"Last scrub: {age_text(max(ages))} ago; {'; '.join(results)}.{running}"

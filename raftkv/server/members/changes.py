@@ -277,6 +277,8 @@ class MemberChanges:
             command: applied together with the change; sets or deletes the member's attributes.
             attributes: the payload of `command`: name and URLs of the member.
         """
+        if kind in (ConfChangeKind.REMOVE, ConfChangeKind.JOIN):
+            self._check_repairs_without(member_id)
         context = b""
         if command is not None and attributes is not None:
             # The command travels in the `context` field of the membership change.
@@ -285,6 +287,17 @@ class MemberChanges:
             await self._node.members.change_conf(ConfChange(((kind, member_id),), context), deadline)
         except InvalidConfChange as error:
             raise self._no_majority_error(error) from error
+
+    def _check_repairs_without(self, member_id: int) -> None:
+        """Raise if the other voters have a majority only with one that is about to give up its data."""
+        node = self._node
+        voters, progress = set(node.conf.voters) - {member_id}, node.members.peer_progress()
+        wrong = voters & node.machine.diverged_members
+        if wrong and member_id in node.conf.voters:
+            away = {voter for voter, each in progress.items() if not (each.active and each.on_record)}
+            if 2 * len(voters - wrong - away) <= len(voters):
+                names = ", ".join(_name_of(self._require_member(voter)) for voter in sorted(wrong))
+                raise Unhealthy(f"no majority would answer: {names} is being repaired")
 
     def _no_majority_error(self, error: InvalidConfChange) -> NoMajority:
         """Return the error for a change that would lose the quorum, naming the voters that are unavailable."""

@@ -20,7 +20,7 @@ from typing import Any
 from raftkv._pb import raft_pb2 as pb
 from raftkv.raft import messages as raft_messages
 from raftkv.raft.types import ConfState, Entry, EntryKind, SnapshotMeta, StoreRecord
-from raftkv.replica.corruption_check import CheckMessage, StateHashReply, StateHashRequest, StateHashVerdict
+from raftkv.replica.corruption_check import CheckMessage, Sentence, StateHashReply, StateHashRequest, StateHashVerdict
 from raftkv.replica.effects import Forward
 from raftkv.replica.effects import PeerMessage as ReplicaMessage
 from raftkv.replica.leases.lessor import LeaseTimeLeft
@@ -33,6 +33,7 @@ PeerMessage = ReplicaMessage | LeaseRequest | LeaseReply | CheckMessage | TraceR
 """Any message on the long-lived stream between two nodes. Its protobuf form is `pb.PeerMessage`."""
 
 _NORMAL = EntryKind.NORMAL  # nearly all entries have this kind, and a constant is faster than `EntryKind(kind)`
+_SENTENCES = {int(sentence): sentence for sentence in Sentence}
 
 # Encoders. Each function copies one type of message into the protobuf message `out`.
 
@@ -164,9 +165,7 @@ def _encode_hash_request(out: pb.PeerMessage, message: StateHashRequest) -> None
 
     `round` is the id of the comparison, and `format` is the version of the hash format.
     """
-    out.hash_ask.CopyFrom(
-        pb.HashAsk(term=message.term, round=message.round, index=message.index, format=message.format)
-    )
+    out.hash_ask.CopyFrom(pb.HashAsk(**asdict(message)))
 
 
 def _encode_hash_reply(out: pb.PeerMessage, message: StateHashReply) -> None:
@@ -253,7 +252,9 @@ def _decode_lease_reply(proto: pb.LeaseAnswer) -> LeaseReply:
 
 def _decode_hash_reply(proto: pb.HashAnswer) -> StateHashReply:
     scrub = proto.scrub
-    report = ScrubReport(scrub.index, scrub.digest, scrub.is_unsound, scrub.is_due, scrub.is_running, scrub.format)
+    report = ScrubReport(
+        scrub.index, scrub.digest, scrub.is_unsound, scrub.is_due, scrub.is_running, scrub.is_suspect, scrub.format
+    )
     return StateHashReply(proto.term, proto.round, proto.index, proto.hash, report if proto.HasField("scrub") else None)
 
 
@@ -279,10 +280,12 @@ _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     "forward": _decode_forward,
     "lease_ask": lambda proto: LeaseRequest(proto.term, proto.context, tuple(proto.renew), tuple(proto.look)),
     "lease_answer": _decode_lease_reply,
-    "hash_ask": lambda proto: StateHashRequest(proto.term, proto.round, proto.index, proto.format),
+    "hash_ask": lambda proto: StateHashRequest(
+        proto.term, proto.round, proto.index, proto.format, proto.scrubs, proto.is_disputed
+    ),
     "hash_answer": _decode_hash_reply,
     "hash_verdict": lambda proto: StateHashVerdict(
-        proto.term, proto.index, proto.hash, proto.format, proto.round, proto.must_wait
+        proto.term, proto.index, proto.hash, proto.format, proto.round, _SENTENCES.get(proto.sentence, Sentence.SUSPECT)
     ),
     "scrub_ask": lambda proto: ScrubRequest(proto.index),
     "trace_ask": lambda proto: TraceRequest(proto.checksum),

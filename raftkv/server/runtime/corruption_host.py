@@ -11,7 +11,7 @@ from raftkv._pb.maintenance_pb2 import AlarmRequest
 from raftkv.raft.core import Raft
 from raftkv.raft.types import NodeId
 from raftkv.replica.comparison import Finding
-from raftkv.replica.corruption_check import CheckMessage, StateHashVerdict
+from raftkv.replica.corruption_check import CheckMessage, Sentence, StateHashVerdict
 from raftkv.replica.corruption_view import RaftView
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.scrubber import Scrubber
@@ -90,7 +90,7 @@ class NodeCorruptionHost(RaftView):
         storage, raft = self._storage, self._raft
         # `verdict.hash` is the majority's state hash at the log index `verdict.index`.
         local_hash = storage.machine.hashes.at(verdict.index) or 0
-        can_rebuild = self.can_rebuild() and not verdict.must_wait
+        can_rebuild = self.can_rebuild() and verdict.sentence is Sentence.REPAIR
         structlog.get_logger().error(
             "replica_differs",
             index=verdict.index,

@@ -148,9 +148,9 @@ class SnapshotSender:
         budget.resume(self._spool.discard)
         machine = self._storage.machine
         try:
-            if machine.is_unsound:
+            if machine.is_unsound or machine.is_disputed:
                 await asyncio.sleep(NO_ROOM_PAUSE_S)  # Raft would ask again at once
-                raise SnapshotFailed("this node's data is wrong, so another member must lead")
+                raise SnapshotFailed("this node's data may be wrong, so it is not copied; run `raftkv doctor`")
             file = await self._snapshot_file(index)
             snapshot_index = self._catch_up_indexes[peer] = file.meta.index
             started_at = self._clock()

@@ -16,7 +16,7 @@ from raftkv.replica.admission.greeting import Greeting
 from raftkv.replica.admission.history import LEGACY_ID, History, history_at_start
 from raftkv.replica.admission.standing import Standing
 from raftkv.replica.comparison import Finding
-from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck, StateHashVerdict
+from raftkv.replica.corruption_check import CheckMessage, CorruptionCheck, Sentence, StateHashVerdict
 from raftkv.replica.corruption_view import RaftView
 from raftkv.replica.effects import Persist
 from raftkv.replica.scrub import Scrub, ScrubPass
@@ -247,7 +247,7 @@ class _ComparisonHost(RaftView):
 
     def on_corrupt_state(self, verdict: StateHashVerdict) -> None:
         self._node.world.check_verdict(self._node)
-        if self.can_rebuild() and not verdict.must_wait:
+        if self.can_rebuild() and verdict.sentence is Sentence.REPAIR:
             self._node.world.check_repair(self._node)
             self._node.restart_empty((self.node_id, self._node.cluster_id))
 

@@ -12,6 +12,7 @@ from raftkv.replica.corruption_check import (
     SHORT_PAUSE_S,
     CorruptionCheck,
     Round,
+    Sentence,
     StateHashReply,
     StateHashRequest,
     StateHashVerdict,
@@ -42,14 +43,14 @@ def judged(hashes, voters=VOTERS, voters_on_record=None, reports=None):
 @pytest.mark.parametrize("odd", VOTERS)
 def test_the_one_that_differs_is_found_whoever_leads(odd):
     finding = judged({node: 5 if node == odd else 8 for node in VOTERS})
-    assert (finding.majority_hash, finding.wrong, finding.lacks_majority) == (8, {odd}, False)
+    assert (finding.right_hash, finding.wrong, finding.lacks_majority) == (8, {odd}, False)
 
 
 def test_without_a_majority_of_all_voters_nobody_is_accused():
     assert judged({1: 5, 2: 8}).wrong == set()
     assert judged({1: 5, 2: 6, 3: 7}).wrong == set()
     five = judged({1: 8, 2: 8, 3: 5}, voters=(1, 2, 3, 4, 5))
-    assert (five.majority_hash, five.wrong, five.lacks_majority) == (None, set(), True)
+    assert (five.right_hash, five.wrong, five.lacks_majority) == (None, set(), True)
 
 
 @pytest.mark.parametrize(
@@ -67,17 +68,20 @@ def test_without_a_majority_of_all_voters_nobody_is_accused():
         ((8, 8, 5), (UNCHECKED, UNCHECKED, SOUND), set(), False),
         ((8, 8, 5), (SOUND, OTHER, SOUND), set(), True),
         ((8, 8, 5), (SOUND, SOUND, OLD), {3}, False),
-        ((8, 8, 5), (SOUND, OLD, UNCHECKED), {3}, False),
+        ((8, 8, 5), (SOUND, OLD, UNCHECKED), set(), False),
+        ((8, 8, 5), (OLD, OLD, SOUND), set(), False),
         ((8, 8, 5), (OLD, OLD, OLD), {3}, False),
     ],
 )
 def test_only_voters_that_have_passed_their_own_check_and_agree_make_a_majority(hashes, reports, wrong, lacks_majority):
     finding = judged(dict(zip(VOTERS, hashes, strict=True)), reports=reports)
     assert (finding.wrong, finding.lacks_majority) == (wrong, lacks_majority)
+    is_outvoted = hashes[2] == 5 and DAMAGED not in reports
+    assert finding.suspects == ({3} - wrong if is_outvoted else set())
 
 
 def test_a_voter_whose_store_does_not_count_has_no_say():
-    assert judged({1: 5, 2: 5, 3: 8}, voters_on_record=(1, 3)).majority_hash is None
+    assert judged({1: 5, 2: 5, 3: 8}, voters_on_record=(1, 3)).right_hash is None
 
 
 @pytest.mark.parametrize(
@@ -127,10 +131,10 @@ def test_memory_is_bounded_and_knows_nothing_of_indexes_it_has_not_seen():
 @pytest.mark.parametrize(
     "message",
     [
-        StateHashRequest(1, 2, 3, 4),
+        StateHashRequest(1, 2, 3, 4, True, True),
         StateHashReply(1, 2, 3, (1 << 64) - 1),
-        StateHashVerdict(1, 2, (1 << 64) - 1, 4, 5, True),
-        StateHashReply(1, 2, 3, 4, ScrubReport(5, b"6", True, False, True, 7)),
+        StateHashVerdict(1, 2, (1 << 64) - 1, 4, 5, Sentence.WAIT),
+        StateHashReply(1, 2, 3, 4, ScrubReport(5, b"6", True, False, True, True, 7)),
         ScrubRequest(8),
     ],
 )
@@ -195,7 +199,7 @@ class Node:
         self.log.append(("disagree", finding.index))
 
     def on_corrupt_state(self, verdict):
-        self.log.append(("wait" if verdict.must_wait else "differ", verdict.index))
+        self.log.append(("differ" if verdict.sentence is Sentence.REPAIR else "wait", verdict.index))
 
     def apply(self, kind, payload):
         self.machine.apply(self.machine.applied_index + 1, 1, (Group(1, 1, (Command(1, kind, payload),)),))
@@ -273,6 +277,12 @@ def test_a_verdict_about_a_state_that_was_replaced_since_is_ignored(cluster):
     node.machine = replaced
     node.check.receive(1, verdict)
     assert node.log == [("differ", 0)]
+
+
+def test_the_verdict_of_an_older_leader_stops_a_node_but_does_not_cost_it_its_data(cluster):
+    node = cluster[2]
+    node.check.receive(1, StateHashVerdict(1, 0, hash=12345))
+    assert (node.log, node.machine.is_diverged, node.check.scrub.report().is_unsound) == ([("wait", 0)], True, False)
 
 
 def mark_third(cluster):
