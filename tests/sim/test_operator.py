@@ -128,7 +128,7 @@ MUTANTS = {
     a_late_greeting_is_proof: 31,
     greetings_never_reveal_lost_entries: 54,
     a_rolled_back_node_keeps_its_id: 17,
-    lost_writes_are_repaired_away: 59,
+    lost_writes_are_repaired_away: 74,
     a_snapshot_hides_lost_writes: 74,
     leaders_of_one_term_look_alike: 59,
     the_term_of_a_copy_rises_by_one: 115,
