@@ -249,6 +249,7 @@ def test_apscheduler_has_its_jobs_and_runs_them(upgraded: tuple[Client, Any]) ->
     with program_with_adapters.apscheduler(client) as scheduler:
         assert program_with_adapters.jobs_of(scheduler) == seen["apscheduler"]
         assert [job[0] for job in seen["apscheduler"]] == ["hourly", "one-off", "paused"]
+        until(lambda: recipes.Jobs(client).get("aps/hourly").runner)  # the scheduler campaigns in the background
         recipes.Jobs(client).run_now("aps/hourly")
         runs = program_with_adapters.wait_for_runs(client, "aps/hourly", 2)
         assert [run.outcome for run in runs] == ["succeeded", "succeeded"]
