@@ -69,6 +69,9 @@ STATE_OPTIONS = EngineOptions(
     block_bytes=8 << 10,  # a read verifies a whole block, and a merge writes each block with one call
     bloom_filter_bits=10,
 )
+_BEFORE_EVERY_KEY = b"\0"
+"""Each write during a rewrite also deletes this unused key. The inputs of a manual merge can have gaps, and LevelDB may
+flush a memtable into one, where it overlaps the merge's output and hides keys. One that begins here fits in no gap."""
 FILTER_KEYS_AT_OPEN = 50_000
 """How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
 Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
@@ -104,6 +107,7 @@ class StateStore:
         # that is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and
         # discard the newer log. A `sync` at that time would wrongly report the writes in the newer log as durable.
         self._maintenance_lock = threading.Lock()
+        self._is_rewriting = False  # see `_BEFORE_EVERY_KEY`
         self._retired = False  # True once the state is closed or replaced: `sync` and `compact` do nothing then
         self._readers: set[int] = set()  # the numbers of open `StateView`s and `HeldTables`
         self._readers_changed = threading.Condition()
@@ -238,6 +242,8 @@ class StateStore:
             self._filter.add_all(filter_keys)
             for key in deletes:
                 batch.delete(key)
+            if self._is_rewriting:
+                batch.delete(_BEFORE_EVERY_KEY)
             self._engine.write(batch, sync=False)
 
     def view(self) -> StateView:
@@ -251,7 +257,13 @@ class StateStore:
                 cursor = self._handle.raw_iterator(verify_checksums=True, fill_cache=False)
             except leveldb.Error as error:
                 raise CorruptRecord(self.path, b"", error_text(error)) from error
-            return StateView(self._engine, cursor, self._add_reader(), self._recent_writes, self._reader_closed)
+            return StateView(
+                self._engine, cursor, self._add_reader(), self._recent_writes, self._never_had, self._reader_closed
+            )
+
+    def _never_had(self, key: bytes) -> bool:
+        """The filter forgets no key, so it serves every view."""
+        return key[:1] == self._filter_prefix and not self._may_have(key)
 
     def hold_tables(self) -> HeldTables:
         """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
@@ -299,7 +311,12 @@ class StateStore:
         """
         with self._maintenance_lock:
             if not self._retired:
-                self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
+                with self._write_lock:
+                    self._is_rewriting = True
+                try:
+                    self._engine.rewrite(start, stop)  # a LevelDB compaction that includes the last level
+                finally:
+                    self._is_rewriting = False
 
     def prefix_merge_bytes(self, prefixes: Iterable[bytes]) -> int:
         """Return the free space that `compact_prefixes` needs."""

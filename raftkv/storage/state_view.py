@@ -37,6 +37,8 @@ PAUSE_S = 0.0001
 A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
 event loop would wait 5 ms (Python's switch interval) whenever it needs the GIL, which would delay every client.
 """
+_GAPS_MAX = 32
+"""A view remembers this many ranges without keys, because each may hold a million deleted ones."""
 
 
 class StateView:
@@ -52,6 +54,7 @@ class StateView:
         cursor: leveldb.RawIterator,
         number: int,
         recent_writes: RecentWrites,
+        never_had: Callable[[bytes], bool],
         on_close: Callable[[int], None],
     ) -> None:
         self._path = engine.path
@@ -59,10 +62,11 @@ class StateView:
         self._cursor = cursor
         self._number = number  # 0 once closed, so that every key appears to have been written
         self._writes = recent_writes
+        self._never_had = never_had
         self._on_close = on_close  # called once, with the number
         self._lock = threading.Lock()  # for the cursor and the two fields below
         self._position: bytes | None = None  # the key at which a batch has left the cursor
-        self._gap: tuple[bytes, bytes | None] = (b"", b"")  # a range that has no keys
+        self._gaps: dict[bytes | None, bytes] = {}  # stop -> start of ranges that have no keys; the last used last
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None.
@@ -149,15 +153,21 @@ class StateView:
         cursor = self._cursor
         with self._lock:
             self._check_open()
-            gap_start, gap_stop = self._gap
-            if gap_start <= key and (gap_stop is None or key < gap_stop):
-                return None  # or each key of a large delete would step over all the others
+            if self._never_had(key):
+                return None
+            gaps = self._gaps
+            for stop, start in gaps.items():
+                if start <= key and (stop is None or key < stop):
+                    gaps[stop] = gaps.pop(stop)
+                    return None
             self._position = None
             cursor.seek(key)
             found = cursor.key() if cursor.valid() else None
             if found == key:
                 return cursor.value()
-            self._gap = key, found
+            gaps[found] = key
+            if len(gaps) > _GAPS_MAX:
+                del gaps[next(iter(gaps))]
             return None
 
     def _read_batch(

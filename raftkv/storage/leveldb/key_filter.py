@@ -94,7 +94,8 @@ class KeyFilter:
             return True
         key_hash = hash(key)
         bits = _BIT_PATTERNS[key_hash >> _PATTERN_SHIFT & _PATTERN_MASK]
-        return self._words[key_hash & self._mask] & bits == bits
+        index = key_hash & self._mask  # first, because another thread may double the array
+        return self._words[index] & bits == bits
 
     def may_have_range(self, start: bytes, stop: bytes | None) -> bool:
         """Return False if [start, stop) is a top directory that definitely has no key."""

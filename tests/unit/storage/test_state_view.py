@@ -17,6 +17,7 @@ import pytest
 
 import raftkv
 from raftkv.storage import recent_writes, state_view
+from raftkv.storage.leveldb.files import read_manifest
 from raftkv.storage.state_store import STATE_OPTIONS, StateStore
 
 PAIRS = [(b"%05d" % number, b"old %d" % number) for number in range(0, 5000, 2)]
@@ -111,6 +112,33 @@ def test_only_written_keys_are_looked_up_with_the_cursor_and_a_gap_only_once(sta
         state.write(PAIRS[100:], ())
         assert not any(view.get(key) for key, _ in PAIRS[100:])
         assert cursor.seek.call_count == 1
+        state.write([(b"00001", b"new")], ())
+        assert not any(view.get(key) or view.get(b"00001") for key, _ in PAIRS[100:])
+        assert cursor.seek.call_count == 2, "misses in two gaps take turns"
+
+
+def test_a_key_that_the_filter_does_not_know_needs_no_cursor(tmp_path):
+    with closing(StateStore.open(tmp_path / "s", create=True, filter_prefix=b"c")) as state:
+        state.write([(b"cdeleted", b"old")], ())
+        with closing(state.view()) as view:
+            state.write((), [b"cdeleted", b"cnever"])
+            view._cursor = cursor = mock.Mock(wraps=view._cursor)
+            assert (view.get(b"cnever"), view.get(b"cdeleted"), cursor.seek.call_count) == (None, b"old", 1)
+
+
+def test_a_memtable_of_a_rewrite_spans_from_the_first_key(state):
+    """Otherwise LevelDB could flush it into a gap between the inputs of the merge, where it would hide keys."""
+    engine = state._engine
+
+    def rewrite(start, stop):
+        engine.compact(stop, stop + b"\0")
+        state.write([(b"m", b"new")], ())
+        engine.compact(stop, stop + b"\0")
+
+    with mock.patch.object(engine, "rewrite", rewrite):
+        state.compact()
+    newest = max(table for level in read_manifest(state.path).levels for table in level)
+    assert (newest.smallest, newest.largest) == (b"\0", b"m")
 
 
 def test_large_values_are_not_read_far_ahead(state):
