@@ -55,6 +55,8 @@ class DiskBudget:
         self._was_used = False  # whether any work has begun or ended since the last `check`
         self._released_at = -math.inf  # when the last work's files will be gone
         self._repaid_at = -math.inf  # the same for work that was interrupted after borrowing
+        self._scrub_released_at = -math.inf  # the same for the tables that a scrub has kept
+        self._replaced_bytes: Callable[[], int] = int  # see `check`
         self.long_reads = LongReads()
         self.is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
@@ -90,6 +92,8 @@ class DiskBudget:
         """
         borrows = may_borrow and self.room() < size_bytes
         if (room := self.room(makes_room=makes_room, may_borrow=borrows)) < size_bytes:
+            if self.long_reads.has_scrub and self._replaced_bytes() >= size_bytes - room:
+                self.long_reads.end_scrub()  # so that the next attempt fits
             free_bytes, _ = self._disk_space()
             needed_bytes = free_bytes - room + size_bytes
             raise NoRoom(
@@ -126,11 +130,16 @@ class DiskBudget:
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
         is_short = self.free_bytes < reserve
-        if is_short and self.long_reads.has_old(now):
+        self._replaced_bytes = replaced_bytes
+        if is_short and now >= self._scrub_released_at and (self.long_reads.has_scrub or self.long_reads.has_old(now)):
             # They may neither raise the alarm, nor take more than a third of what a full disk has left.
             allowed_bytes = min(self.free_bytes // 2, math.inf if self.is_full else reserve - self.free_bytes - 1)
             if replaced_bytes() > allowed_bytes:
-                self.long_reads.end_old(now)
+                if self.long_reads.has_scrub:  # ending it may be enough, and nobody waits for it
+                    self.long_reads.end_scrub()
+                    self._scrub_released_at = now + RELEASE_S / 2
+                else:
+                    self.long_reads.end_old(now)
                 self._was_used = True
         if self._claims or self._kept or self._was_used:
             self._released_at, self._was_used = now + RELEASE_S, False

@@ -100,13 +100,19 @@ class LongReads:
         for read in self._old(now):
             self._end(read, "the node's disk has filled up meanwhile")
 
+    @property
+    def has_scrub(self) -> bool:
+        """Whether a pass of the scrub is running."""
+        return any(read.purpose == SCRUBBING for read in self._reads)
+
     def end_scrub(self) -> None:
-        """End a pass of the scrub, which would keep the tables that a defragmentation replaces."""
+        """End a pass of the scrub, to free the tables that it keeps."""
         for read in [read for read in self._reads if read.purpose == SCRUBBING]:
-            self._end(read, "a defragmentation needs its space")
+            self._end(read, "other work needs the disk space that it keeps")
 
     def _old(self, now: float) -> list[LongRead]:
-        return [read for read in self._reads if read.seen_at is not None and now - read.seen_at >= LONG_S]
+        reads = [read for read in self._reads if read.purpose != SCRUBBING]
+        return [read for read in reads if read.seen_at is not None and now - read.seen_at >= LONG_S]
 
     def _end(self, read: LongRead, reason: str) -> None:
         self.remove(read)

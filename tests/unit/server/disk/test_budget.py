@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from raftkv.server.disk.budget import LAST_BYTES, RELEASE_S, RESERVE_BYTES, RETRY_S, DiskBudget
+from raftkv.server.disk.long_reads import SCRUBBING
 from raftkv.server.errors import NoRoom
 
 
@@ -96,3 +97,23 @@ def test_files_for_a_retry_go_in_time_or_when_space_is_short(budget):
     budget.free = RESERVE_BYTES - 1
     budget.check(RETRY_S)
     assert (late.call_count, resumed.call_count, short.call_count, budget.is_full) == (1, 0, 1, False)
+
+
+async def test_the_scrub_gives_way_first_and_to_work_that_lacks_its_space(budget):
+    ended = []
+
+    def add(purpose):
+        return budget.long_reads.add(purpose, lambda _: ended.append(purpose))
+
+    reads = [add("a backup"), add(SCRUBBING)]
+    budget.long_reads.check(0, int)
+    budget.check(0, lambda: 500)
+    for size_bytes, expected in ((2000, []), (1400, [SCRUBBING])):
+        with pytest.raises(NoRoom):
+            await budget.reserve("a snapshot", size_bytes).__aenter__()
+        assert ended == expected
+    reads.append(add(SCRUBBING))
+    budget.free = RESERVE_BYTES - 1
+    for now, expected in ((10, []), (11, []), (10 + RELEASE_S, ["a backup"])):
+        budget.check(now, lambda: 500)
+        assert ended == [SCRUBBING, SCRUBBING, *expected]
