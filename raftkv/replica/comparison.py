@@ -47,7 +47,7 @@ class Finding:
     unsound: frozenset[NodeId]
     """The members that know that their data is wrong."""
     is_disputed: bool | None
-    """Whether voters differ although none of them is known to be wrong. None if the passes cannot be compared."""
+    """Whether voters differ although none of them is known to be wrong. None if a voter or its result is missing."""
     lacks_majority: bool
     """Whether the replicas differ, and no pass that is under way will show which is right."""
 
@@ -87,7 +87,9 @@ def judge(
     if content_votes < needed:
         if split_indexes or len({hashes[node] for node in candidates}) > 1:
             is_disputed = True
-        elif len({contents.get(node) for node in candidates if node in reports}) > 1:
+        elif any(voter not in hashes for voter in voters) or not _are_equal(
+            [contents.get(node) for node in candidates if node in reports]
+        ):
             is_disputed = None
     right_hash = majority_hash
     if right_hash is None and sound and not is_disputed:
@@ -113,3 +115,7 @@ def judge(
 def _split_indexes(contents: Collection[tuple[int, bytes]]) -> set[int]:
     """Return the indexes for which there is more than one digest."""
     return {index for index, count in Counter(index for index, _ in set(contents)).items() if count > 1}
+
+
+def _are_equal(contents: Collection[tuple[int, bytes] | None]) -> bool:
+    return None not in contents and len(set(contents)) <= 1

@@ -258,7 +258,8 @@ class CorruptionCheck:
             if message.format == HASH_FORMAT:
                 self._pending_request = (sender, message)
                 if message.scrubs:
-                    self.scrub.led_at, self._host.machine.is_disputed = self._clock(), message.is_disputed
+                    self.scrub.led_at = self._clock()
+                    self._host.machine.set_disputed(message.is_disputed)
                 self.applied()
         elif isinstance(message, StateHashReply):
             if self._round is not None:
@@ -363,9 +364,10 @@ class CorruptionCheck:
         """Send the verdicts, and advance the repairs."""
         host = self._host
         if finding.is_disputed is not None:
-            host.machine.is_disputed = finding.is_disputed
-        # A dispute that was reported lasts until it is settled, also while the next pass runs.
-        self.lacks_majority = finding.lacks_majority or (self.lacks_majority and host.machine.is_disputed)
+            host.machine.set_disputed(finding.is_disputed)
+        # A dispute lasts until it is settled, also while a voter is away or the next pass runs.
+        is_unsettled = host.machine.is_disputed and (self.lacks_majority or finding.is_disputed is None)
+        self.lacks_majority = finding.lacks_majority or is_unsettled
         if finding.lacks_majority:
             host.on_no_majority(finding)
         sentences = {

@@ -24,6 +24,7 @@ executed only once.
     m/sweep                            the change id at which deletion of compacted data resumes; absent when finished
     m/size                             applied index, and the total size of `c`, `h` and `r`; see size.py
     m/keys                             a revision, and the number of live keys at that revision; see key_count.py
+    m/disputed                         present while the replicas differ and nothing shows which is right; local
     m/conf                             the membership as of the applied index; see `conf` in machine.py
     m/member/<id>                      a member's name and URLs, as published by that member
     m/alarm/<id><type>                 an active alarm of a member; the value is 01 if that member's state has diverged
@@ -69,6 +70,7 @@ SPILLED_PREFIX = b"m/spilled/"
 SWEEP_KEY = b"m/sweep"
 SIZE_KEY = b"m/size"
 KEY_COUNT_KEY = b"m/keys"
+DISPUTED_KEY = b"m/disputed"
 CONF_KEY = b"m/conf"
 MEMBER_PREFIX = b"m/member/"
 MEMBER_END = b"m/member0"

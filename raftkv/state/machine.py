@@ -70,6 +70,7 @@ from raftkv.state.keys import (
     AUTH_END,
     AUTH_PREFIX,
     CONF_KEY,
+    DISPUTED_KEY,
     LEASE_DATA_END,
     LEASE_DATA_PREFIX,
     LOST_WRITES_PREFIX,
@@ -218,7 +219,7 @@ class StateMachine:
         """Whether this replica has diverged. The node sets this flag and stops serving requests."""
         self.is_suspect = False
         """Whether `is_diverged` may yet be taken back."""
-        self.is_disputed = False
+        self.is_disputed = store.get(DISPUTED_KEY) is not None
         """Whether the voters differ, and nothing shows which is right. A snapshot would then give one a second vote."""
         self.damage = ""
         """How this replica has failed its own check (`raftkv.state.consistency`), if it has. The node sets this."""
@@ -879,6 +880,12 @@ class StateMachine:
         return self._sweep_position is not None
 
     # Comparing replicas
+
+    def set_disputed(self, is_disputed: bool) -> None:
+        """Set `is_disputed`. It is stored, because a restart forgets the results that have shown the dispute."""
+        if is_disputed != self.is_disputed:
+            self.is_disputed = is_disputed
+            write_all(self.store, {DISPUTED_KEY: b"" if is_disputed else None})
 
     def hash(self) -> int:
         """Return the lower 32 bits of the rolling hash. Replicas with the same applied index return the same value."""

@@ -46,6 +46,7 @@ from raftkv.state.keys import (
     AUTH_REVISIONS,
     AUTH_REVISIONS_KEY,
     CONF_KEY,
+    DISPUTED_KEY,
     LEASE_END,
     LEASE_PREFIX,
     LEASE_RECORD,
@@ -141,7 +142,7 @@ def convert_for_new_cluster(store: KeyValueStore, bump: int) -> StateHeader:
             puts.append((AUTH_REVISIONS_KEY, AUTH_REVISIONS.pack(auth_revision, auth_revision if enabled_at else 0)))
     except struct.error as error:
         raise StateDamaged(f"is damaged: a lease or the auth revision cannot be decoded ({error})") from error
-    deletes = [CONF_KEY]  # the old membership; the new cluster reads its membership from its log
+    deletes = [CONF_KEY, DISPUTED_KEY]  # the new cluster reads its membership from its log
     # Also delete the sessions, and the information that each old member has published about itself.
     for start, stop in ((SESSION_DATA_PREFIX, SESSION_DATA_END), (MEMBER_PREFIX, MEMBER_END)):
         deletes += [key for key, _ in store.iterate(start, stop)]

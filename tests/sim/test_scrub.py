@@ -217,6 +217,22 @@ def test_the_simulation_finds_a_false_alarm(mutant, monkeypatch):
         [run_seed(seed, monkeypatch) for seed in range(20)]
 
 
+async def start_with_one_behind(cluster):
+    """Return the leader, a follower, and a member that is down and needs a snapshot."""
+    await start(cluster, 3, snapshot_entries=10, snapshot_catchup_entries=3)
+    *others, late = cluster.members
+    await late.stop()
+    async with cluster.client(*others) as client:
+        for _ in range(150):
+            await client.put("k", "v")
+    for member in others:  # or entries in their memory would serve
+        await member.stop()
+    for member in others:
+        member.start()
+    await asyncio.sleep(30)
+    return *sorted(others, key=lambda member: member not in cluster.leaders()), late
+
+
 async def checked_snapshot_file(sender, index, original=Sender._snapshot_file):
     """Like a real sender, check the state while writing the file."""
     file = await original(sender, index)
@@ -278,17 +294,12 @@ async def test_without_any_sound_replica_the_cluster_serves_on_and_says_so(virtu
 
 async def test_a_leader_that_has_not_found_its_damage_yet_sends_no_snapshot(virtual, monkeypatch):
     monkeypatch.setattr(Sender, "_snapshot_file", checked_snapshot_file)
-    gone = await start(virtual, 3, snapshot_entries=10, snapshot_catchup_entries=3)
-    [leader] = virtual.leaders()
-    late = next(each for each in virtual.members if each is not leader)
-    await late.crash()
-    async with virtual.client() as client:
-        for _ in range(40):
-            await client.put("k", "v")
-    leader.node.storage.state.write([gone], ())
+    leader, _, late = await start_with_one_behind(virtual)
+    leader.node.storage.state.write([(b"cgone", leader.node.storage.state.get(b"ck"))], ())
     late.start()
     await until(lambda: logged(virtual, "set aside") and is_settled(virtual))
     assert logged(virtual, "set aside", "replica_damaged") == [leader.name] * 2
+    assert leader.name not in logged(virtual, "snapshot_sent")
 
 
 async def test_a_learner_is_not_promoted_while_its_repair_is_under_way(virtual):
@@ -414,24 +425,35 @@ async def test_an_outvoted_replica_stops_at_once_and_the_scrub_then_decides(virt
     assert logged(virtual, "set aside") == ([odd.name] if damaged_count == 1 else [])
 
 
-async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeypatch):
-    await start(virtual, 3, snapshot_entries=10, snapshot_catchup_entries=3)
-    [leader] = virtual.leaders()
-    late = next(each for each in virtual.members if each is not leader)
-    await late.stop()
-    async with virtual.client(leader) as client:
-        for _ in range(40):
-            await client.put("k", "v")
+@pytest.mark.parametrize("event", ["the next pass", "the healthy voter is away", "all restart"])
+async def test_a_leader_whose_data_is_disputed_does_not_copy_it(virtual, monkeypatch, event):
+    leader, healthy, late = await start_with_one_behind(virtual)
     leader.node.storage.state.write([A_ROLE], ())
     leader.node.api.scrub._last = None
     await until(lambda: "replicas_disagree" in conditions(leader))
-    await slow_down(virtual, monkeypatch)
-    monkeypatch.setattr(scrub, "INTERVAL_S", 10)
     late.start()
-    for _ in range(150):
+    await asyncio.sleep(10)
+    if event == "the next pass":
+        await slow_down(virtual, monkeypatch)
+        monkeypatch.setattr(scrub, "INTERVAL_S", 10)
+    else:
+        away = [healthy] if "away" in event else virtual.members
+        for member in away:
+            await member.crash()
+        await asyncio.sleep(30)
+        for member in away:
+            member.start()
+        await asyncio.sleep(10)
+    for _ in range(100):
         await asyncio.sleep(1)
-        assert "replicas_disagree" in conditions(leader)
+        assert "replicas_disagree" in conditions(*virtual.leaders())
+    assert logged(virtual, "snapshot_failed")
     assert not logged(virtual, "set aside", "snapshot_installed")
+
+    async with virtual.client(healthy, timeout=20) as client:
+        await client.cluster.remove(late.node.api.node_id)
+        await client.cluster.remove(leader.node.api.node_id)
+    await until(lambda: not healthy.node.api.machine.is_disputed)
 
 
 async def test_a_much_slower_member_is_compared_too(virtual, monkeypatch):
