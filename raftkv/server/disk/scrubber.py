@@ -18,8 +18,8 @@ from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.tasks import Clock, NewExecutor, Spawn
 from raftkv.state.machine import StateMachine
 
-PAUSE_FACTOR: Final = 70
-"""Each pause lasts this many times the processor time of its step. With the wake-ups, that is under 2% of a core."""
+PAUSE_FACTOR: Final = 80
+"""Each pause lasts this many times the processor time of its step. With the wake-ups, that is 2% of a core."""
 
 
 class Scrubber:
