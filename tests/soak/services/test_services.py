@@ -218,12 +218,12 @@ def a_new_member_is_never_promoted(patch: pytest.MonkeyPatch) -> None:
 MUTANTS = (
     (a_session_forgets_its_answers, 92),
     (the_sdk_calls_an_unknown_outcome_a_failure, 5),
-    (the_sdk_trusts_its_lease_too_long, 10),
+    (the_sdk_trusts_its_lease_too_long, 22),
     (a_lock_with_a_holder_seems_free, 5),
     (a_new_member_is_never_promoted, 0),
-    (a_clean_stop_leaves_half_a_batch, 28),
-    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 28),
-    (a_lease_with_a_checkpoint_waits_for_a_large_command, 92),
+    (a_clean_stop_leaves_half_a_batch, 10),
+    (a_new_leader_renews_nothing_until_it_has_applied_its_first_entry, 32),
+    (a_lease_with_a_checkpoint_waits_for_a_large_command, 8),
     (a_lease_is_renewed_although_it_ends_behind_a_large_command, 4),
     (reads_skip_the_quorum, 2),
     (watches_skip_what_a_snapshot_brings, 3),
@@ -234,10 +234,10 @@ MUTANTS = (
     (quotas_refuse_nothing, 7),
     (the_sweep_frees_no_space, 2),
     (the_sweep_goes_too_far, 32),
-    (a_refresh_counts_before_it_is_confirmed, 2),
+    (a_refresh_counts_before_it_is_confirmed, 25),
     (readers_see_half_a_batch, 10),
     (a_heartbeat_sent_asleep_reaches_nobody, 1),
-    (a_prolonged_sleep_ends_late, 13),
+    (a_prolonged_sleep_ends_late, 1),
 )
 
 
