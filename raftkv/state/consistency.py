@@ -73,6 +73,8 @@ class StateCheck:
     """One check of one state. Pass all its entries to `add` in key order, and then call `finish`."""
 
     def __init__(self, header: StateHeader) -> None:
+        if header.compact_revision < -1 or header.revision >= (1 << 64) - 1:
+            raise StateDamaged(f"is damaged: revision {header.revision}, compacted at {header.compact_revision}")
         self._revision = header.revision
         self._first_event_id = CHANGE_ID.pack(max(header.compact_revision, 0), 0)  # a watch can start here
         self._first_uncompacted_id = CHANGE_ID.pack(header.compact_revision + 1, 0)

@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass
 
+from google.protobuf.message import DecodeError
+
 from raftkv._pb.state_pb2 import StoredQuota
 from raftkv.state import keys
 from raftkv.state.consistency import StateInconsistent, header_in, readable
 from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, LIVE_KEY_PREFIX, RECORD_HEAD, RECORD_HEAD_BYTES, StateHeader
-from raftkv.state.store import KeyValueStore, write_all
+from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
 _Writes = dict[bytes, bytes | None]
 
@@ -70,7 +72,7 @@ def _apply_later_records(store: KeyValueStore, header: StateHeader, writes: _Wri
     for record_key, record in store.iterate(
         keys.RECORD_PREFIX, keys.RECORD_PREFIX + CHANGE_ID.pack(header.revision + 1, 0)
     ):
-        if len(record) < RECORD_HEAD_BYTES:
+        if len(record) < RECORD_HEAD_BYTES or len(record_key) != 1 + CHANGE_ID_BYTES:
             continue
         change_id = record_key[1:]
         live_key, key_meta = _version_in(change_id, record)
@@ -106,7 +108,10 @@ def _count_again(store: KeyValueStore) -> _Writes:
     """Forget the number of keys and the usage of the quotas, which the new cluster then counts by itself."""
     writes: _Writes = {keys.KEY_COUNT_KEY: None}
     for store_key, value in store.iterate(keys.QUOTA_PREFIX, keys.QUOTA_END):
-        stored = StoredQuota.FromString(value)
+        try:
+            stored = StoredQuota.FromString(value)
+        except DecodeError as error:
+            raise StateDamaged("is damaged: a quota cannot be decoded") from error
         stored.quota.used_keys = stored.quota.used_bytes = 0
         stored.uncounted = stored.quota.prefix
         writes[store_key] = stored.SerializeToString(deterministic=True)

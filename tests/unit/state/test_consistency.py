@@ -15,6 +15,7 @@ from raftkv.state.consistency import StateInconsistent, _ChangeIds, digest_steps
 from raftkv.state.machine import StateMachine
 from raftkv.state.mending import mend
 from raftkv.state.restoring import BUMP_MIN, convert_for_new_cluster
+from raftkv.state.store import StateDamaged
 from tests.unit.state.driver import KINDS, Driver, attachments
 from tests.unit.state.ops import Chooser, Ops
 
@@ -157,6 +158,13 @@ def test_a_key_that_came_back_under_a_quota_can_be_deleted_again_and_mending_cor
     restored.apply()
     quota = restored.machine.quotas.by_prefix[b"q/"].quota
     assert (quota.used_keys, quota.used_bytes) == (1, len(b"q/keptvalue"))
+
+
+@pytest.mark.parametrize("revisions", [((1 << 64) - 1, -1), (5, -2)])
+def test_a_header_with_impossible_revisions_is_named(revisions):
+    store = changed(Driver().store, [(keys.STATE_KEY, keys.StateHeader(1, 1, *revisions, 0).encode())])
+    with pytest.raises(StateDamaged, match="is damaged: revision"):
+        mend(store)
 
 
 def test_ids_are_not_found_across_their_boundaries():

@@ -14,6 +14,7 @@ from random import Random
 
 from raftkv.raft.types import ConfState, SnapshotMeta, StoreRecord
 from raftkv.server.recovery.restore import RestoreFailed, export, inspect
+from raftkv.state.mending import mend
 from raftkv.state.restoring import BUMP_MIN, BumpOverflow, convert_for_new_cluster
 from raftkv.state.store import MemoryStore, StateDamaged
 from raftkv.storage.checksum import crc32c
@@ -92,6 +93,7 @@ def check(parts: list[bytes]) -> None:
             assert pack_block(pack_payload(records, 1 << 20)) in snapshot
             store.write(records, ())
         assert len(store) == parser.count
+        mend(store)
         convert_for_new_cluster(store, BUMP_MIN)
     with scratch() as folder, suppress(RestoreFailed):
         (folder / "backup").write_bytes(sealed(snapshot))
