@@ -66,8 +66,9 @@ def test_short_seeds(part: int, reports: list[Report]) -> None:
 
 
 def test_the_short_seeds_prove_something(reports: list[Report]) -> None:
-    if len(reports) < 40:  # only a part of them ran here: run more, so that the counts mean something
-        reports.extend(play(seed, ticks=100) for seed in range(FIRST, FIRST + 40))
+    # Other processes may have run some of the seeds, and the counts must not depend on which.
+    missing = set(range(FIRST, FIRST + SEEDS)) - {report.seed for report in reports}
+    reports.extend(play(seed, ticks=100) for seed in sorted(missing))
     check_that_something_happened(reports)
 
 
