@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import struct
 from collections import defaultdict
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from hashlib import blake2b
 from typing import Final
 
@@ -203,6 +203,11 @@ def header_in(entries: Iterable[Entry]) -> StateHeader:
     return StateHeader(0, 0, 1, -1, 0) if stored is None else StateHeader.decode(stored)
 
 
+def stored_header(iterate: Callable[[bytes, bytes], Iterable[Entry]]) -> StateHeader:
+    """Like `header_in`, for a state that can be read by ranges."""
+    return header_in(iterate(keys.STATE_KEY, keys.STATE_KEY + b"\0"))
+
+
 def readable(header: StateHeader, entries: Iterable[Entry]) -> Iterator[Entry]:
     """Yield the entries that are not compacted. At the end, raise `StateInconsistent` if they contradict each other."""
     check = StateCheck(header)
@@ -220,7 +225,7 @@ def digest_steps(view: KeyValueView, step_cost: int) -> Generator[None, None, by
     Raises:
         StateInconsistent: the entries contradict each other.
     """
-    header = header_in(view.iterate(keys.STATE_KEY, keys.STATE_KEY + b"\0"))
+    header = stored_header(view.iterate)
     check, cost = StateCheck(header), 0
     digest = blake2b(b"%d %d" % (header.revision, header.compact_revision), digest_size=16)
     parts: list[bytes] = []

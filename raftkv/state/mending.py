@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv._pb.state_pb2 import StoredQuota
 from raftkv.state import keys
-from raftkv.state.consistency import StateInconsistent, header_in, readable
+from raftkv.state.consistency import StateInconsistent, readable, stored_header
 from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, LIVE_KEY_PREFIX, RECORD_HEAD, RECORD_HEAD_BYTES, StateHeader
 from raftkv.state.store import KeyValueStore, StateDamaged, write_all
 
@@ -33,7 +33,7 @@ class Mended:
 
 def mend(store: KeyValueStore) -> Mended | None:
     """Check a state. If it is inconsistent, make its live keys and their leases agree with its records."""
-    header = header_in(store.iterate(keys.STATE_KEY, keys.STATE_KEY + b"\0"))
+    header = stored_header(store.iterate)
     try:
         deque(readable(header, store.iterate(b"", None)), maxlen=0)
     except StateInconsistent as error:

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftkv.state.consistency import Entry, StateCheck, header_in
-from raftkv.state.keys import STATE_KEY
+from raftkv.state.consistency import Entry, StateCheck, stored_header
 from raftkv.storage.snapshots.format import Records
 
 
@@ -27,7 +26,7 @@ class CheckedRecords:
         return self._check() if self._needs_check else self._state.iterate(b"", None)
 
     def _check(self) -> Iterator[Entry]:
-        check, has_dropped = StateCheck(header_in(self._state.iterate(STATE_KEY, STATE_KEY + b"\0"))), False
+        check, has_dropped = StateCheck(stored_header(self._state.iterate)), False
         for entry in self._state.iterate(b"", None):
             if check.add(*entry) or not self._drops_compacted:
                 yield entry
