@@ -97,7 +97,7 @@ def judge(
     may_decide = any(
         reports[node].is_running and reports[node].index not in split_indexes for node in candidates & reports.keys()
     )
-    lacks_majority = len(set(hashes.values())) > 1 if majority_hash is None else False
+    lacks_majority = majority_hash is None and len(set(hashes.values())) > 1
     return Finding(
         index,
         dict(hashes),

@@ -329,9 +329,8 @@ class CorruptionCheck:
             finding = finished_round.judge(host.voters(), host.voters_on_record())
             self._conclude(finished_round.request, finding)
             is_scrubbing = self._keep_scrubbing(finding, now)
-            is_repairing = (
-                finding.wrong or finding.suspects or host.machine.diverged_members
-            )  # the members with a CORRUPT alarm
+            alarmed = host.machine.diverged_members
+            is_repairing = finding.wrong or finding.suspects or alarmed
             self._next_round_at = now + (SHORT_PAUSE_S if is_scrubbing or is_repairing else ROUND_PAUSE_S)
 
     def _begin_round(self, now: float) -> None:
