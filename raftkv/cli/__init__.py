@@ -61,7 +61,7 @@ _COMMANDS = {
     "cluster": (
         "On this machine",
         "local.cluster:cluster",
-        "Run a cluster here: up, status, kill, partition, heal, restart, upgrade, logs, down.",
+        "Run a cluster here: up, status, kill, start, partition, heal, upgrade, logs, down.",
     ),
     "sim": ("On this machine", "local.sim:command", "Learn Raft and Paxos in a browser, in simulated time."),
     "chaos": ("On this machine", "local.chaos:chaos", "Inject faults under load and check the results."),

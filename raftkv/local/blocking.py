@@ -177,6 +177,10 @@ class LocalCluster:
         """
         return self._run(self._cluster.restart(target, wait=wait, timeout_s=timeout_s, command=command))
 
+    def start_nodes(self, target: str = "all", *, timeout_s: float = 30.0) -> list[str]:
+        """Start those target nodes that are down, and return their names. Running and paused nodes are left alone."""
+        return self._run(self._cluster.start_nodes(target, timeout_s=timeout_s))
+
     @property
     def faults(self) -> tuple[Fault, ...]:
         """The faults that are active, oldest first."""

@@ -28,7 +28,7 @@ from typing import Any, Self
 
 from raftkv.local import layout as layouts
 from raftkv.local import supervisor_record
-from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError
+from raftkv.local.errors import ClusterNotRunning, ClusterUnreachable, LocalClusterError, UnknownNode
 from raftkv.local.status import NodeRow
 from raftkv.local.supervisor import AsyncLocalCluster
 
@@ -163,6 +163,8 @@ async def execute_operation(cluster: AsyncLocalCluster, request: dict[str, Any])
             return await cluster.resume(target)
         case "restart":
             return await cluster.restart(target, wait=request.get("wait", True))
+        case "start":
+            return await cluster.start_nodes(target)
         case "power-cut":
             return await cluster.power_cut(target)
         case "inject":  # for example, a fault of kind "delay" with the amount "200ms"
@@ -233,6 +235,22 @@ def ask_supervisor(supervisor: dict[str, Any], operation: str, *, timeout_s: flo
     if not response["ok"]:
         raise LocalClusterError(response["error"])
     return response["result"]
+
+
+def start_nodes(directory: Path, target: str) -> list[str]:
+    """Start those target nodes that are down, and return their names. Raise the same errors as `ask_cluster`."""
+    try:
+        return list(ask_cluster(directory, "start", target=target))
+    except LocalClusterError as error:
+        if "op 'start'" not in str(error):
+            raise
+    # A supervisor from before 0.6.0 only has "restart".
+    rows = fetch_status(directory)
+    words, known = {word.strip() for word in target.split(",")}, tuple(row.name for row in rows)
+    if unknown := words - {*known, "leader", "followers", "all"}:
+        raise UnknownNode(min(unknown), known)
+    names = [row.name for row in rows if row.process == "exited" and words & {row.name, "followers", "all"}]
+    return list(ask_cluster(directory, "restart", target=",".join(names))) if names else []
 
 
 def fetch_status(directory: Path) -> list[NodeRow]:

@@ -376,6 +376,20 @@ class AsyncLocalCluster:
             await self.wait_healthy(timeout_s=timeout_s)
         return names
 
+    async def start_nodes(self, target: str = "all", *, timeout_s: float = 30.0) -> list[str]:
+        """Start those target nodes that are down, with their existing data, and return their names.
+
+        Running and paused nodes are left alone. This waits and raises as `restart` does, and without a quorum it
+        waits until the started nodes accept connections.
+        """
+        # A node that is down does not lead, so `followers` need not wait for a leader.
+        words = ["all" if word.strip() == "followers" else word for word in target.split(",")]
+        names = [name for name in await self.resolve(",".join(words)) if not self._processes[name].alive]
+        if names:
+            await self.restart(",".join(names), timeout_s=timeout_s)
+            await self._wait_until("listening", lambda: self._all_listening(names), timeout_s)
+        return names
+
     async def upgrade(
         self,
         command: Sequence[str] = NODE_COMMAND,

@@ -25,6 +25,7 @@ import click
 
 from raftkv.cli.common import completers
 from raftkv.cli.common.options import FORMATS, Duration
+from raftkv.cli.local.down_nodes import down_lines, fetch_down_lines
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
 from raftkv.cli.signals import run_until_signal
@@ -65,7 +66,7 @@ def cluster() -> None:
     """Run a cluster on this machine.
 
     `up` starts the cluster, and the other commands control it from any terminal. A TARGET is a node (n2), a list of
-    nodes (n1,n3), `leader`, `followers` or `all`.
+    nodes (n1,n3), `leader`, `followers` or `all`. The commands that signal or start nodes take several.
     """
 
 
@@ -302,18 +303,22 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     if watch and output_format == "simple":
         live_text = LiveText()
         while True:
-            live_text.show(status_table_lines(fetch_status(directory)) + _fault_lines(_fetch_faults(directory)))
+            live_text.show(_status_lines(directory, fetch_status(directory)))
             time.sleep(REFRESH_S)
     rows = fetch_status(directory)
     print_answer(
         output_format,
-        simple=lambda: click.echo("\n".join(status_table_lines(rows) + _fault_lines(_fetch_faults(directory)))),
+        simple=lambda: click.echo("\n".join(_status_lines(directory, rows))),
         json=[row.as_dict() for row in rows],
         table=(COLUMN_NAMES, ([click.unstyle(cell) for cell in _cells(row)] for row in rows)),
     )
     if output_format == "table":
-        for line in _alarm_lines(rows):
+        for line in _alarm_lines(rows) + down_lines(directory, rows):
             click.echo(line, err=True)
+
+
+def _status_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
+    return status_table_lines(rows) + down_lines(directory, rows) + _fault_lines(_fetch_faults(directory))
 
 
 @cluster.command("logs")
@@ -356,32 +361,70 @@ def format_log_line(line: str) -> str:
     )
 
 
-# ---- kill, stop, pause, resume, restart, upgrade, down ----
+# ---- kill, stop, start, pause, resume, restart, upgrade, down ----
 
 
 def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable[..., Any]:
     """Register the subcommand `name`, such as "kill". The supervisor executes the operation."""
 
     @cluster.command(name, help=help_text)
-    @click.argument("target", shell_complete=completers.targets)
+    @click.argument("targets", metavar="TARGET...", nargs=-1, required=True, shell_complete=completers.targets)
     @_directory_option
-    def command(target: str, directory: Path | None) -> int:
+    def command(targets: tuple[str, ...], directory: Path | None) -> int:
         from raftkv.local.control import ask_cluster
 
-        directory = _resolve_directory(directory)
+        directory, target = _resolve_directory(directory), _joined(targets)
         names: list[str] = ask_cluster(directory, name, target=target)
         if not names:
             click.echo(f"Error: {target}: not running", err=True)
+            _print_down_nodes(directory)
             return 1
         click.echo(f"{past_tense} {', '.join(names)}")
-        # Follow the nodes while they catch up. Skip this if a fault is active, because they might never catch up.
-        if name in ("restart", "resume") and not _fetch_faults(directory):
-            from raftkv.cli.local.catch_up_progress import show_catch_up_progress
-
-            show_catch_up_progress(directory, names)
+        _print_down_nodes(directory)
+        if name in ("restart", "resume"):
+            _follow_catch_up(directory, names)
         return 0
 
     return command
+
+
+@cluster.command()
+@click.argument("targets", metavar="[TARGET]...", nargs=-1, shell_complete=completers.targets)
+@_directory_option
+def start(targets: tuple[str, ...], directory: Path | None) -> None:
+    """Start the nodes that are down, or only those among the TARGETs.
+
+    They keep their data. Running and paused nodes are left alone. To start the cluster itself, use `up`.
+    """
+    from raftkv.local.control import start_nodes
+
+    directory = _resolve_directory(directory)
+    target = _joined(targets) if targets else "all"
+    if names := start_nodes(directory, target):
+        click.echo(f"started {', '.join(names)}")
+    else:
+        click.echo(f"{target}: not down" if targets else "no node is down")
+    _print_down_nodes(directory)
+    if names:
+        _follow_catch_up(directory, names)
+
+
+def _joined(targets: Sequence[str]) -> str:
+    """Return the arguments as one target. A pasted list such as `n1, n3` has a comma at the end of a word."""
+    return ",".join(target.removesuffix(",") for target in targets)
+
+
+def _print_down_nodes(directory: Path) -> None:
+    for line in fetch_down_lines(directory):
+        click.echo(line, err=True)
+
+
+def _follow_catch_up(directory: Path, names: Sequence[str]) -> None:
+    """Follow the nodes while they catch up. Skip this if a fault is active, because they might never catch up."""
+    from raftkv.cli.local.catch_up_progress import show_catch_up_progress
+
+    if not _fetch_faults(directory):
+        show_catch_up_progress(directory, names)
 
 
 _add_process_command("kill", "killed", "Kill nodes immediately with SIGKILL.")
@@ -543,12 +586,14 @@ for _name in INJECTED_FAULTS:
 def heal(number: int | None, directory: Path | None) -> None:
     """Remove all injected faults, or only fault NUMBER.
 
-    Killed and paused nodes are not affected. Use `restart` and `resume` for them.
+    Killed and paused nodes are not affected. Use `start` and `resume` for them.
     """
     from raftkv.local.control import ask_cluster
 
-    healed_faults = ask_cluster(_resolve_directory(directory), "heal", id=number)
+    directory = _resolve_directory(directory)
+    healed_faults = ask_cluster(directory, "heal", id=number)
     click.echo("\n".join(f"healed fault {fault['id']}: {fault['text']}" for fault in healed_faults) or "no faults")
+    _print_down_nodes(directory)
 
 
 @cluster.command("faults")
@@ -661,14 +706,14 @@ async def _show_live_table(
     )
     click.echo("\n".join(f"  {line}" for line in _export_lines(local_cluster.layout)))
     click.echo("  raftkv put greeting hello; raftkv get greeting")
-    kill_command, restart_command = (
-        command_text(subcommand, local_cluster.directory) for subcommand in ("kill leader", "restart n1")
-    )
-    click.echo(f"  {kill_command}; {restart_command}\n")
+    for subcommand in ("kill leader", "start"):
+        click.echo(f"  {command_text(subcommand, local_cluster.directory)}")
+    click.echo()
     live_text = LiveText()
     while not down_requested.done():
         rows = await local_cluster.status()
-        faults = _fault_lines([fault.as_dict() for fault in local_cluster.faults])
+        notes = down_lines(local_cluster.directory, rows)
+        notes += _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        live_text.show(status_table_lines(rows) + faults, change_key=node_states + _alarm_lines(rows) + faults)
+        live_text.show(status_table_lines(rows) + notes, change_key=node_states + _alarm_lines(rows) + notes)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

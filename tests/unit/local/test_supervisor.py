@@ -85,6 +85,21 @@ async def test_kill_pause_resume_restart_by_name_list_and_role() -> None:
             await cluster.pause("leader")
 
 
+async def test_only_the_nodes_that_are_down_are_started() -> None:
+    async with AsyncLocalCluster(5, command=STANDIN) as cluster:
+        assert await cluster.start_nodes() == []
+        await cluster.kill("n1,n2,n3")
+        await cluster.pause("n4")
+        with pytest.raises(UnknownNode, match="'n9': no such node"):
+            await cluster.start_nodes("n1,n9")
+        assert await cluster.start_nodes("n2,n4,n5") == ["n2"]
+        socket.create_connection(("127.0.0.1", cluster.layout.nodes[1].client_port)).close()  # even without a quorum
+        assert await cluster.start_nodes("followers") == ["n1", "n3"]
+        rows = await cluster.status()
+        assert [row.starts for row in rows] == [2, 2, 2, 1, 1]
+        assert rows[3].process == "paused"
+
+
 async def test_resolve_waits_for_a_leader_while_a_majority_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """During an election, or if nodes answer late, one status call finds no leader."""
     async with AsyncLocalCluster(3, command=STANDIN) as cluster:

@@ -1,0 +1,36 @@
+"""Says which nodes of a local cluster are down or paused, and gives the commands that bring them back."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from raftkv.local.layout import command_text
+
+if TYPE_CHECKING:
+    from raftkv.local.status import NodeRow
+
+
+def down_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
+    """Return one line for the nodes that are down and one for those that are paused, if there are any."""
+    lines = []
+    for process, state, verb in (("exited", "down", "start"), ("paused", "paused", "resume")):
+        if names := [row.name for row in rows if row.process == process]:
+            command = command_text(verb if verb == "start" else f"{verb} {' '.join(names)}", directory)
+            are, them = ("is", "it") if len(names) == 1 else ("are", "them")
+            lines.append(f"{', '.join(names)} {are} {state}; `{command}` {verb}s {them}")
+    return lines
+
+
+def fetch_down_lines(directory: Path) -> list[str]:
+    """Ask the supervisor, which need not wait for any node. Return [] if it does not answer."""
+    from raftkv.local.control import ask_cluster
+    from raftkv.local.errors import LocalClusterError
+    from raftkv.local.status import NodeRow
+
+    try:
+        nodes = ask_cluster(directory, "overview", timeout_s=2.0)["nodes"]
+    except LocalClusterError:
+        return []
+    return down_lines(directory, [NodeRow.from_dict(node) for node in nodes])
