@@ -56,6 +56,7 @@ __all__ = [
     "FutureRevision",
     "Get",
     "Guard",
+    "Guards",
     "HashKV",
     "InvalidRequest",
     "Json",

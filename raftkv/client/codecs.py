@@ -7,6 +7,7 @@ from types import GenericAlias
 from typing import Any, Generic, Protocol, TypeVar, overload
 
 from raftkv.client.read_back import Loss, changes, losses
+from raftkv.client.slips import UngrantedId
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -135,6 +136,8 @@ def _shrinks_when_read(data: bytes) -> bool:
 
 
 def _from_model(value: Any) -> Any:
+    if isinstance(value, UngrantedId):  # msgspec encodes no subclass of int
+        return 0
     if not hasattr(value, "model_dump"):
         raise TypeError(f"a {type(value).__name__} cannot be stored as JSON")
     return value.model_dump(mode="json", by_alias=True, round_trip=True)

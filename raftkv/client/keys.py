@@ -31,7 +31,8 @@ def lease_id_of(lease: LeaseArg) -> int:
     if not hasattr(lease, "id"):
         return lease
     if not lease.id:
-        raise ConfigError("lease", "has not been granted; await it, or use it in a `with` statement")
+        remedy = "await it" if hasattr(lease, "__await__") else "call its `grant()`"
+        raise ConfigError("lease", f"has not been granted; {remedy}, or use it in a `with` statement")
     return lease.id
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
 from typing import Final, Literal, TypeAlias, TypeVar
 
@@ -33,16 +33,18 @@ from raftkv.client.keys import LeaseArg, Text, encoding_error, key_list, lease_i
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import CompactResult, DeleteResult, KeyValue, PutResult, RangeResult, TxnResult, set_age
+from raftkv.client.slips import UngrantedId
 from raftkv.client.txn import (
     Branches,
     Delete,
     Get,
-    Guard,
+    Guards,
     Key,
     Put,
     Txn,
     TxnBuilder,
     delete_result,
+    guards_of,
     put_result,
     range_result,
     txn_result,
@@ -328,7 +330,7 @@ class KV:
         if_absent: bool = False,
         ignore_value: bool = False,
         ignore_lease: bool = False,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> PutResult:
         """Write one key.
@@ -343,7 +345,8 @@ class KV:
             if_absent: only if the key does not exist.
             ignore_value: keep the current value and change only the lease. Pass "" as `value`.
             ignore_lease: keep the current lease.
-            guards: each comes from `lock.guard()`. The write takes effect only if all those locks are still held.
+            guards: locks, elections or scheduled runs, or their guards. The write takes effect only if all those
+                locks are still held.
             timeout: seconds for the whole call, retries included; None waits forever.
         Raises:
             ConditionFailed: `if_revision` or `if_absent` does not hold; `.current` is what the key holds.
@@ -359,6 +362,7 @@ class KV:
         Same as etcd v3 `Put`; with a condition, a `Txn`.
         """
         context = self._context
+        guards = guards_of(guards)
         if ttl is not None:
             if lease or ignore_lease:
                 raise ConfigError("ttl", "cannot be combined with `lease` or `ignore_lease`")
@@ -369,6 +373,9 @@ class KV:
         if if_absent or if_revision is not None:
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
             return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
+        if type(lease) is UngrantedId:
+            lease.warn()
+            lease = 0
         has_options = lease or prev or ignore_value or ignore_lease
         if guards and has_options:  # a transaction checks the options in another order, on which the error depends
             put = Put(key, value, lease, prev, ignore_value, ignore_lease)
@@ -382,7 +389,7 @@ class KV:
             if has_options:
                 request.lease, request.prev_kv = lease_id_of(lease), prev
                 request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
-            for guard in guards or ():
+            for guard in guards:
                 request.guards.add(key=guard.key, token=guard.token)
         except ValueError as error:
             raise encoding_error(error) from None
@@ -415,7 +422,7 @@ class KV:
         lease: LeaseArg = 0,
         if_revision: int | None = None,
         if_absent: bool = False,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> PutResult:
         """Write a value as JSON. It may be or contain dataclasses, pydantic models, dates and the like.
@@ -434,9 +441,7 @@ class KV:
             timeout=timeout,
         )
 
-    async def _put_if(
-        self, put: Put, expected_revision: int, guards: Sequence[Guard], timeout: TimeoutArg
-    ) -> PutResult:
+    async def _put_if(self, put: Put, expected_revision: int, guards: Guards, timeout: TimeoutArg) -> PutResult:
         revision_matches = Key(put.key).mod_revision == expected_revision
         branches = Branches(when=(revision_matches,), then=(put,), otherwise=(Get(put.key),))
         result = await self.commit(branches, guards=guards, timeout=timeout)
@@ -462,7 +467,7 @@ class KV:
         prefix: bool = False,
         prev: bool = False,
         if_revision: int | None = None,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> DeleteResult:
         """Delete one key, a range, or a prefix.
@@ -487,12 +492,12 @@ class KV:
             return await self._delete_if(Delete(key, prev=prev), if_revision, guards, timeout)
         start_key, range_end = context.namespace.key_range(key, end, prefix)
         request = kv_pb2.DeleteRangeRequest(key=start_key, range_end=range_end, prev_kv=prev)
-        request.guards.extend(guard.to_pb() for guard in guards or ())
+        request.guards.extend(guard.to_pb() for guard in guards_of(guards))
         response = await context.call(DELETE_RANGE, request, RoutingPurpose.WRITE, timeout)
         return delete_result(response, context.namespace, response.header.revision)
 
     async def _delete_if(
-        self, delete: Delete, expected_revision: int, guards: Sequence[Guard], timeout: TimeoutArg
+        self, delete: Delete, expected_revision: int, guards: Guards, timeout: TimeoutArg
     ) -> DeleteResult:
         revision_matches = Key(delete.key).mod_revision == expected_revision
         branches = Branches(when=(revision_matches,), then=(delete,), otherwise=(Get(delete.key),))
@@ -502,7 +507,7 @@ class KV:
             return op_result
         raise self._condition_failed(delete.key, expected_revision, op_result)
 
-    def txn(self, *, guards: Sequence[Guard] = ()) -> Txn:
+    def txn(self, *, guards: Guards = ()) -> Txn:
         """Begin a transaction: `await client.txn().when(...).then(...).otherwise(...).commit()`.
 
         Args:
@@ -516,15 +521,14 @@ class KV:
 
         return TxnBuilder(send)
 
-    async def commit(
-        self, branches: Branches, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT
-    ) -> TxnResult:
+    async def commit(self, branches: Branches, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> TxnResult:
         """Execute a prebuilt transaction (`txn().branches`). Equivalent to `txn().commit()`."""
         context = self._context
         try:
             request = branches.to_pb(context.namespace)
         except ValueError as error:
             raise encoding_error(error) from None
+        guards = guards_of(guards)
         purpose = RoutingPurpose.WRITE if branches.writes() or guards else RoutingPurpose.READ
         for guard in guards:
             request.guards.append(guard.to_pb())

@@ -83,6 +83,7 @@ from raftkv.client.txn import (
     Delete,
     Get,
     Guard,  # makes a write fail unless a given lock is still held
+    Guards,
     Key,  # builds the conditions of a transaction
     Op,
     Put,
@@ -131,6 +132,7 @@ __all__ = [
     "FutureRevision",
     "Get",
     "Guard",
+    "Guards",
     "HashKV",
     "InvalidRequest",
     "Json",

@@ -13,15 +13,16 @@ values. Passing messages to constructors would copy them once for each level, wh
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import Final, Generic, NoReturn, Self, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
 
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
+from raftkv.client.slips import UngrantedId, warn_if_discarded
 
 Compare = kv_pb2.Compare
 _OPERATORS: Final = {"==": Compare.EQUAL, "!=": Compare.NOT_EQUAL, "<": Compare.LESS, ">": Compare.GREATER}
@@ -84,6 +85,8 @@ class _Field:
             if not isinstance(operand, (str, bytes)):
                 raise TypeError(f"a value must be compared with str or bytes, not {type(operand).__name__}")
             return Comparison(key.key, key.end, key.prefix, self._name, operator, to_bytes(operand, "value"))
+        if self._name == "lease":
+            operand = lease_id_of(operand)  # type: ignore[arg-type]
         if not isinstance(operand, int) or isinstance(operand, bool):
             raise TypeError(f"{self._name} must be compared with an int, not {type(operand).__name__}")
         if not -(2**63) <= operand < 2**63:
@@ -176,6 +179,38 @@ class Guard:
         """Convert to a transaction condition, which etcd supports too."""
         return Compare(key=self.key, target=Compare.CREATE, result=Compare.EQUAL, create_revision=self.token)
 
+    def __call__(self) -> Self:
+        """Return this guard, so that `run.guard()` works like `lock.guard()`."""
+        return self
+
+
+class _HasGuard(Protocol):
+    @property
+    def guard(self) -> Callable[[], Guard]: ...
+
+
+GuardArg: TypeAlias = Guard | _HasGuard
+"""A `Guard`, or what has one: a lock, a leadership, an election, a claim, a scheduled run or an attempt."""
+Guards: TypeAlias = GuardArg | Iterable[GuardArg]
+"""The argument `guards`: one `GuardArg`, or several."""
+
+
+def guards_of(guards: Any) -> tuple[Guard, ...]:
+    """Return the guards in a `guards` argument. Raise LockLost if it has a lock that is not held."""
+    if not guards:
+        return ()
+    is_several = isinstance(guards, Iterable) and not isinstance(guards, str | bytes)
+    return tuple(map(_guard_of, guards if is_several else [guards]))
+
+
+def _guard_of(given: Any) -> Guard:
+    if hasattr(given, "token"):  # a Guard, or its protobuf message
+        return given  # type: ignore[no-any-return]
+    given = getattr(given, "__self__", given)  # for the method `lock.guard`, not called
+    if not callable(guard := getattr(given, "guard", None)):
+        raise TypeError(f"guards takes locks, elections, runs and their guards, not {type(given).__name__}")
+    return guard()  # type: ignore[no-any-return]
+
 
 @dataclass(frozen=True, slots=True)
 class Put:
@@ -199,6 +234,8 @@ class Put:
         message.value = to_bytes(self.value, "value")
         if (lease := lease_id_of(self.lease)) not in _UNSET:
             message.lease = lease
+        elif type(lease) is UngrantedId:
+            lease.warn()
         if self.prev:
             message.prev_kv = self.prev
         if self.ignore_value:
@@ -310,13 +347,14 @@ _CommitResult = TypeVar("_CommitResult")  # a `TxnResult`, or an awaitable of on
 class TxnBuilder(Generic[_CommitResult]):
     """Builds a transaction. `commit` sends it; the other methods return the builder."""
 
-    __slots__ = ("_otherwise", "_send", "_then", "_when")
+    __slots__ = ("__weakref__", "_otherwise", "_send", "_then", "_unused", "_when")
 
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
         self._send = send  # the client's function that executes a transaction
         self._when: tuple[Comparison, ...] = ()
         self._then: tuple[Op, ...] = ()
         self._otherwise: tuple[Op, ...] = ()
+        self._unused = warn_if_discarded(self, "end it with `commit()`")
 
     def __repr__(self) -> str:
         counts = f"when={len(self._when)} then={len(self._then)} otherwise={len(self._otherwise)}"
@@ -325,6 +363,7 @@ class TxnBuilder(Generic[_CommitResult]):
     @property
     def branches(self) -> Branches:
         """The transaction built so far, which can be nested in another transaction."""
+        self._unused = None
         return Branches(self._when, self._then, self._otherwise)
 
     def when(self, *comparisons: Comparison) -> Self:

@@ -56,7 +56,7 @@ from raftkv.client.results import (
 )
 from raftkv.client.txn import (
     Branches,  # a whole transaction: its conditions and its two lists of operations
-    Guard,  # makes a write fail unless a given lock is still held
+    Guards,  # make a write fail unless the given locks are still held
     TxnBuilder,
 )
 from raftkv.rpc.grpc_library import grpc
@@ -444,7 +444,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
         if_absent: bool = False,
         ignore_value: bool = False,
         ignore_lease: bool = False,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> PutResult:
         """See `AsyncClient.put`."""
@@ -473,7 +473,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
         lease: LeaseArg = 0,
         if_revision: int | None = None,
         if_absent: bool = False,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> PutResult:
         """See `AsyncClient.put_json`."""
@@ -496,7 +496,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
         prefix: bool = False,
         prev: bool = False,
         if_revision: int | None = None,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> DeleteResult:
         """See `AsyncClient.delete`."""
@@ -506,7 +506,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
             )
         )
 
-    def txn(self, *, guards: Sequence[Guard] = ()) -> BlockingTxn:
+    def txn(self, *, guards: Guards = ()) -> BlockingTxn:
         """See `AsyncClient.txn`. Here, `commit()` blocks and returns the result."""
 
         def send(branches: Branches, timeout: TimeoutArg) -> TxnResult:
@@ -514,7 +514,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
 
         return TxnBuilder(send)
 
-    def commit(self, branches: Branches, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> TxnResult:
+    def commit(self, branches: Branches, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> TxnResult:
         """See `AsyncClient.commit`."""
         return self._loop_thread.run(self._wrapped.commit(branches, guards=guards, timeout=timeout))
 

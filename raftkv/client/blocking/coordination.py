@@ -38,9 +38,10 @@ from raftkv.client.coordination.lease import Lease, LeaseGrant, LeaseInfo, Lease
 from raftkv.client.coordination.lock import Lock
 from raftkv.client.coordination.watch import Filter, Watch
 from raftkv.client.deadline_scope import TimeIsUp
-from raftkv.client.keys import Text  # str or bytes
+from raftkv.client.keys import LeaseArg, Text  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, to_seconds
 from raftkv.client.results import Event, KeyValue, WatchBatch
+from raftkv.client.slips import UngrantedId
 from raftkv.client.txn import Guard
 from raftkv.host_process import ctrl_c
 
@@ -71,7 +72,7 @@ class BlockingLease(Block, twin=Lease):
     @property
     def id(self) -> int:
         """The lease's id; 0 before it was granted."""
-        return self._wrapped.id
+        return self._wrapped.id or UngrantedId()
 
     @property
     def ttl_s(self) -> float:
@@ -355,6 +356,12 @@ class BlockingElection(Wrapper, twin=Election):
         """See `Election.leader`."""
         return self._loop_thread.run(self._wrapped.leader(timeout=timeout))
 
+    def guard(self) -> Guard:
+        """See `Election.guard`."""
+        if self._loop_thread.is_current:
+            return self._wrapped.guard()
+        return self._loop_thread.run(as_coroutine(self._wrapped.guard))
+
     def observe(self) -> Iterator[KeyValue]:
         """See `Election.observe`."""
         return self._loop_thread.iterate(self._wrapped.observe())
@@ -370,7 +377,7 @@ class BlockingCoordination(Wrapper, twin=AsyncClient):
         """See `AsyncClient.lease`."""
         return BlockingLease(self._wrapped.lease(ttl, keep_alive=keep_alive, timeout=timeout), self._loop_thread)
 
-    def keep_alive(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
+    def keep_alive(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> BlockingLease:
         """Take over an existing lease. See `AsyncClient.keep_alive`."""
         return BlockingLease(self._wrapped.keep_alive(id, timeout=timeout), self._loop_thread)
 
@@ -378,11 +385,11 @@ class BlockingCoordination(Wrapper, twin=AsyncClient):
         """Grant a lease without keeping it alive. See `AsyncClient.grant_lease`."""
         return self._loop_thread.run(self._wrapped.grant_lease(ttl, id=id, timeout=timeout))
 
-    def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
+    def revoke_lease(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> None:
         """See `AsyncClient.revoke_lease`."""
         self._loop_thread.run(self._wrapped.revoke_lease(id, timeout=timeout))
 
-    def lease_info(self, id: int, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
+    def lease_info(self, id: LeaseArg, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
         """See `AsyncClient.lease_info`."""
         return self._loop_thread.run(self._wrapped.lease_info(id, keys=keys, timeout=timeout))
 

@@ -7,6 +7,7 @@ import re
 from typing import Any, Final
 
 _REFERENCE: Final = re.compile(r"(?:^|\s+)See `[\w.]+`\.")
+_ASYNC_SYNTAX: Final = re.compile(r"\bawait (?=[\w.]+\()|\basync (?=with|for)")
 
 
 class Wrapper:
@@ -31,4 +32,4 @@ class Wrapper:
 def _expand(ours: object, theirs: object) -> None:
     if theirs is not None and ours.__doc__ and _REFERENCE.search(ours.__doc__) and (text := inspect.getdoc(theirs)):
         own_text = _REFERENCE.sub("", inspect.cleandoc(ours.__doc__)).strip()
-        ours.__doc__ = f"{own_text}\n\n{text}".strip()
+        ours.__doc__ = f"{own_text}\n\n{_ASYNC_SYNTAX.sub('', text)}".strip()

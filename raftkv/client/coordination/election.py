@@ -11,7 +11,9 @@ that key holds the published value. `etcdctl elect` uses the same queue.
 from __future__ import annotations
 
 import contextlib
+import weakref
 from collections.abc import AsyncIterator
+from types import TracebackType
 from typing import TYPE_CHECKING
 
 from raftkv._pb import kv_pb2
@@ -27,7 +29,7 @@ from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or byt
 from raftkv.client.methods import TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import KeyValue
-from raftkv.client.txn import Key
+from raftkv.client.txn import Guard, Key
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -58,6 +60,7 @@ class Election:
         self._context = context
         self._name = name
         self._ttl_s = ttl_s
+        self._leaders = weakref.WeakSet[Leadership]()  # the campaigns that have won, and have not resigned
 
     def __repr__(self) -> str:
         return f"<Election {self._name!r}>"
@@ -69,7 +72,20 @@ class Election:
             value: the value to publish as leader.
             timeout: seconds to wait for leadership; None waits forever.
         """
-        return Leadership(self._context, self._name, self._ttl_s, value, timeout)
+        leadership = Leadership(self._context, self._name, self._ttl_s, value, timeout)
+        leadership._leaders = self._leaders
+        return leadership
+
+    def guard(self) -> Guard:
+        """Return the guard of the campaign that was started from this object and leads.
+
+        Raises:
+            NotLeading: none leads, or one has lost its leadership but not resigned yet, and so may be the caller.
+        """
+        guards = [each.guard() for each in self._leaders if each._acquisition is not None]
+        if len(guards) != 1:  # of two, one has yet to learn of its loss
+            raise NotLeading(f"no campaign of this object is the leader of {self._name!r}", code="LOCK_LOST")
+        return guards[0]
 
     async def leader(self, *, timeout: TimeoutArg = DEFAULT) -> KeyValue | None:
         """Return the current leader's key and value, or None if there is no leader.
@@ -124,6 +140,27 @@ class Leadership(Lock):
 
     _lost_error_class = NotLeading
     _noun_in_errors = "leadership"
+    _leaders: weakref.WeakSet[Leadership] | None = None  # see `Election.guard`
+
+    async def _enter(self, acquisition: Contender, timeout_s: float | None) -> None:
+        self._forget()
+        await super()._enter(acquisition, timeout_s)
+        if self._leaders is not None:
+            self._leaders.add(self)
+
+    def _forget(self) -> None:
+        if self._leaders is not None:
+            self._leaders.discard(self)
+
+    def _abandon(self, acquisition: Contender) -> None:
+        self._forget()
+        super()._abandon(acquisition)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._forget()
+        await super().__aexit__(kind, error, traceback)
 
     async def proclaim(self, value: Text, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Change the published value.

@@ -51,9 +51,10 @@ from raftkv.client.errors import (
     OutcomeUnknown,
     RaftkvError,
 )
-from raftkv.client.keys import encoding_error
+from raftkv.client.keys import LeaseArg, encoding_error, lease_id_of
 from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE_TIME_TO_LIVE
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, check_seconds, timeout_from
+from raftkv.client.slips import IdBeforeGrant, warn_if_discarded
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -111,7 +112,7 @@ class LeaseCalls:
     def lease(self, ttl: Duration, *, keep_alive: bool = True, timeout: TimeoutArg = DEFAULT) -> Lease:
         """Create an automatically renewed lease.
 
-        Use `async with client.lease(10) as lease:` or `await client.lease(10)`.
+        Use `async with client.lease(10) as lease:` or `await client.lease(10).grant()`.
 
         Args:
             ttl: the time to live in seconds. The cluster rounds it up to its minimum (2 s in etcd).
@@ -120,24 +121,24 @@ class LeaseCalls:
             timeout: seconds to wait for the grant.
         """
         ttl = check_ttl(ttl)
-        return Lease(self._context, ttl, keep_alive, timeout)
+        return Lease(self._context, ttl, keep_alive, timeout)._for_caller()
 
-    def keep_alive(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> Lease:
+    def keep_alive(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> Lease:
         """Take over an existing lease, possibly from another process. This client then renews and revokes it.
 
-        Use `async with client.keep_alive(id) as lease:` or `await client.keep_alive(id)`. The previous holder should
-        call `lease.let_run_out()` to stop renewing the lease without revoking it.
+        Use `async with client.keep_alive(id) as lease:` or `await client.keep_alive(id).grant()`. The previous holder
+        should call `lease.let_run_out()` to stop renewing the lease without revoking it.
 
         Args:
             timeout: seconds to wait for the first renewal.
         Raises:
-            LeaseNotFound: there is no such lease. Raised by the `async with` or `await`.
+            LeaseNotFound: there is no such lease. Raised by the `async with` or `grant`.
 
         Same as etcd v3 `LeaseKeepAlive`.
         """
         if not id:
             raise ConfigError("id", "must not be 0")
-        return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=id)
+        return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=lease_id_of(id))._for_caller()
 
     async def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
         """Grant a lease without keeping it alive.
@@ -157,7 +158,7 @@ class LeaseCalls:
         budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
         return await grant(self._context, ttl, budget, id)
 
-    async def revoke_lease(self, id: int, *, timeout: TimeoutArg = DEFAULT) -> None:
+    async def revoke_lease(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke a lease and delete its keys, in one revision.
 
         Raises:
@@ -166,13 +167,14 @@ class LeaseCalls:
 
         Same as etcd v3 `LeaseRevoke`.
         """
+        id = lease_id_of(id)
         try:
             request = lease_pb2.LeaseRevokeRequest(ID=id)
         except ValueError as error:
             raise encoding_error(error) from None
         await self._context.call(LEASE_REVOKE, request, RoutingPurpose.WRITE, timeout)
 
-    async def lease_info(self, id: int, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
+    async def lease_info(self, id: LeaseArg, *, keys: bool = False, timeout: TimeoutArg = DEFAULT) -> LeaseInfo:
         """Return the remaining time of a lease, and its keys.
 
         Raises:
@@ -180,6 +182,7 @@ class LeaseCalls:
 
         Same as etcd v3 `LeaseTimeToLive`.
         """
+        id = lease_id_of(id)
         try:
             request = lease_pb2.LeaseTimeToLiveRequest(ID=id, keys=keys)
         except ValueError as error:
@@ -201,8 +204,11 @@ class Lease:
     """A lease made by `client.lease`. The client keeps it alive, unless `keep_alive` is False.
 
     Attributes:
+        id: 0 before the grant.
         lost: set when the lease is lost, and also when you revoke it.
     """
+
+    id: int = IdBeforeGrant()  # type: ignore[assignment]
 
     def __init__(
         self,
@@ -236,18 +242,23 @@ class Lease:
         # is in doubt. On etcd, a repeated grant gets another id.
         self.chosen = id or _random_id()
         self._pid = os.getpid()  # the process that holds the lease
-        self.id = 0  # 0 if not granted yet
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
         self.lost: Final = asyncio.Event()
+        self._unused: object = None
+
+    def _for_caller(self) -> Self:
+        self._unused = warn_if_discarded(self, "use it in a `with` statement, or call its `grant()`")
+        return self
 
     @cancel_on_caller_deadline
     async def grant(self) -> Self:
-        """Request the lease; `async with` and `await` do the same. Raises the same errors as `grant_lease`."""
+        """Request the lease; `async with` does the same. Raises the same errors as `grant_lease`."""
         await self._grant(TimeoutBudget(timeout_from(self._timeout, self._context.timeout)))
         return self
 
     async def _grant(self, budget: TimeoutBudget, lock: LockToJoin | None = None) -> lease_pb2.LeaseGrantResponse:
+        self._unused = None
         if self.id:
             raise ConfigError("lease", "has already been granted")
         context = self._context
@@ -342,9 +353,11 @@ class Lease:
         """Why the lease is lost; empty if it is not lost."""
         if self._lost_reason or self.state is not LeaseState.LOST:
             return self._lost_reason
-        if self.id and self._pid != os.getpid():
+        if not self.id:
+            return "it has not been granted"
+        if self._pid != os.getpid():
             return f"it belongs to process {self._pid}, from which this process was forked"
-        renewal_error = keepalive_of(self._context).failure if self.id and self._keep_alive else ""
+        renewal_error = keepalive_of(self._context).failure if self._keep_alive else ""
         return f"no renewal was confirmed within {self.ttl_s:g} s" + (f": {renewal_error}" if renewal_error else "")
 
     def remaining(self) -> float:

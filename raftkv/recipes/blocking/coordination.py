@@ -9,13 +9,13 @@ Common parameters:
     ttl       seconds after which an unresponsive process loses what it holds
     owner     a label that is stored in the cluster, to show who holds something
     timeout   None waits forever; `DEFAULT` selects the client's timeout or, in `acquire`, the handle's own timeout
-    guards    each `Guard` makes a write conditional on still holding a lock or leadership
+    guards    make a write conditional on still holding these locks or leaderships
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterator, Mapping
 from types import TracebackType
 from typing import ClassVar, Self
 
@@ -24,7 +24,7 @@ from raftkv.client import (
     AsyncClient,
     Client,
     Duration,
-    Guard,
+    Guards,
     KeyValue,
     LeaseArg,
     Op,
@@ -255,7 +255,7 @@ class Counter(Wrapper, twin=counter.Counter):
         *,
         at_least: int | None = None,
         at_most: int | None = None,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: Duration | None = 30.0,
     ) -> int:
         """See `raftkv.recipes.Counter.add`."""
@@ -263,7 +263,7 @@ class Counter(Wrapper, twin=counter.Counter):
             self._wrapped.add(amount, at_least=at_least, at_most=at_most, guards=guards, timeout=timeout)
         )
 
-    def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
+    def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
         """See `raftkv.recipes.Counter.set`."""
         self._loop_thread.run(self._wrapped.set(value, guards=guards, timeout=timeout))
 

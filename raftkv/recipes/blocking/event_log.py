@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from typing import Any, TypeVar
 
-from raftkv.client import Client, Guard, Text
+from raftkv.client import Client, Guards, Text
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.recipes.support.codec import Codec  # anything with `dumps` and `loads`
 from raftkv.recipes.support.sync_async_checks import check_client, check_synchronous
@@ -35,12 +35,12 @@ class EventLog(Wrapper):
         self._loop_thread = client.loop_thread
         self._wrapped = event_log.EventLog(client.async_client, name, codec=codec)
 
-    def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
+    def append(self, *events: object, expected_version: int | None = None, guards: Guards = ()) -> int:
         """Atomically append events, and return the version of the last event.
 
         Args:
             expected_version: append only if the log's last event has this version (0: the log is empty).
-            guards: values of `lock.guard()`. The events are appended only if all those locks are still held.
+            guards: as in `Client.put`. The events are appended only if all those locks are still held.
         """
         return self._loop_thread.run(self._wrapped.append(*events, expected_version=expected_version, guards=guards))
 

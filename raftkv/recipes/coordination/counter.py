@@ -10,7 +10,7 @@ changed the number first, the change is retried with the new number.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from raftkv.client import (
@@ -21,7 +21,7 @@ from raftkv.client import (
     DeadlineExceeded,
     Duration,
     Get,
-    Guard,
+    Guards,
     Key,
     KeyValue,
     Put,
@@ -31,6 +31,7 @@ from raftkv.client import (
 )
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.options import check_seconds
+from raftkv.client.txn import guards_of
 from raftkv.recipes.support.names import Named, recipe_key_prefix
 from raftkv.recipes.support.sync_async_checks import check_client
 from raftkv.recipes.support.transactions import pause_after_conflict
@@ -68,7 +69,7 @@ class Counter(Named):
         *,
         at_least: int | None = None,
         at_most: int | None = None,
-        guards: Sequence[Guard] = (),
+        guards: Guards = (),
         timeout: Duration | None = 30.0,
     ) -> int:
         """Add to the number. Return the number after this change.
@@ -76,7 +77,7 @@ class Counter(Named):
         Args:
             amount: the number to add; may be negative.
             at_least, at_most: bounds for the number after this change.
-            guards: one result of `Lock.guard()` per lock. The change is made only if all those locks are still held.
+            guards: as in `AsyncClient.put`. The change is made only if all those locks are still held.
             timeout: total seconds for all attempts. None retries forever, and 0 makes one attempt.
         Raises:
             ConditionFailed: the number would be out of bounds (code OUT_OF_BOUNDS), or the key's value is not a number
@@ -88,7 +89,7 @@ class Counter(Named):
         """
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
-        deadline = Deadline(timeout)
+        deadline, guards = Deadline(timeout), guards_of(guards)
         async with self._hold_mutex(deadline):
             current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
             conflicts = 0
@@ -111,7 +112,7 @@ class Counter(Named):
                 if conflicts > 1:  # these pauses are longer, so the number may have changed again
                     current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
 
-    async def set(self, value: int, *, guards: Sequence[Guard] = (), timeout: TimeoutArg = DEFAULT) -> None:
+    async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
         await self._client.put(self._key, str(int(value)), guards=guards, timeout=timeout)
 

@@ -16,6 +16,7 @@ from typing import Any
 from raftkv.client import Comparison, ConfigError, Guard, Op
 from raftkv.client.blocking.coordination import BlockingBaseLock
 from raftkv.client.coordination.base_lock import BaseLock
+from raftkv.client.txn import GuardArg, guards_of
 
 
 class Attempt:
@@ -51,13 +52,13 @@ class Attempt:
                 raise TypeError(f"write() takes Put, Delete or Branches, not {op!r}")
         self._queued_ops += ops
 
-    def require(self, *conditions: Comparison | Guard) -> None:
-        """Commit only if all conditions are true. Use `lock.guard()` to get the guard of a lock."""
+    def require(self, *conditions: Comparison | GuardArg) -> None:
+        """Commit only if all conditions are true. A lock stands for its `guard()`."""
         self._check_open()
         for condition in conditions:
-            if not isinstance(condition, (Comparison, Guard)):
+            if not isinstance(condition, (Comparison, Guard)) and not hasattr(condition, "guard"):
                 raise TypeError(f"require() takes Key(...) comparisons and guards, not {condition!r}")
-        self._conditions += conditions
+        self._conditions += [each if isinstance(each, Comparison) else guards_of(each)[0] for each in conditions]
 
     def hold(self, lock: BaseLock[Any] | BlockingBaseLock) -> None:
         """Take over an acquired lock. The attempt commits only if the lock is still held, and then releases the lock.

@@ -37,6 +37,7 @@ from raftkv.client import (
     ConfigError,
     Get,
     Guard,
+    Guards,
     Json,
     Key,
     KeyValue,
@@ -48,6 +49,7 @@ from raftkv.client import (
 )
 from raftkv.client.codecs import for_lists
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
+from raftkv.client.txn import guards_of
 from raftkv.recipes.coordination.following import RETRY_DELAY_S
 from raftkv.recipes.support.codec import Codec, encode
 from raftkv.recipes.support.names import Named, recipe_key_prefix
@@ -128,20 +130,19 @@ class EventLog(Named):
     # --- writing ----------------------------------------------------------------------------------------------------
 
     @cancel_on_caller_deadline
-    async def append(self, *events: object, expected_version: int | None = None, guards: Sequence[Guard] = ()) -> int:
+    async def append(self, *events: object, expected_version: int | None = None, guards: Guards = ()) -> int:
         """Atomically append 1 to 1,000 events, and return the version of the last event.
 
         Args:
             expected_version: append only if the log has this version (0: it is empty). None skips the check.
-            guards: the results of calling `guard()` on locks. The events are appended only if all those locks are
-                still held.
+            guards: as in `AsyncClient.put`. The events are appended only if all those locks are still held.
         Raises:
             VersionConflict: the log has a different version.
             ValueError: the codec refuses an event, or could not read it.
             RequestTooLarge: the encoded events exceed 1 MiB.
             OutcomeUnknown: the cluster did not respond in time. With `expected_version`, it is safe to retry.
         """
-        body = self._encode(events, expected_version)
+        body, guards = self._encode(events, expected_version), guards_of(guards)
         async with self._append_mutex if expected_version is None else contextlib.nullcontext():
             head = _Head(self._last_seen_version if expected_version is None else expected_version, time_us=0)
             conflicts = 0

@@ -1,0 +1,201 @@
+"""What a hasty user writes is harmless, or is named."""
+
+from __future__ import annotations
+
+import ast
+import copy
+import inspect
+import json
+import linecache
+import pickle
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+import raftkv
+from raftkv import AsyncClient, Client, ConfigError, Key, LeaseLost, LeaseNotFound, LockLost, NotLeading, Put, recipes
+from raftkv.client.blocking.twins import Wrapper
+from raftkv.recipes import blocking
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def sync(raftkv_client: Client) -> Client:
+    return raftkv_client
+
+
+def lines_of(caught) -> list[str]:
+    return [linecache.getline(each.filename, each.lineno) for each in caught]
+
+
+WRITES_WITH_LEASE = [
+    lambda client, id: client.put("k", "v", lease=id),
+    lambda client, id: client.put("k", "v", lease=id, if_absent=True),
+    lambda client, id: client.put_json("k", 1, lease=id),
+    lambda client, id: client.txn().then(Put("k", "v", id)).commit(),
+    lambda client, id: (blocking if isinstance(client, Client) else recipes).Barrier(client, "b").close(lease=id),
+]
+
+
+@pytest.mark.parametrize("write", WRITES_WITH_LEASE)
+async def test_the_id_of_an_ungranted_lease_warns_at_the_line_that_read_it(client: AsyncClient, sync, write) -> None:
+    with pytest.warns(RuntimeWarning, match="has not been granted") as caught:
+        write(sync, sync.lease(2).id)
+    sync.delete("", prefix=True)
+    with pytest.warns(RuntimeWarning, match="has not been granted") as caught_async:
+        await write(client, client.lease(2).id)
+    assert [".lease(2).id" in line for line in lines_of([*caught, *caught_async])] == [True, True]
+
+
+def test_the_id_of_an_ungranted_lease_is_otherwise_a_plain_zero(sync) -> None:
+    lease = sync.lease(2)
+    assert not lease.id
+    assert f"{lease.id} {lease.id!r} {lease.id:x} {json.dumps(lease.id)}" == "0 0 0 0"
+    assert pickle.loads(pickle.dumps(lease.id)) == copy.deepcopy(lease.id) == 0
+    sync.put_json("k", {"lease": lease.id}, lease=0)
+    assert sync.get("k").json() == {"lease": 0}
+    with pytest.raises(LeaseLost, match="has not been granted"):
+        lease.check()
+    with pytest.raises(ConfigError, match=r"call its `grant\(\)`"):
+        sync.put("k", "v", lease=lease)
+
+
+def test_a_lease_stands_for_its_id(sync) -> None:
+    lease = sync.grant_lease(60)
+    sync.put("k", "v", lease=lease)
+    assert sync.txn().when(Key("k").lease == lease).commit().succeeded
+    assert sync.lease_info(lease).id == sync.keep_alive(lease).grant().id == lease.id
+    sync.revoke_lease(lease)
+    with pytest.raises(LeaseNotFound):
+        sync.lease_info(lease)
+
+
+GUARDED_WRITES = [
+    lambda client, guards: client.put("k", "v", guards=guards),
+    lambda client, guards: client.put("k", "v", ttl=60, guards=guards),
+    lambda client, guards: client.put("k", "v", prev=True, guards=guards),
+    lambda client, guards: client.delete("k", guards=guards),
+    lambda client, guards: client.txn(guards=guards).then(Put("k", "v")).commit(),
+    lambda client, guards: blocking.Counter(client, "c").add(guards=guards),
+    lambda client, guards: blocking.Counter(client, "c").set(1, guards=guards),
+    lambda client, guards: blocking.EventLog(client, "log").append(1, guards=guards),
+]
+
+
+@pytest.mark.parametrize("write", GUARDED_WRITES)
+def test_guards_take_the_lock_itself_and_fail_closed(sync, write) -> None:
+    lock = sync.lock("l", ttl=600)
+    with pytest.raises(LockLost):
+        write(sync, [lock])
+    run = recipes.ScheduledRun(datetime.now(UTC), lock.acquire().guard())
+
+    def forms() -> list[object]:
+        return [[lock], lock, lock.guard, run.guard, [run], run, [run.guard()], iter([lock])]
+
+    for guards in forms():
+        write(sync, guards)
+    for wrong in ("l", ["l"], [None], lock.fence, [sync.lease(2)]):
+        with pytest.raises(TypeError, match="guards takes locks"):
+            write(sync, wrong)
+    sync.with_options(namespace="").delete(run.guard.key)  # the holder does not notice
+    for guards in forms():
+        with pytest.raises(LockLost):
+            write(sync, guards)
+    lock.abandon()
+
+
+def test_guards_from_an_iterator_survive_a_retry(sync) -> None:
+    with sync.lock("l") as lock:
+        guard = lock.guard()
+    calls = []
+    commit = sync.async_client.commit
+
+    async def conflict_once(branches, *, guards=(), **options):
+        calls.append(list(guards))
+        if len(calls) == 1:
+            await sync.async_client.put(branches.then[0].key, "5")
+        return await commit(branches, guards=() if len(calls) == 1 else calls[-1], **options)
+
+    sync.async_client.commit = conflict_once
+    with pytest.raises(LockLost):
+        blocking.Counter(sync, "c").add(guards=iter([guard]))
+
+
+def test_an_election_guards_only_while_it_leads(sync) -> None:
+    election = sync.election("e")
+    for _ in range(2):
+        with pytest.raises(NotLeading):
+            sync.put("k", "v", guards=[election])
+        with election.campaign("me") as leadership:
+            sync.put("k", "v", guards=[election, leadership])
+            assert election.guard() == leadership.guard()
+            with pytest.raises(NotLeading):
+                sync.put("k", "v", guards=[sync.election("e")])
+
+
+async def test_a_deposed_leader_does_not_borrow_the_guard_of_its_successor(client: AsyncClient) -> None:
+    election = client.election("e")
+    deposed = await election.campaign("a").acquire()
+    await client.revoke_lease(deposed._acquisition.lease)
+    async with election.campaign("b"):
+        with pytest.raises(NotLeading):
+            await client.put("k", "v", guards=election)
+        await deposed.resign()
+        await client.put("k", "v", guards=election)
+
+
+def test_an_attempt_requires_a_lock_itself(sync) -> None:
+    with sync.lock("l") as lock:
+        attempt = recipes.Attempt("id", lock.guard())
+        attempt.require(lock)
+        assert attempt._conditions == [lock.guard()]
+        sync.put("k", "v", guards=[attempt])
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "client.lock('l')",
+        "client.lease(2)",
+        "client.watch('k')",
+        "client.election('e').campaign('me')",
+        "client.txn().then(Put('k'))",
+        "recipes.Semaphore(client, 's', 1).permit()",
+        "recipes.ReadWriteLock(client, 'l').write()",
+        "recipes.Queue(client, 'q').take()",
+        "recipes.DoubleBarrier(client, 'b', 2)",
+        "recipes.Registry(client).register('s', 'a:1')",
+    ],
+)
+async def test_a_handle_that_is_thrown_away_warns(client: AsyncClient, sync, call: str) -> None:
+    for names in ({"client": client, "recipes": recipes}, {"client": sync, "recipes": blocking}):
+        with pytest.warns(RuntimeWarning, match="has no effect") as caught:
+            exec(compile(f"kept = {call}\ndel kept\n{call}\n", "program.py", "exec"), {**names, "Put": Put})
+        assert [(each.filename, each.lineno) for each in caught] == [("program.py", 3)]
+
+
+def test_a_handle_that_was_used_may_be_thrown_away(sync) -> None:
+    sync.lock("l").holder()
+    sync.lock("l").acquire()
+    sync.lease(2).grant()
+    sync.txn().then(sync.txn().then(Put("k"))).commit()
+
+
+def test_nothing_tells_a_blocking_caller_to_await() -> None:
+    package = Path(raftkv.__file__).parent
+    found = set()
+    for path in [*package.glob("client/**/*.py"), *package.glob("recipes/**/*.py")]:
+        nodes = list(ast.walk(ast.parse(path.read_text())))
+        docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+        texts = [node.value for node in nodes if isinstance(node, ast.Constant) and node not in docstrings]
+        found |= {text for text in texts if re.search(r"(?<!\w)(await|async with|async for)\b", str(text))}
+    assert found == {"await it"}  # only for a lease that can be awaited
+
+    classes = [getattr(module, name) for module in (raftkv, blocking) for name in module.__all__]
+    for each in classes:
+        if isinstance(each, type) and issubclass(each, Wrapper):
+            for member in (each, *(getattr(each, name) for name in dir(each) if not name.startswith("_"))):
+                assert not re.search(r"\bawait \w+[.(]|async (with|for)", inspect.getdoc(member) or ""), member
