@@ -10,6 +10,8 @@ from __future__ import annotations
 import time
 from typing import Final
 
+from raftkv.host_process import real_time
+
 # The clock id for `time.clock_gettime`. It is None on Windows, where `time.monotonic` continues during a suspend.
 CLOCK: Final[int | None] = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 RATE_ERROR: Final = 0.01  # the server's clock may run faster than the client's by this fraction
@@ -20,7 +22,7 @@ MARGIN_FRACTION: Final = 0.05  # a fraction of the lease's TTL
 
 def now() -> float:
     """Return monotonic seconds, including time spent suspended if the system can measure it."""
-    return time.monotonic() if CLOCK is None else time.clock_gettime(CLOCK)
+    return real_time.monotonic() if CLOCK is None else time.clock_gettime(CLOCK)
 
 
 def lease_deadline(sent_at: float, ttl_s: float) -> float:

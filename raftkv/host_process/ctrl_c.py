@@ -11,9 +11,10 @@ import math
 import signal
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Final, TypeVar
+
+from raftkv.host_process import real_time
 
 T = TypeVar("T")
 NEEDS_SLICES: Final = sys.platform.startswith("win")
@@ -33,10 +34,10 @@ def wait(wait_once: Callable[[float | None], T], timeout_s: float | None = None)
     """Return `wait_once(timeout_s)`. It must return something false after a timeout, as `Event.wait` does."""
     if not _is_at_risk():
         return wait_once(timeout_s)
-    deadline = math.inf if timeout_s is None else time.monotonic() + timeout_s
+    deadline = math.inf if timeout_s is None else real_time.monotonic() + timeout_s
     while True:
-        result = wait_once(max(0.0, min(SLICE_S, deadline - time.monotonic())))
-        if result or time.monotonic() >= deadline:
+        result = wait_once(max(0.0, min(SLICE_S, deadline - real_time.monotonic())))
+        if result or real_time.monotonic() >= deadline:
             return result
 
 

@@ -16,6 +16,7 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
+from raftkv.host_process import real_time
 from raftkv.local.errors import LocalClusterError
 from raftkv.local.faults.kinds import Fault
 from raftkv.local.layout import Layout
@@ -228,6 +229,7 @@ class LocalCluster:
             raise LocalClusterError(f"this cluster belongs to process {self._cluster.owner_pid}, which started it")
         if self._loop is None:
             self._loop = asyncio.new_event_loop()
+            real_time.protect(self._loop)
             self._thread = threading.Thread(target=self._loop.run_forever, name="local-cluster", daemon=True)
             self._thread.start()
         future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)

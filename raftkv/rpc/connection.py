@@ -21,7 +21,6 @@ import contextlib
 import functools
 import logging
 import ssl
-import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final, TypeVar, cast
@@ -513,7 +512,7 @@ class Connection(asyncio.Protocol):
             call.on_unblocked()
 
     def _ping(self) -> None:
-        self._pinged_at = time.monotonic()
+        self._pinged_at = self._loop.time()
         self._h2.ping(_PING_PAYLOAD)
         self.flush()
 
@@ -561,7 +560,7 @@ class Connection(asyncio.Protocol):
             return False  # a malformed ping
         elif flags & ACK:
             if self.on_round_trip is not None:
-                self.on_round_trip(time.monotonic() - self._pinged_at)
+                self.on_round_trip(self._loop.time() - self._pinged_at)
         else:
             self._sender.write(frame_header(len(payload), PING, ACK, stream_id) + payload)
             self._count_ping()

@@ -198,7 +198,7 @@ class FrameReader:
 
     def _charge_settings(self, size: int) -> None:
         now = time.monotonic()
-        in_use = max(0.0, self._settings_work - (now - self._settings_at) * SETTINGS_WORK_PER_S)
+        in_use = max(0.0, self._settings_work - max(0.0, now - self._settings_at) * SETTINGS_WORK_PER_S)
         self._settings_work, self._settings_at = in_use + _SETTINGS_WORK_MIN + size + len(self._calls), now
         if self._settings_work > SETTINGS_WORK_MAX:
             raise DenialOfServiceError("too many SETTINGS frames")

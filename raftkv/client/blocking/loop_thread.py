@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 from raftkv import host_process
 from raftkv.client.callbacks import LOG
 from raftkv.client.errors import Closed, RaftkvError
-from raftkv.host_process import ctrl_c
+from raftkv.host_process import ctrl_c, real_time
 
 if TYPE_CHECKING:
     from raftkv.client.client import AsyncClient
@@ -137,6 +137,7 @@ class _SharedThread:
         # marks the running thread as stopped.
         self.has_ended = False
         self.loop: Final = ctrl_c.new_background_loop()
+        real_time.protect(self.loop)
         self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
         self.is_threadless = False  # if so, the loop runs in its caller's thread, and only during calls
         try:

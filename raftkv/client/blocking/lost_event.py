@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from typing import Final
 
 from raftkv.client.coordination.base_lock import Acquisition, LockState
-from raftkv.host_process import ctrl_c
+from raftkv.host_process import ctrl_c, real_time
 
 CHECK_INTERVAL_MIN_S: Final = 0.01  # the minimum time between two checks for expiry
 
@@ -37,9 +36,9 @@ class LostEvent(ctrl_c.Event):
 
     def wait(self, timeout: float | None = None) -> bool:
         """Wait up to `timeout` seconds for the lease or lock to be lost. Return whether it is lost."""
-        wait_deadline = None if timeout is None else time.monotonic() + timeout
+        wait_deadline = None if timeout is None else real_time.monotonic() + timeout
         while not self.is_set():
-            timeout_remaining_s = None if wait_deadline is None else wait_deadline - time.monotonic()
+            timeout_remaining_s = None if wait_deadline is None else wait_deadline - real_time.monotonic()
             if timeout_remaining_s is not None and timeout_remaining_s <= 0:
                 return False
             lease_remaining_s = self._remaining()

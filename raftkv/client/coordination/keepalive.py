@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING, Final, cast
 
 from raftkv._pb import lease_pb2
 from raftkv.client import clock
+from raftkv.client.callbacks import LOG
 from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt
 from raftkv.client.calls.faults import NO_ANSWER, STREAM_ENDED, Fault, FaultKind, fault_from_rpc_error
 from raftkv.client.cancelling import being_cancelled  # whether the current task has a pending cancellation
@@ -33,6 +34,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.errors import AuthError, Closed, RaftkvError
 from raftkv.client.methods import LEASE_KEEP_ALIVE
+from raftkv.host_process import real_time
 from raftkv.rpc.grpc_library import grpc
 from raftkv.shield import shield
 
@@ -50,6 +52,10 @@ CLIENT_CLOSED_REASON: Final = "the client was closed"
 REVOKED_REASON: Final = "its lease was revoked"
 REOPEN_DELAY_S: Final = 0.1  # the delay before reopening the stream
 LOGIN_RETRY_DELAY_S: Final = 1.0  # the retry delay after the cluster has rejected the password
+FROZEN_WARNING: Final = (
+    "raftkv client: the event loop's clock is frozen, which stops this client's timeouts and reconnections; "
+    "with freezegun, pass real_asyncio=True"
+)
 
 
 class _RenewalTimeout(Exception):
@@ -145,8 +151,12 @@ class LeaseKeepAlive:
 
     async def _watch_deadlines(self) -> None:
         """Mark leases lost at their deadlines, even if no node can be reached."""
+        has_warned = False
         try:
             while True:
+                if not has_warned and real_time.is_frozen(asyncio.get_running_loop()):
+                    has_warned = True
+                    LOG.warning(FROZEN_WARNING)
                 now = clock.now()
                 for tracked in self._all_leases():
                     if now >= tracked.deadline:
@@ -155,7 +165,7 @@ class LeaseKeepAlive:
                         # `end` marks the lease lost, and runs its callbacks.
                         tracked.lease.end(reason or f"no renewal was confirmed within {tracked.lease.ttl_s:g} s")
                 sleep_s = min((tracked.deadline for tracked in self._all_leases()), default=now + SLEEP_MAX_S) - now
-                await asyncio.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
+                await real_time.sleep(min(max(sleep_s, 0.0), SLEEP_MAX_S))
         finally:
             for tracked in self._all_leases():
                 tracked.lease.end(CLIENT_CLOSED_REASON)
@@ -179,10 +189,10 @@ class LeaseKeepAlive:
                 attempt = Attempt(pool, await pool.pick(purpose, avoid))
             except AuthError as error:
                 self.failure = error.message
-                await asyncio.sleep(LOGIN_RETRY_DELAY_S)
+                await real_time.sleep(LOGIN_RETRY_DELAY_S)
                 continue
             except RaftkvError:
-                await asyncio.sleep(REOPEN_DELAY_S)
+                await real_time.sleep(REOPEN_DELAY_S)
                 continue
             ended: asyncio.Future[Fault | None] = asyncio.get_running_loop().create_future()
             pool.spawn(self._renew_via(attempt, ended), name="lease stream")
@@ -194,7 +204,7 @@ class LeaseKeepAlive:
                 delay_s = self._on_fault(attempt, fault)
                 self._failed_streams += 1
                 attempt.report("LeaseKeepAlive", fault, self._failed_streams, delay_s)
-            await asyncio.sleep(delay_s)
+            await real_time.sleep(delay_s)
 
     async def _renew_via(self, attempt: Attempt, ended: asyncio.Future[Fault | None]) -> None:
         """Renew leases over a new stream until it ends or no lease is left.
@@ -285,7 +295,7 @@ class LeaseKeepAlive:
                     wake_at = min(wake_at, tracked.renew_at)
             self._next_wake_at = wake_at
             try:
-                async with asyncio.timeout(max(0.0, wake_at - clock.now())):
+                async with real_time.timeout(max(0.0, wake_at - clock.now())):
                     await self._changed.wait()
             except TimeoutError:
                 pass

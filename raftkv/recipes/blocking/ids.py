@@ -7,11 +7,11 @@ reservation gives this process the exclusive use of a worker number (a field of 
 from __future__ import annotations
 
 from datetime import datetime
-from time import perf_counter
 from typing import Self
 
 from raftkv.client import Client, Duration, Text
 from raftkv.client.blocking.blocks import Block
+from raftkv.host_process.real_time import perf_counter
 from raftkv.recipes import ids
 from raftkv.recipes.support.shared_leases import in_background
 from raftkv.recipes.support.sync_async_checks import check_client

@@ -1,0 +1,96 @@
+"""A user's test may freeze the time. The cluster's time goes on, and so must the client's."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from unittest import mock
+
+import pytest
+
+from raftkv.client import AsyncClient, Client, LockLost, OutcomeUnknown
+from raftkv.client.blocking.lost_event import LostEvent
+from raftkv.host_process import real_time
+from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.leasing import Clock, LeasingNode, node_in_thread
+
+FROZEN_AT = 1_709_164_800.0
+
+
+@contextlib.contextmanager
+def frozen() -> Iterator[None]:
+    """As freezegun, which lets the monotonic clocks show the date."""
+    with mock.patch.multiple(time, monotonic=lambda: FROZEN_AT, perf_counter=lambda: FROZEN_AT):
+        yield
+
+
+@pytest.fixture
+def node() -> Iterator[LeasingNode]:
+    with node_in_thread() as node:
+        yield node
+
+
+def await_renewal(node: LeasingNode, clock: Clock) -> None:
+    before, give_up_at = node.count("KeepAlive"), real_time.monotonic() + 20
+    clock.advance(3.1)
+    while node.count("KeepAlive") == before:
+        assert real_time.monotonic() < give_up_at, "the lease is not renewed"
+        time.sleep(0.01)
+
+
+def test_a_blocking_client_renews_during_and_after_a_freeze(node: LeasingNode, clock: Clock) -> None:
+    with contextlib.ExitStack() as stack:
+        with frozen():
+            lock = stack.enter_context(Client(node.endpoint)).lock("x", ttl=9).acquire()
+            await_renewal(node, clock)
+        await_renewal(node, clock)
+        assert lock.held
+
+
+def test_a_blocking_call_times_out_during_a_freeze(node: LeasingNode) -> None:
+    node.script = Tools.holding(asyncio.Event(), "Put")
+    with Client(node.endpoint) as client:
+        client.connect()
+        with frozen(), pytest.raises(OutcomeUnknown):
+            client.put("k", "v", timeout=0.5)
+
+
+def test_a_wait_for_a_loss_times_out_during_a_freeze() -> None:
+    with frozen():
+        assert not LostEvent(lambda: False, lambda: 5.0).wait(0.01)
+
+
+@pytest.mark.real_time
+async def test_a_frozen_event_loop_renews_and_reports_a_loss(
+    node: LeasingNode, clock: Clock, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def hold(client: AsyncClient) -> None:
+        freeze.enter_context(frozen())
+        async with client.lock("x", ttl=9):
+            await asyncio.to_thread(await_renewal, node, clock)
+            freeze.close()
+            await asyncio.to_thread(await_renewal, node, clock)
+            freeze.enter_context(frozen())
+            clock.advance(20)
+            await asyncio.Event().wait()
+
+    async with AsyncClient(node.endpoint) as client:
+        await client.connect()
+        with contextlib.ExitStack() as freeze, pytest.raises(LockLost, match="no renewal was confirmed"):
+            await hold(client)
+    assert caplog.text.count("real_asyncio=True") == 1
+
+
+def test_the_clocks_are_real_even_if_imported_during_a_freeze() -> None:
+    program = """
+import time
+real, time.monotonic = time.monotonic, lambda: -1.0
+before = real()
+from raftkv.host_process import real_time
+assert before <= real_time.monotonic() <= real() and time.monotonic() == -1.0
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)
