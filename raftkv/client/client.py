@@ -29,10 +29,11 @@ from raftkv.client.calls.one_node import prepare_stream
 from raftkv.client.calls.retry import Retry
 from raftkv.client.calls.tracing import CallTracer
 from raftkv.client.cluster import Cluster
-from raftkv.client.connections.addresses import is_url, parse_url, resolve_endpoints
+from raftkv.client.connections.addresses import has_endpoint_variable, is_url, parse_url, resolve_endpoints
 from raftkv.client.connections.breaker import BreakerConfig
 from raftkv.client.connections.credentials import credentials_from, user_and_password_from_environment
 from raftkv.client.connections.events import Hook, Hooks
+from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.pool import ClientStats, ConnectionState, Pool
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS, tls_from_environment
@@ -101,9 +102,10 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
 
     Args:
         endpoints: "h1:2379,h2:2379", a sequence, or a URL as for `from_url`. The default is RAFTKV_ENDPOINTS, or else
-            ETCDCTL_ENDPOINTS, or else 127.0.0.1:2379. Only if `endpoints` is omitted does the environment provide two
-            more defaults. First, `user` and `password` default to RAFTKV_USER and RAFTKV_PASSWORD. Second, if the
-            environment's endpoints use https://, `tls` defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
+            ETCDCTL_ENDPOINTS, or else 127.0.0.1:2379 and the other nodes of a local cluster that runs there.
+            Only if `endpoints` is omitted does the environment provide two more defaults. First, `user` and `password`
+            default to RAFTKV_USER and RAFTKV_PASSWORD. Second, if the environment's endpoints use https://, `tls`
+            defaults to RAFTKV_CACERT, RAFTKV_CERT and RAFTKV_KEY.
         timeout: seconds for a call with all its retries, or a `Timeout`; None waits forever.
         retry: how long to wait between attempts; None makes only one attempt.
         namespace: a prefix that is added to all keys and removed again from responses.
@@ -183,8 +185,12 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             "tls": tls,
             "discover": discover,
         }
+        is_default = endpoints is None and not has_endpoint_variable()
+        if is_default and discover != "none":
+            endpoints = find_local_nodes().default_endpoints
         pool = Pool(
             resolve_endpoints(endpoints, tls=tls is not None),
+            is_default=is_default,
             hooks=Hooks(event_hooks),
             authenticate=None if credentials is None else partial(authenticate, credentials),
             **pool_options,

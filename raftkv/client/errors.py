@@ -35,9 +35,11 @@ class RaftkvError(Exception):
         code: a machine-readable reason, such as `NO_LEADER` or the name of a gRPC code. Empty for some local errors.
         endpoint: the last `host:port` that the call tried, or None.
         attempts: how many times the request was sent to an endpoint.
+        member_name: the name of the member at `endpoint`, or "". Only set on `Unavailable` and `OutcomeUnknown`.
         limit_s: the call's timeout in seconds. Only set if the call timed out.
     """
 
+    member_name: str = ""
     limit_s: float | None = None
 
     def __init__(self, message: str, *, code: str = "", endpoint: str | None = None, attempts: int = 0) -> None:
@@ -53,7 +55,8 @@ class RaftkvError(Exception):
             details = [self.endpoint, "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"]
         if self.limit_s is not None:
             details.append(f"time limit {round(self.limit_s, 2):g} s")
-        return f"{self.message} ({', '.join(details)})" if details else self.message
+        text = f"{self.message}; asked {self.member_name}" if self.member_name else self.message
+        return f"{text} ({', '.join(details)})" if details else text
 
 
 class ConfigError(RaftkvError):

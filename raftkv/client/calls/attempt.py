@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Final, Self
 
 from raftkv._pb.common_pb2 import ResponseHeader
@@ -10,7 +11,7 @@ from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import AttemptFailed
 from raftkv.client.connections.login import TokenMetadata
 from raftkv.client.connections.pool import Pool
-from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
+from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError, Unavailable
 
 # With this header, an etcd node that has no leader refuses a write or a stream. Without it, a write hangs for 7 s.
 REQUIRE_LEADER: Final = (("hasleader", "true"),)
@@ -71,13 +72,30 @@ class Attempt:
         if delay_s is not None:
             self._pool.counters.retries += 1
         if delay_s is None or fault.kind is not FaultKind.TOKEN_REJECTED:  # renewing a token is routine
-            event = AttemptFailed(method, self.endpoint.address, fault.code, fault.text, number, delay_s)
+            endpoint = self.endpoint
+            event = AttemptFailed(method, endpoint.address, fault.code, fault.text, number, delay_s, endpoint.name)
             self._pool.hooks.fire("attempt_failed", event)
+
+
+def blame_outage(pool: Pool, fault: Fault, *, outcome_known: bool) -> Fault:
+    """Return the fault that ends a call. If an outage is behind it, name that instead of its symptom."""
+    if fault.kind.is_final:
+        return fault
+    if not pool.view.any_ready():
+        return replace(fault, text=f"{fault.text}; {pool.outages.unreachable()}")
+    is_timeout = fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT, FaultKind.NO_LEADER)
+    if not (pool.view.lacks_quorum or (is_timeout and pool.view.none_serves())):
+        return fault
+    if outcome_known:
+        return Fault(FaultKind.NO_LEADER, "NO_LEADER", pool.outages.no_quorum(), not_executed=True)
+    return replace(fault, text=pool.outages.no_quorum())
 
 
 def count_failure(pool: Pool, error: RaftkvError, limit_s: float | None) -> None:
     """Count a call that raises `error`. If it has timed out, make the error show the call's timeout `limit_s`."""
     pool.counters.failures += 1
     pool.counters.outcomes_unknown += isinstance(error, OutcomeUnknown)
+    if isinstance(error, Unavailable | OutcomeUnknown):
+        error.member_name = pool.members.name_at(error.endpoint)
     if isinstance(error, DeadlineExceeded) or error.code == "DEADLINE_EXCEEDED":
         error.limit_s = limit_s

@@ -140,9 +140,6 @@ class Fault:
 
 NO_ANSWER: Final = Fault(FaultKind.NO_RESPONSE, "DEADLINE_EXCEEDED", "no response arrived in time", False)
 STREAM_ENDED: Final = Fault(FaultKind.UNREACHABLE, "UNREACHABLE", "the stream ended before the response arrived", False)
-NO_QUORUM: Final = Fault(
-    FaultKind.NO_LEADER, "NO_LEADER", "no node can serve requests: the cluster has no leader or no quorum", True
-)
 
 # Maps the code in the `raftkv-error` trailer to a kind. Unknown codes fall back to the gRPC code, so that an older
 # client still works with a newer node.

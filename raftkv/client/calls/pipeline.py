@@ -32,10 +32,9 @@ from typing import TYPE_CHECKING, Final
 from google.protobuf.message import DecodeError
 
 from raftkv._pb import session_pb2
-from raftkv.client.calls.attempt import Attempt, count_failure
+from raftkv.client.calls.attempt import Attempt, blame_outage, count_failure
 from raftkv.client.calls.faults import (
     NO_ANSWER,
-    NO_QUORUM,
     STREAM_ENDED,
     Fault,
     FaultKind,
@@ -111,6 +110,7 @@ class Pipeline:
         self._stream: SessionStream | None = None
         self._attempt: Attempt | None = None  # of the latest stream, for all its calls
         pool.disconnect_callbacks.append(self.close)
+        pool.change_callbacks.append(self._wake_sender.set)  # mutations may be waiting for a quorum
         pool.spawn(self._run(), "pipeline")
 
     async def call(
@@ -161,14 +161,14 @@ class Pipeline:
         if attempt is not None and call.is_in_flight:
             attempt.report(call.method.name, NO_ANSWER, call.attempts, delay_s=None)
         if (call.is_in_flight and not call.is_read) or call.perhaps_done:
+            fault = blame_outage(self._pool, fault, outcome_known=False)
             error: RaftkvError = outcome_unknown_error(fault, endpoint=address, attempts=call.attempts)
         elif self._pool.login.is_required:  # the client is still waiting for a login
             error = self._pool.login.timeout_error()
         elif not self._pool.view.any_ready() or (attempt is None and not call.fault):
-            error = DeadlineExceeded(self._pool.unreachable_message(), code="UNREACHABLE")
+            error = DeadlineExceeded(self._pool.outages.unreachable(), code="UNREACHABLE")
         else:
-            if fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and self._pool.view.none_serves():
-                fault = NO_QUORUM
+            fault = blame_outage(self._pool, fault, outcome_known=True)
             error = error_from_fault(fault, endpoint=address, attempts=call.attempts, time_is_up=True)
         call.future.set_exception(error)
         self._abandon(call)
@@ -451,13 +451,15 @@ class Pipeline:
 
     def _add_mutations(self, message: session_pb2.SessionRequests, calls_max: int, now: float) -> int:
         """Add queued mutations to a message while sequence numbers are available. Return how many were added."""
-        queue = self._queue
+        queue, view = self._queue, self._pool.view
         count = size = 0
         while queue and count < calls_max and size < BATCH_BYTES_MAX:
             call = queue[0]
             if call.future.done():
                 queue.popleft()
                 continue
+            if view.lacks_quorum and call.deadline is not None and view.must_keep_unsent(call.deadline - now):
+                break
             payload_bytes = len(call.payload)
             if count and size + payload_bytes > BATCH_BYTES_MAX:
                 break
@@ -597,6 +599,7 @@ class Pipeline:
     def _give_up(self, attempt: Attempt, call: PendingCall, fault: Fault, *, outcome_known: bool) -> None:
         make_error = error_from_fault if outcome_known else outcome_unknown_error
         attempt.report(call.method.name, fault, call.attempts, delay_s=None)
+        fault = blame_outage(self._pool, fault, outcome_known=False)  # the exception keeps its class
         self._fail(call, make_error(fault, endpoint=attempt.endpoint.address, attempts=call.attempts))
 
     def _requeue(self, call: PendingCall) -> None:

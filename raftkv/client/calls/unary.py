@@ -10,9 +10,8 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt, count_failure
+from raftkv.client.calls.attempt import REQUIRE_LEADER, Attempt, blame_outage, count_failure
 from raftkv.client.calls.faults import (
-    NO_QUORUM,
     FaultKind,
     closed_in_flight_error,
     error_from_fault,
@@ -25,7 +24,7 @@ from raftkv.client.cancelling import being_cancelled
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.pool import Pool
 from raftkv.client.connections.routing import RoutingPurpose
-from raftkv.client.errors import Closed, DeadlineExceeded, RaftkvError
+from raftkv.client.errors import Closed, DeadlineExceeded, NoLeaderInTime, RaftkvError
 from raftkv.client.methods import AUTHENTICATE, Method, RequestT, ResponseT
 from raftkv.client.options import RepeatableTimeout, Timeout
 from raftkv.rpc.channel import CONNECTING
@@ -77,6 +76,9 @@ async def invoke(
             while is_mutation and view.must_hold_writes():
                 if not await pool.wait_for_change(deadline):
                     raise DeadlineExceeded("the leader was lost, and no new leader was found in time", code="NO_LEADER")
+            while is_mutation and deadline is not None and view.must_keep_unsent(deadline - loop.time()):
+                if not await pool.wait_for_change(deadline):
+                    raise NoLeaderInTime(pool.outages.no_quorum(), code="NO_LEADER")
             endpoint = view.pick(purpose, failures.endpoints) or await pool.pick(
                 purpose, deadline=deadline, connect_s=timeout.connect
             )
@@ -167,11 +169,10 @@ def _retry_delay_s(
     attempt.report(method.name, fault, failures.count, decision.delay_s if decision.action is Action.RETRY else None)
     if decision.action is Action.RETRY:
         return decision.delay_s
+    fault = blame_outage(pool, fault, outcome_known=decision.action is Action.TIME_IS_UP)
     if decision.action is Action.OUTCOME_UNKNOWN:
         raise outcome_unknown_error(fault, endpoint=address, attempts=failures.count) from error
     time_is_up = decision.action is Action.TIME_IS_UP
-    if time_is_up and fault.kind in (FaultKind.NO_RESPONSE, FaultKind.TIMEOUT) and pool.view.none_serves():
-        fault = NO_QUORUM
     raise error_from_fault(fault, endpoint=address, attempts=failures.count, time_is_up=time_is_up) from error
 
 

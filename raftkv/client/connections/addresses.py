@@ -64,6 +64,11 @@ def resolve_endpoints(
     return tuple(dict.fromkeys(parse_endpoint(text, source, tls=tls) for text in texts))
 
 
+def has_endpoint_variable() -> bool:
+    """Return whether the environment names endpoints."""
+    return any(map(read_env_variable, ENDPOINT_VARIABLES))
+
+
 def refuse_credentials(text: str, source: str) -> None:
     """Raise ConfigError if `text` appears to contain a password. `source` names the setting in the error.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from raftkv.client.callbacks import call_logged
@@ -31,6 +31,8 @@ class AttemptFailed:
     """Number of this attempt, counted from 1."""
     delay_s: float | None
     """The delay before the next attempt, or None if the call is not retried."""
+    name: str = field(default="", compare=False)
+    """The name of the member at `endpoint`, or "" if it is not known yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +41,8 @@ class BreakerChanged:
 
     endpoint: str
     state: BreakerState
+    name: str = field(default="", compare=False)
+    """The name of the member at `endpoint`, or "" if it is not known yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +53,13 @@ class LeaderSeen:
     term: int
     endpoint: str | None
     """The leader's address, or None if the client cannot match the leader to an endpoint."""
+    name: str = field(default="", compare=False)
+    """The leader's name, or "" if it is not known yet."""
+
+    def __repr__(self) -> str:
+        # Logs and commands print IDs in hexadecimal too.
+        fields = f"member_id={self.member_id:#x}, term={self.term}, endpoint={self.endpoint!r}, name={self.name!r}"
+        return f"LeaderSeen({fields})"
 
 
 @dataclass(frozen=True, slots=True)

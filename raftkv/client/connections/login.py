@@ -139,11 +139,9 @@ class Login:
         """Return the error for a call that timed out while waiting for the login."""
         pool = self._pool
         if not pool.view.any_ready():  # no endpoint is connected
-            return DeadlineExceeded(pool.unreachable_message(), code="UNREACHABLE")
+            return DeadlineExceeded(pool.outages.unreachable(), code="UNREACHABLE")
         if pool.view.none_serves():
-            return NoLeaderInTime(
-                "no node can serve requests: the cluster has no leader or no quorum", code="NO_LEADER"
-            )
+            return NoLeaderInTime(pool.outages.no_quorum(), code="NO_LEADER")
         if self.retry_after_s:
             text = "the login was rate-limited: too many logins, or too many wrong passwords from this address"
             error = DeadlineExceeded(text, code="TOO_MANY_REQUESTS")

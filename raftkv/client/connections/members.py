@@ -24,8 +24,9 @@ from raftkv.backoff import Backoff
 from raftkv.client.connections.addresses import is_loopback, parse_endpoint
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.health import Health
+from raftkv.client.connections.local_cluster import find_local_nodes
 from raftkv.client.connections.login import TokenMetadata
-from raftkv.client.connections.monitor import BAD_TOKEN_CODES
+from raftkv.client.connections.monitor import BAD_TOKEN_CODES, DISCOVERY_TIMEOUT_S
 from raftkv.client.errors import ConfigError
 from raftkv.client.methods import (
     LEASE_GRANT,
@@ -59,6 +60,40 @@ class MemberTracker:
         self._advertised: Mapping[str, int] = {}  # address -> member id, as last read
         self._history = 0  # as the client's own endpoints name it; 0 for etcd
         self._requested = asyncio.Event()
+        self.names: dict[int, str] = {}  # by member id
+        self._last_listed: Mapping[str, int] = {}  # address -> member id; unlike `_advertised`, only for messages
+
+    def name_at(self, address: str | None) -> str:
+        """Return the name of the member at `address`, or "" if it is not known."""
+        name = next((each.name for each in self._pool.endpoints if each.address == address), "")
+        return name or self.names.get(self._last_listed.get(address or "", 0), "")
+
+    def unused_addresses(self) -> list[str]:
+        """Return the addresses of the known members that are not behind an endpoint."""
+        pool = self._pool
+        used = {each.member_id for each in pool.endpoints}
+        return [each for each, id in self._last_listed.items() if id not in used and each not in pool.addresses]
+
+    async def read_names(self, endpoint: Endpoint) -> None:
+        """Ask the node for the members' names, if they are still unknown."""
+        if self.names:
+            return
+        timeout_s, metadata = DISCOVERY_TIMEOUT_S + 2 * endpoint.round_trip_s, self._pool.login.metadata
+        try:
+            self._remember(await endpoint.unary(MEMBER_LIST)(MemberListRequest(), timeout=timeout_s, metadata=metadata))
+        except rpc_errors():
+            return  # the next round of discovery asks again
+
+    def _remember(self, response: MemberListResponse) -> None:
+        if self._pool.view.cluster_id in (0, response.header.cluster_id):
+            self.names |= {member.ID: member.name for member in response.members}
+            self._last_listed = self._addresses_in(response)
+            self.name_endpoints()
+
+    def name_endpoints(self) -> None:
+        """Give each endpoint the name of the member behind it."""
+        for each in self._pool.endpoints:
+            each.name = self.names.get(each.member_id or self._last_listed.get(each.address, 0), "")
 
     def check_soon(self) -> None:
         """Note an event that may stem from a membership change."""
@@ -74,8 +109,17 @@ class MemberTracker:
                 await asyncio.sleep(SETTLE_S)
             quiet_checks = 0 if self._requested.is_set() else quiet_checks + 1
             self._requested.clear()
-            if self._pool.view.cluster_id and not await self._check():
+            self._add_local_nodes()
+            if not (self._pool.view.cluster_id and await self._check()):
                 quiet_checks = min(quiet_checks, 1)
+
+    def _add_local_nodes(self) -> None:
+        """Use a local cluster that was started after this client was created."""
+        pool = self._pool
+        if pool.is_default and len(self._given) == 1:
+            self._given = find_local_nodes().default_endpoints
+            if added := [pool.new_endpoint(address) for address in self._given if address not in pool.addresses]:
+                pool.set_endpoints([*pool.endpoints, *added])
 
     async def _check(self) -> bool:
         """Return whether one of the client's endpoints has answered, and serves."""
@@ -99,6 +143,7 @@ class MemberTracker:
         response = await self._read(endpoint, linearizable=False)
         if response is None:
             return False
+        self._remember(response)
         # A node that does not serve us may lag, so its list only adds to what is known.
         is_current = endpoint in self._pool.endpoints and endpoint.health is not Health.NOT_SERVING
         addresses = self._addresses_in(response)
@@ -135,7 +180,7 @@ class MemberTracker:
         try:
             response = await self._read(endpoint, linearizable=False)
             if response is not None and response.header.member_id == member_id:
-                LOG.info("raftkv client: also using the member at %s", address)
+                LOG.info("raftkv client: also using the member at %s (%s)", address, self.name_at(address))
                 pool.set_endpoints([*pool.endpoints, endpoint])
         finally:
             if endpoint not in pool.endpoints:

@@ -116,9 +116,10 @@ class ClusterMonitor:
         if pool.counters.leader_changes:
             pool.members.check_soon()
         pool.counters.leader_changes += 1
-        LOG.debug("raftkv client: member %x leads term %d", view.leader_id, view.term)
-        leader = view.leader()
-        pool.hooks.fire("leader", LeaderSeen(view.leader_id, view.term, None if leader is None else leader.address))
+        leader, name = view.leader(), pool.members.names.get(view.leader_id, "")
+        LOG.debug("raftkv client: member %x%s leads term %d", view.leader_id, name and f" ({name})", view.term)
+        address = None if leader is None else leader.address
+        pool.hooks.fire("leader", LeaderSeen(view.leader_id, view.term, address, name))
 
     def on_view_changed(self) -> None:
         """Wake the calls that wait for a connection or a leader."""
@@ -226,22 +227,26 @@ class ClusterMonitor:
         """Run a round of discovery whenever the leader or a node's member id may be unknown or outdated."""
         view, failed_rounds = self._pool.view, 0
         while True:
-            is_leader_known = (view.leader_id or view.is_leader_hidden) and not view.must_hold_writes()
+            is_in_doubt = view.must_hold_writes() or view.none_serves()
+            is_leader_known = (view.leader_id or view.is_leader_hidden) and not is_in_doubt
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if is_leader_known else DISCOVERY_BACKOFF.pause_s(failed_rounds)):
                     await self._discovery_requested.wait()
             self._discovery_requested.clear()
-            is_urgent = view.must_hold_writes()  # a frozen node must not hold up the round
+            is_urgent = view.must_hold_writes() or view.lacks_quorum  # a frozen node must not hold up the round
             ready = [each for each in view.nodes if each.is_usable() and not (is_urgent and each.suspect)]
+            if any(each.member_id == 0 for each in ready):
+                ready = [each for each in ready if each.member_id == 0 or each.health is Health.NOT_SERVING]
             # Wait for every response, because the fastest node may be partitioned and report an old leader.
             async with asyncio.TaskGroup() as group:
-                for endpoint in [each for each in ready if each.member_id == 0] or ready:
+                for endpoint in ready:
                     group.create_task(self._fetch_status(endpoint))
-            failed_rounds = 0 if view.leader_id else failed_rounds + 1
+            failed_rounds = 0 if view.leader_id and not view.none_serves() else failed_rounds + 1
             await asyncio.sleep(DISCOVERY_PAUSE_S)
 
     async def _fetch_status(self, endpoint: Endpoint) -> None:
         view, login = self._pool.view, self._pool.login
+        await self._pool.members.read_names(endpoint)  # first, so that the leader is announced by its name
         metadata, was_logged_in, generation, is_hidden = login.metadata, not login.is_required, view.generation, False
         timeout_s = DISCOVERY_TIMEOUT_S + 2 * endpoint.round_trip_s
         try:
@@ -262,6 +267,7 @@ class ClusterMonitor:
                 self.find_leader()
             return  # the next round retries
         view.on_status(endpoint, status, generation, has_hidden_leader=is_hidden)
+        self._pool.members.name_endpoints()
 
     async def _confirm_leader(self) -> None:
         """End a hold on writes if etcd's leader still works: it may be draining, or unreachable only for us."""

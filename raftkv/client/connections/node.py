@@ -25,7 +25,9 @@ class Node(abc.ABC):
         self.breaker = breaker
         self.kind = ServerKind.UNKNOWN  # as shown on the current connection
         self.cluster_id = self.member_id = 0  # 0 if not known yet
+        self.name = ""  # of the member, once a member list has shown it
         self.health = Health.UNKNOWN  # NOT_SERVING while the node has no leader or is draining
+        self.knows_leader: bool | None = None  # by its status; None until it is asked after a change of `health`
         self.suspect = False  # a request got no response, and the node has not responded since
         self.is_in_other_cluster = False  # such a node is never used
         self.is_learner = False  # a non-voting member, which refuses most requests
@@ -34,6 +36,11 @@ class Node(abc.ABC):
         self.alive_generation = -1  # the generation of the view in which the node last responded
         self.response_count = 0
         self.round_trip_s = 0.0  # an upper estimate; timeouts that detect a dead node are longer by this much
+
+    @property
+    def label(self) -> str:
+        """The address for a log, with the member's name if that is known."""
+        return f"{self.address} ({self.name})" if self.name else self.address
 
     @abc.abstractmethod
     def is_ready(self) -> bool:

@@ -27,13 +27,13 @@ from dataclasses import astuple, dataclass, replace
 from typing import Any, Final, NoReturn, TypeVar
 
 from raftkv.client.callbacks import call_logged
-from raftkv.client.connections.addresses import proxy_variable
 from raftkv.client.connections.breaker import BreakerConfig, BreakerState
 from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.events import BreakerChanged, ConnectionChanged, Hooks
 from raftkv.client.connections.login import Authenticate, Login
 from raftkv.client.connections.members import MemberTracker
 from raftkv.client.connections.monitor import ClusterMonitor
+from raftkv.client.connections.outages import Outages
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.connections.tls import TLS
 from raftkv.client.connections.view import ClusterView
@@ -110,8 +110,10 @@ class Pool:
         tls: TLS | None = None,
         authenticate: Authenticate | None = None,  # asks the cluster for an auth token
         discover: Discovery = "none",
+        is_default: bool = False,
     ) -> None:
         self.addresses = tuple(endpoints)  # each as `host:port`
+        self.is_default: Final = is_default  # neither an argument nor a variable has named the endpoints
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.random: Final = random.Random()  # for backoff jitter and for breaking ties between endpoints
@@ -132,6 +134,7 @@ class Pool:
         self.close_start_callbacks: list[Callable[[], None]] = []
         # `close` awaits these callbacks once new calls are rejected, and before it cancels the background tasks.
         self.disconnect_callbacks: list[Callable[[], Awaitable[None]]] = []
+        self.change_callbacks: list[Callable[[], None]] = []  # called whenever the view changes
         self._awaited_by_close: set[asyncio.Future[None]] = set()  # one for each unfinished `spawn_awaited_by_close`
         self._group: asyncio.TaskGroup | None = None
         # Arguments of `_spawn` for tasks that were requested before the task group exists.
@@ -144,6 +147,7 @@ class Pool:
         self.monitor: Final = ClusterMonitor(self)
         self.view: Final[ClusterView[Endpoint]] = ClusterView(routing, self.random, self.monitor)
         self.members: Final = MemberTracker(self, discover)
+        self.outages: Final = Outages(self)
         self._lost_timer: asyncio.TimerHandle | None = None  # turns SUSPENDED into LOST
 
     @property
@@ -365,7 +369,7 @@ class Pool:
                 raise Unavailable("no endpoint belongs to the cluster that answered first")
             if not await self.wait_for_change(deadline if is_deadline_first else give_up_at):
                 error_class = DeadlineExceeded if is_deadline_first else Unavailable
-                raise error_class(self.unreachable_message(), code="UNREACHABLE")
+                raise error_class(self.outages.unreachable(), code="UNREACHABLE")
         return endpoint
 
     async def connect(self, timeout_s: float | None) -> None:
@@ -374,19 +378,6 @@ class Pool:
         deadline = None if timeout_s is None else now + timeout_s
         await self.pick(RoutingPurpose.STALE_READ, deadline=deadline)
         await self.login.ensure_logged_in(deadline)
-
-    def unreachable_message(self) -> str:
-        """Describe the failure to connect, with the addresses and any known causes.
-
-        The proxy's address is not shown, because it may contain a password.
-        """
-        text = f"no endpoint could be reached: {', '.join(self.addresses)}"
-        reasons = dict.fromkeys(endpoint.connect_error for endpoint in self.endpoints if endpoint.connect_error)
-        text = f"{text} ({'; '.join(reasons)})" if reasons else text
-        if any(endpoint.proxy for endpoint in self.endpoints):
-            text += f"; the variable {proxy_variable()} sends these connections through a proxy"
-            text += " (use no_proxy to bypass it)"
-        return text
 
     def stats(self) -> ClientStats:
         """Return the current counters."""
@@ -407,11 +398,11 @@ class Pool:
     def on_connection_changed(self, endpoint: Endpoint) -> None:
         """Update the state after the endpoint's channel has connected or disconnected."""
         if endpoint.is_ready():
-            LOG.debug("raftkv client: connected to %s", endpoint.address)
+            LOG.debug("raftkv client: connected to %s", endpoint.label)
             endpoint.connect_error = ""
             self._set_state(ConnectionState.CONNECTED)
         else:
-            LOG.info("raftkv client: lost the connection to %s", endpoint.address)
+            LOG.info("raftkv client: lost the connection to %s", endpoint.label)
             self.members.check_soon()
             if not any(each.is_ready() for each in self.endpoints):
                 self._set_state(ConnectionState.SUSPENDED)
@@ -421,6 +412,8 @@ class Pool:
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
+        for callback in self.change_callbacks:
+            callback()
 
     def _set_state(self, state: ConnectionState) -> None:
         if state is self.state:
@@ -438,5 +431,5 @@ class Pool:
     def _breaker_changed(self, endpoint: Endpoint, state: BreakerState) -> None:
         if state is BreakerState.OPEN:
             self.counters.breakers_opened += 1
-            LOG.warning("raftkv client: %s failed repeatedly; avoiding it for a while", endpoint.address)
-        self.hooks.fire("breaker", BreakerChanged(endpoint.address, state))
+            LOG.warning("raftkv client: %s failed repeatedly; avoiding it for a while", endpoint.label)
+        self.hooks.fire("breaker", BreakerChanged(endpoint.address, state, endpoint.name))

@@ -7,6 +7,9 @@ from a frozen former leader, whose open connections make it look like a healthy 
 The client belongs to the cluster of the first node that knows a leader. Within a term, a report of "no leader" is
 ignored, because the reporting node may be cut off.
 
+While raftkv has no quorum, a write that is close to its deadline is not sent. A node would keep it until the deadline,
+and if its refusal came too late, the caller would get an unknown outcome for a write that was never executed.
+
 While etcd's leader is out of reach, writes are *held*, because a follower would forward them to a leader that may be
 dead. The hold ends when there is a new leader, or when a follower has shown that the old one still works.
 """
@@ -33,6 +36,7 @@ NodeT_contra = TypeVar("NodeT_contra", bound=Node, contravariant=True)
 
 ROUND_TRIP_MAX_S: Final = 5.0  # at this point, keepalive ends the connection
 SLOW_CONNECT_S: Final = 0.05  # after a slower connect, the round trip is measured
+UNSENT_WITHIN_S: Final = 10.0  # a write with more time is sent, because by default a node refuses it after 7 s
 # Python 3.11 looks up the members of an enum slowly.
 _UNKNOWN, _RAFTKV, _ETCD, _CLOSED = ServerKind.UNKNOWN, ServerKind.RAFTKV, ServerKind.ETCD, BreakerState.CLOSED
 
@@ -60,6 +64,7 @@ class ClusterView(Generic[NodeT]):
         self.term = self.leader_id = 0  # the highest term seen, and its leader if that is known
         self.is_leader_hidden = False  # etcd does not tell this user who leads
         self.generation = 0
+        self.lacks_quorum = False  # no node serves, and those that were asked know no leader
         self._routing: Final = routing
         self._random: Final = rng
         self._effects: Final = effects
@@ -91,8 +96,16 @@ class ClusterView(Generic[NodeT]):
         return max((node.round_trip_s for node in self.nodes if node.is_usable()), default=0.0)
 
     def none_serves(self) -> bool:
-        """Return whether there are connected nodes, and all report NOT_SERVING."""
-        return {node.health for node in self.nodes if node.is_usable()} == {Health.NOT_SERVING}
+        """Return whether nodes have reported their health, and all that still respond report NOT_SERVING."""
+        return {node.health for node in self._reporting_nodes()} == {Health.NOT_SERVING}
+
+    def _reporting_nodes(self) -> list[NodeT]:
+        nodes = [node for node in self.nodes if node.health is not Health.UNKNOWN and node.is_usable()]
+        return [node for node in nodes if not node.suspect] or nodes  # a frozen node still seems to serve
+
+    def must_keep_unsent(self, remaining_s: float) -> bool:
+        """Return whether a write with this much time left has to wait in the client for a quorum."""
+        return self.lacks_quorum and remaining_s <= UNSENT_WITHIN_S
 
     def has_other_proven_node(self, node: NodeT) -> bool:
         """Return whether another node is healthy and has responded in this generation."""
@@ -187,8 +200,9 @@ class ClusterView(Generic[NodeT]):
         """The node has reported its health."""
         if health is node.health:
             return
-        node.health = health
+        node.health, node.knows_leader = health, None
         if health is Health.NOT_SERVING:
+            self._effects.find_leader()  # its status shows whether a leader is what it lacks
             self._new_generation()  # a frozen leader cannot report, so it still seems to serve
             self._mark_alive(node)
             self._effects.on_not_serving(node)
@@ -209,7 +223,7 @@ class ClusterView(Generic[NodeT]):
         self._effects.move_streams(node)
         node.breaker.failed(epoch)
         if self._suspect(node, epoch):
-            LOG.info("raftkv client: %s has stopped responding", node.address)
+            LOG.info("raftkv client: %s has stopped responding", node.label)
             self._effects.probe_unproven()
 
     # --- events of calls --------------------------------------------------------------------------------------------
@@ -250,7 +264,7 @@ class ClusterView(Generic[NodeT]):
 
     def on_draining(self, node: NodeT) -> None:
         """The node has refused a request because it is shutting down."""
-        node.health = Health.NOT_SERVING  # until it reports otherwise or reconnects
+        node.health, node.knows_leader = Health.NOT_SERVING, None  # until it reports otherwise or reconnects
         self._changed()
         self._effects.move_streams(node)
 
@@ -327,6 +341,9 @@ class ClusterView(Generic[NodeT]):
         if node.is_learner is not status.isLearner or (node.is_leaderless and knows_leader):
             node.is_learner, node.is_leaderless = status.isLearner, node.is_leaderless and not knows_leader
             self._changed()
+        if node.health is Health.NOT_SERVING and node.knows_leader is not knows_leader:
+            node.knows_leader = knows_leader
+            self._changed()
         if knows_leader and not header.leader and node.kind is not _RAFTKV:  # etcd's headers never name the leader
             node.reports_progress = has_hidden_leader or orders_progress(status.version)  # only recent ones hide it
             self._set_kind(node, _ETCD)
@@ -348,6 +365,8 @@ class ClusterView(Generic[NodeT]):
 
     def _changed(self) -> None:
         self._choices.clear()
+        answers = {node.knows_leader for node in self._reporting_nodes()} - {None}
+        self.lacks_quorum = answers == {False} and self.none_serves()
         self._effects.on_view_changed()
 
     def _new_generation(self) -> None:

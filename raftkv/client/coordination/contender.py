@@ -248,7 +248,7 @@ class Contender(Acquisition):
                 raise failure from None
             text = f"{name} was not acquired within {timeout_s:g} s, and the cluster is not responding"
             pool = self._context.pool
-            detail = ", ".join(pool.addresses) if pool.view.any_ready() else pool.unreachable_message()
+            detail = pool.outages.cause() or ", ".join(pool.addresses)
             raise DeadlineExceeded(f"{text}: {detail}", code="NO_ANSWER") from failure
         finally:
             confirm_task.cancel()

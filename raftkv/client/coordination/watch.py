@@ -160,8 +160,7 @@ class Watch:
                 await queue.ready.wait()  # until a node has created the watch, or the watch has ended
         except TimeoutError:
             await self.aclose()
-            text = f"no node created the watch in time: {', '.join(self._pool.addresses)}"
-            text = text if self._pool.view.any_ready() else self._pool.unreachable_message()
+            text = self._pool.outages.cause() or f"no node created the watch in time: {', '.join(self._pool.addresses)}"
             raise DeadlineExceeded(text, code="UNREACHABLE") from None
         except BaseException:
             await self.aclose()

@@ -1,0 +1,82 @@
+"""Words for the errors of a client that cannot reach a working cluster: the cause, the nodes, and the remedy."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Final
+
+from raftkv.client.connections.addresses import is_loopback, proxy_variable
+from raftkv.client.connections.local_cluster import LocalNodes, find_local_nodes
+
+if TYPE_CHECKING:
+    from raftkv.client.connections.pool import Pool
+
+NO_QUORUM_TEXT: Final = "no node can serve requests: the cluster has no leader or no quorum"
+START_HINT: Final = "`raftkv cluster start` starts the local nodes that are down"
+LOCAL_NODES_KEPT_S: Final = 0.25  # thousands of calls may fail at once, and must not each read the state file
+
+
+class Outages:
+    """Describes the outages of one `Pool`."""
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool: Final = pool
+        self._local_nodes, self._local_nodes_at = LocalNodes({}, {}), -math.inf
+
+    def cause(self) -> str:
+        """Return why no call can succeed, or "" if a node seems to serve."""
+        view = self._pool.view
+        return self.unreachable() if not view.any_ready() else self.no_quorum() if view.none_serves() else ""
+
+    def no_quorum(self) -> str:
+        """Describe a cluster whose nodes answer but do not serve."""
+        pool, local = self._pool, self._local()
+        down = [each.address for each in pool.endpoints if not each.is_ready()]
+        parts = [NO_QUORUM_TEXT]
+        if missing := [each.address for each in pool.endpoints if each.suspect or not each.is_ready()]:
+            parts.append(f"no answer from {self._list(missing)}")
+        if any(map(local.name_at, down)):
+            parts.append(START_HINT)
+        return "; ".join(parts)
+
+    def unreachable(self) -> str:
+        """Describe the failure to connect. A proxy's address is not shown, because it may contain a password."""
+        pool = self._pool
+        text = f"no endpoint could be reached: {', '.join(pool.addresses)}"
+        reasons = dict.fromkeys(endpoint.connect_error for endpoint in pool.endpoints if endpoint.connect_error)
+        parts = [f"{text} ({'; '.join(reasons)})" if reasons else text]
+        if any(endpoint.proxy for endpoint in pool.endpoints):
+            variable = proxy_variable()
+            parts.append(f"the variable {variable} sends these connections through a proxy (use no_proxy to bypass it)")
+        return "; ".join([*parts, *self._remedies()])
+
+    def _remedies(self) -> Iterable[str]:
+        pool, local = self._pool, self._local()
+        local_names = set(map(local.name_at, pool.addresses)) - {""}
+        settings = " ".join(f"{name}={shlex.quote(value)}" for name, value in local.variables.items())
+        if local_names and pool.tls is None and "RAFTKV_CACERT" in local.variables:
+            yield f"the local cluster needs TLS: pass `tls`, or use `export {settings}` and no endpoints"
+            return
+        others = [address for address, name in local.names.items() if name not in local_names] if local_names else []
+        if others := others or pool.members.unused_addresses():
+            yield f"the cluster also has {self._list(others)}: add them to the endpoints, so that the client fails over"
+        if local_names:
+            yield START_HINT
+        elif pool.is_default and local.names:
+            yield f"a local cluster runs at other addresses: to use it, `export {settings}`"
+        elif pool.is_default:
+            yield "start a local cluster with `raftkv cluster up`, or set RAFTKV_ENDPOINTS"
+
+    def _list(self, addresses: Iterable[str]) -> str:
+        pool, local = self._pool, self._local()
+        names = {address: pool.members.name_at(address) or local.name_at(address) for address in addresses}
+        return ", ".join(f"{name} ({address})" if name else address for address, name in names.items())
+
+    def _local(self) -> LocalNodes:
+        pool = self._pool
+        assert pool.loop is not None
+        if pool.loop.time() - self._local_nodes_at > LOCAL_NODES_KEPT_S and any(map(is_loopback, pool.addresses)):
+            self._local_nodes, self._local_nodes_at = find_local_nodes(), pool.loop.time()
+        return self._local_nodes

@@ -1,0 +1,230 @@
+"""What a client uses by default, and what it says when it finds no working cluster. The nodes run in virtual time."""
+
+import asyncio
+import logging
+import pickle
+
+import pytest
+
+from raftkv.client import AsyncClient, DeadlineExceeded, NoLeaderInTime, OutcomeUnknown, RaftkvError, Retry, Unavailable
+from raftkv.local import supervisor_record
+from raftkv.local.layout import Layout, NodeSpec
+from raftkv.server.settings.config import NodeConfig
+
+QUORUM = "the cluster has no leader or no quorum"
+RETRIES = pytest.mark.parametrize("retry", [Retry(), Retry(attempts_max=2), None], ids=["default", "two", "none"])
+
+
+@pytest.fixture(autouse=True)
+def no_variables(monkeypatch, tmp_path):
+    for name in ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("RAFTKV_CLUSTER_DIR", str(tmp_path))
+
+
+def save_state_file(directory, base_port=2379, *, host="127.0.0.1", tls=False, runs=True):
+    nodes = tuple(NodeSpec(f"n{i + 1}", base_port + 2 * i, base_port + 2 * i + 1) for i in range(3))
+    layout = Layout(directory, host, nodes, tls)
+    layout.save(supervisor_record.of_this_process(None) if runs else None)
+    return layout
+
+
+async def cluster_up(virtual, directory, base_port=2379):
+    layout = save_state_file(directory, base_port)
+    peers = {node.name: layout.peer(node) for node in layout.nodes}
+    for node in layout.nodes:
+        addresses = {"listen_client": layout.client(node), "listen_peer": layout.peer(node)}
+        config = NodeConfig(name=node.name, data_dir=layout.data(node.name), initial_cluster=peers, **addresses)
+        virtual.members.append(virtual.member_class(virtual, config))
+        virtual.members[-1].start()
+    await asyncio.sleep(2)
+    return virtual.members
+
+
+async def lose_quorum(virtual, how="crash"):
+    """Take out the leader and a follower. Return them."""
+    (leader,) = virtual.leaders()
+    lost = [leader, next(each for each in virtual.members if each is not leader)]
+    for member in lost:
+        await member.crash() if how == "crash" else member.loop.stall(30)
+    return lost
+
+
+async def error_of(call, kind=Unavailable):
+    with pytest.raises(kind) as raised:
+        await call
+    return str(raised.value)
+
+
+# The default endpoints.
+
+
+@pytest.mark.parametrize("created", ["before the cluster", "before the kill", "after the kill"])
+async def test_a_client_without_endpoints_survives_the_first_node(virtual, tmp_path, created):
+    client = AsyncClient()
+    first, *_ = await cluster_up(virtual, tmp_path)
+    if created == "after the kill":
+        await first.crash()
+    async with client if created == "before the cluster" else AsyncClient() as client:
+        await client.put("k", "1")
+        await first.crash()
+        await client.put("k", "2")
+        assert client.endpoints == ("127.0.0.1:2379", "127.0.0.1:2381", "127.0.0.1:2383")
+
+
+def test_only_a_running_cluster_at_the_default_address_counts(tmp_path, monkeypatch):
+    only_first = ("127.0.0.1:2379",)
+    save_state_file(tmp_path, runs=False)
+    assert AsyncClient().endpoints == only_first
+    (tmp_path / "cluster.json").write_bytes(b"\xff{")
+    assert AsyncClient().endpoints == only_first
+    save_state_file(tmp_path, host="localhost")
+    assert len(AsyncClient().endpoints) == len(pickle.loads(pickle.dumps(AsyncClient())).endpoints) == 3
+    assert AsyncClient(discover="none").endpoints == AsyncClient("127.0.0.1").endpoints == only_first
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", "127.0.0.1:2379")
+    assert AsyncClient().endpoints == only_first
+
+
+async def test_a_cluster_at_other_addresses_is_named_and_not_used(virtual, tmp_path):
+    async with AsyncClient() as client:
+        assert "`raftkv cluster up`" in await error_of(client.get("k"))
+        await cluster_up(virtual, tmp_path, 3379)
+        assert "`export RAFTKV_ENDPOINTS=127.0.0.1:3379,127.0.0.1:3381,127.0.0.1:3383`" in await error_of(
+            client.get("k")
+        )
+        assert client.endpoints == ("127.0.0.1:2379",)
+
+
+async def test_a_local_cluster_that_needs_tls_says_so(virtual, tmp_path):
+    save_state_file(tmp_path, tls=True)
+    async with AsyncClient() as client:
+        assert f"RAFTKV_CACERT={tmp_path}" in await error_of(client.get("k"))
+
+
+@pytest.mark.parametrize("is_local", [True, False])
+async def test_a_pinned_client_stays_and_names_the_other_members(virtual, tmp_path, is_local):
+    first, *others = await cluster_up(virtual, tmp_path) if is_local else await virtual.start(3)
+    async with virtual.client(first) as client:
+        await client.put("k", "1")
+        await first.crash()
+        text = await error_of(client.put("k", "2"), RaftkvError)  # perhaps sent before the reset arrives
+        assert client.endpoints == (first.config.listen_client,)
+    assert all(f"{each.name} ({each.config.listen_client})" in text for each in others)
+    assert "add them to the endpoints" in text
+    assert ("`raftkv cluster start`" in text) is is_local
+
+
+# A lost quorum.
+
+
+@RETRIES
+@pytest.mark.parametrize("how", ["crash", "freeze"])
+async def test_writes_without_a_quorum_are_known_not_to_be_executed(virtual, retry, how):
+    await virtual.start(3)
+    async with virtual.client(retry=retry) as client:
+        await client.put("before", "1")
+        lost = await lose_quorum(virtual, how)
+        await asyncio.sleep(2)
+        for timeout in (0.01, 0.3, 1, 5, 12):
+            text = await error_of(client.put("during", "1", timeout=timeout))
+            assert QUORUM in text
+            assert all(f"{each.name} ({each.config.listen_client})" in text for each in lost)
+        for member in lost:
+            if not member.is_up:
+                member.start()
+        await asyncio.sleep(30)
+        assert await client.get("during") is None
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+async def test_every_kind_of_call_names_the_missing_quorum(virtual, tmp_path, is_new):
+    await cluster_up(virtual, tmp_path)
+    async with AsyncClient(timeout=1) as old:
+        await old.put("before", "1")
+        await lose_quorum(virtual)
+        await asyncio.sleep(2)
+        async with AsyncClient(timeout=1) if is_new else old as client:
+            for call in (
+                client.put("k", "v"),
+                client.get("k"),
+                client.range("k", prefix=True),
+                client.delete("k"),
+                client.lease(5).__aenter__(),
+                client.lock("l", timeout=1).acquire(),
+                client.cluster.add("127.0.0.1:9"),
+            ):
+                text = await error_of(call)
+                assert QUORUM in text
+                assert "`raftkv cluster start`" in text
+
+
+@RETRIES
+async def test_a_write_that_the_leader_has_proposed_has_an_unknown_outcome(virtual, retry):
+    await virtual.start(3)
+    async with virtual.client(retry=retry) as client:
+        await client.put("before", "1")
+        for member in [each for each in virtual.members if each not in virtual.leaders()]:
+            await member.crash()
+        assert QUORUM in await error_of(client.put("k", "v"), OutcomeUnknown)
+
+
+@RETRIES
+async def test_a_waiting_write_is_sent_once_the_quorum_is_back(virtual, retry):
+    await virtual.start(3)
+    async with virtual.client(retry=retry) as client:
+        await client.put("before", "1")
+        lost = await lose_quorum(virtual)
+        await asyncio.sleep(20)
+        put = asyncio.ensure_future(client.put("k", "v"))
+        await asyncio.sleep(1)
+        lost[0].start()
+        await put
+        assert (await client.get("k")).version == 1
+
+
+async def test_limited_attempts_end_a_write_that_has_no_deadline(virtual):
+    await virtual.start(3)
+    async with virtual.client(retry=Retry(attempts_max=2), timeout=None) as client:
+        await client.put("before", "1")
+        await lose_quorum(virtual)
+        await asyncio.sleep(2)
+        assert QUORUM in await error_of(client.put("k", "v"), DeadlineExceeded)
+
+
+async def test_a_node_that_is_cut_off_does_not_hold_up_writes(virtual):
+    await virtual.start(3)
+    async with virtual.client() as client:
+        await client.put("before", "1")
+        (leader,) = virtual.leaders()
+        for other in [each for each in virtual.members if each is not leader]:
+            virtual.network.cut(leader.name, other.name, 30)
+            virtual.network.cut(other.name, leader.name, 30)
+        await asyncio.sleep(2)
+        await client.put("k", "v", timeout=0.5)
+
+
+# Names.
+
+
+async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
+    await virtual.start(3)
+    (first,) = virtual.leaders()
+    leaders, failures = [], []
+    caplog.set_level(logging.DEBUG, "raftkv")
+    async with virtual.client(event_hooks={"leader": leaders.append, "attempt_failed": failures.append}) as client:
+        await client.get("k")
+        ids = {member.name: member.id for member in await client.cluster.members()}
+        assert [(each.name, each.member_id) for each in leaders] == [(first.name, ids[first.name])]
+        assert f"member_id=0x{ids[first.name]:x}" in repr(leaders[0])
+        assert f"member {ids[first.name]:x} ({first.name}) leads" in caplog.text
+
+        first.loop.stall(1)
+        await client.put("k", "v")
+        await asyncio.sleep(2)
+        assert leaders[-1].name == virtual.leaders()[0].name != first.name
+        await lose_quorum(virtual)
+        (survivor,) = [each for each in virtual.members if each.is_up]
+        await asyncio.sleep(2)
+        with pytest.raises(NoLeaderInTime, match=f"asked {survivor.name} ") as raised:
+            await client.get("k")
+        assert raised.value.member_name == failures[-1].name == survivor.name
