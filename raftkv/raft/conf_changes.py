@@ -38,6 +38,7 @@ from raftkv.raft.types import (
     LogReader,
     NodeId,
     StoreRecord,
+    ids_text,
 )
 
 
@@ -123,7 +124,7 @@ def _stores_after(conf: ConfState, change: ConfChange, voters: set[NodeId]) -> t
     unrecorded_voters = sorted(voters - records.keys())
     if unrecorded_voters:
         raise InvalidConfChange(
-            f"the stores of {unrecorded_voters} are not known; these nodes must connect before they can vote"
+            f"the stores of {ids_text(unrecorded_voters)} are not known; these nodes must connect before they can vote"
         )
     return tuple([records[voter] for voter in sorted(voters)])
 

@@ -230,7 +230,7 @@ class Raft:
         self.sender_store = store
         term = message.term
         if not (0 < sender <= NODE_ID_MAX and sender != self.node_id and 0 <= term <= TERM_MAX):
-            self.report_ignored(sender, f"{type(message).__name__} of term {term} from {sender}")
+            self.report_ignored(sender, f"{type(message).__name__} of term {term} from {sender:x}")
             return
         if term < self.term:
             self._step_older(sender, message)
@@ -269,7 +269,7 @@ class Raft:
         if isinstance(message, InstallSnapshot) and message.meta.index > INDEX_MAX:
             return False  # no log grows this long, so the message is invalid
         was_waiting, waited_ticks = self.role is Role.FOLLOWER and not self.leader, self.election_elapsed
-        self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender} is in term {message.term}")
+        self.become_follower(message.term, sender if sender_is_leader else 0, f"{sender:x} is in term {message.term}")
         if was_waiting and isinstance(message, Vote):
             # Only granting the vote restarts the wait (Ongaro, figure 3.1). Otherwise a candidate that cannot win, and
             # retries within the election timeout, would keep this node from ever campaigning.
@@ -289,10 +289,10 @@ class Raft:
             return True
         if self.leader:
             # R1: one leader per term.
-            self.report_ignored(sender, f"claims to lead term {self.term}, whose leader is {self.leader}")
+            self.report_ignored(sender, f"claims to lead term {self.term}, whose leader is {self.leader:x}")
             return False
         self.learned_timeout.leader_accepted(sender)
-        self.become_follower(self.term, sender, f"{sender} leads term {self.term}")
+        self.become_follower(self.term, sender, f"{sender:x} leads term {self.term}")
         return True
 
     def leader_is_sending(self, leader: NodeId) -> None:

@@ -267,7 +267,7 @@ def on_pre_vote(raft: Raft, sender: NodeId, message: PreVote) -> None:
             candidacy.campaign_delay = max(candidacy.campaign_delay, raft.config.pre_vote_resend_ticks)
         elif raft.role is Role.PRE_CANDIDATE and _rank(raft, sender) < _rank(raft, raft.node_id):
             # Both nodes could win, so they would split the vote. The node with the lower rank campaigns first.
-            raft.become_follower(raft.term, leader=0, why=f"{sender} goes first")
+            raft.become_follower(raft.term, leader=0, why=f"{sender:x} goes first")
             schedule_retry(raft)
         raft.send(sender, PreVoteReply(message.term, granted=True, disk_ticks=raft.disk_latencies.write_ticks))
     else:
@@ -320,7 +320,7 @@ def on_vote(raft: Raft, sender: NodeId, message: Vote) -> None:
     can_vote = raft.vote == sender or (raft.vote == 0 and raft.leader == 0)
     if can_vote and _is_up_to_date(raft, message):
         if raft.role is not Role.FOLLOWER:
-            raft.become_follower(raft.term, leader=0, why=f"votes for {sender}")
+            raft.become_follower(raft.term, leader=0, why=f"votes for {sender:x}")
         assert raft.vote in (0, sender)  # R12 in docs/internals/invariants.md: one vote per term
         raft.vote = sender
         raft.election_elapsed = 0

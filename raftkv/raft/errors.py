@@ -26,7 +26,7 @@ class InvalidTransferee(RaftRefused):
     """Leadership cannot be transferred to `target`."""
 
     def __init__(self, target: NodeId, why: str = "is not a voter") -> None:
-        super().__init__(f"node {target} {why}")
+        super().__init__(f"node {target:x} {why}")
         self.target = target
 
 
@@ -38,7 +38,7 @@ class NotLeader(ProposalRefused):
     """This node is not the leader. `leader` is the current leader's id, or 0 if unknown."""
 
     def __init__(self, leader: NodeId) -> None:
-        super().__init__(f"not the leader; the leader is {leader or 'unknown'}")
+        super().__init__(f"not the leader; the leader is {f'{leader:x}' if leader else 'unknown'}")
         self.leader = leader
 
 
@@ -59,7 +59,7 @@ class TransferInProgress(ProposalRefused):
     """Leadership is being transferred to `target`."""
 
     def __init__(self, target: NodeId) -> None:
-        super().__init__(f"leadership is being handed to node {target}")
+        super().__init__(f"leadership is being handed to node {target:x}")
         self.target = target
 
 

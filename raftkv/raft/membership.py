@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft import conf_changes, quorum, replication, stores, transfer
 from raftkv.raft.errors import ConfChangePending, InvalidConfChange
 from raftkv.raft.progress import Inflights, Progress
-from raftkv.raft.types import ConfChange, ConfState, Entry, EntryKind, NodeId, Role
+from raftkv.raft.types import ConfChange, ConfState, Entry, EntryKind, NodeId, Role, ids_text
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -83,14 +83,15 @@ def _require_enough_active(raft: Raft, new_conf: ConfState) -> None:
         vote_counts = progress.on_record or peer not in raft.conf.voters
         is_healthy[peer] = is_responsive and vote_counts and progress.match >= raft.term_start_index
     if not quorum.has_quorum(ConfState(new_conf.voters), is_healthy):
-        unhealthy_ids = [voter for voter in new_conf.voters if not is_healthy.get(voter)]
+        unhealthy = ids_text([voter for voter in new_conf.voters if not is_healthy.get(voter)])
         raise InvalidConfChange(
-            f"no majority would answer: {unhealthy_ids} are unresponsive or lagging; add them as learners first"
+            f"no majority would answer: {unhealthy} are unresponsive or lagging; add them as learners first"
         )
     unhealthy_ids = [member for member in new_conf.members() if not is_healthy.get(member)]
     if len(new_conf.members()) - len(unhealthy_ids) < new_conf.copies_needed:
         raise InvalidConfChange(
-            f"each entry needs {new_conf.copies_needed} copies, but {unhealthy_ids} are unresponsive or lagging"
+            f"each entry needs {new_conf.copies_needed} copies, "
+            f"but {ids_text(unhealthy_ids)} are unresponsive or lagging"
         )
 
 
@@ -144,7 +145,8 @@ def switch_to_conf(raft: Raft, conf: ConfState) -> None:
     """Put `conf` into effect. A leader also updates its progress table, and steps down if it can no longer lead."""
     raft.conf = conf
     stores.conf_changed(raft)
-    raft.event("conf_changed", detail=f"voters={conf.voters} outgoing={conf.outgoing} learners={conf.learners}")
+    voters, outgoing, learners = map(ids_text, (conf.voters, conf.outgoing, conf.learners))
+    raft.event("conf_changed", detail=f"voters={voters} outgoing={outgoing} learners={learners}")
     if raft.role is not Role.LEADER:
         return
     # Tell removed members that their removal is committed, before `sync_progress` forgets them.

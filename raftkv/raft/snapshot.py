@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftkv.raft import membership, replication
 from raftkv.raft.messages import InstallSnapshot
-from raftkv.raft.types import INDEX_MAX, NodeId, Role
+from raftkv.raft.types import INDEX_MAX, NodeId, Role, ids_text
 
 if TYPE_CHECKING:
     from raftkv.raft.core import Raft
@@ -28,7 +28,7 @@ def on_install_snapshot(raft: Raft, sender: NodeId, message: InstallSnapshot) ->
     log, meta = raft.log, message.meta  # `meta` has the snapshot's last index and term, and its membership
     problem = ""
     if not 0 < meta.term <= message.term or meta.index > INDEX_MAX or not meta.conf.voters:
-        problem = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {meta.conf.voters}"
+        problem = f"snapshot {meta.term}/{meta.index} in term {message.term} with voters {ids_text(meta.conf.voters)}"
     elif raft.node_id not in meta.conf.members():
         problem = f"snapshot {meta.index} does not list this node as a member"
     if problem:

@@ -332,3 +332,8 @@ class LogReader(Protocol):
 
         If nothing is compacted, return index 0 and the initial conf state.
         """
+
+
+def ids_text(nodes: list[NodeId] | tuple[NodeId, ...]) -> str:
+    """Format node ids like `repr`, but in hexadecimal, as all logs and commands show them."""
+    return repr(type(nodes)(f"{node:x}" for node in nodes)).replace("'", "")  # type: ignore[misc]

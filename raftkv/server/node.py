@@ -179,6 +179,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
             log_writer.flush()
             return 0
     storage = NodeStorage(config, join_info)
+    log_writer.member_names.use(storage.name_of)
     for text in storage.repaired:
         log.warning("store_repaired", detail=text)
     if storage.was_recreated:

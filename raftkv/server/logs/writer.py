@@ -37,6 +37,7 @@ import structlog
 
 from raftkv import journal
 from raftkv.server.logs import exceptions
+from raftkv.server.logs.member_names import MemberNames
 from raftkv.server.observe.tracing import add_trace_id
 from raftkv.server.settings.config import NodeConfig
 
@@ -193,6 +194,7 @@ def setup(config: NodeConfig) -> LogWriter:
         processors=[
             structlog.contextvars.merge_contextvars,
             add_trace_id,
+            member_names,
             structlog.processors.add_log_level,
             *shared_processors,
             to_queue,
@@ -305,4 +307,5 @@ def _as_text(value: object) -> str:
     return value.decode("utf-8", "backslashreplace") if isinstance(value, bytes) else repr(value)
 
 
+member_names = MemberNames()
 _writer: LogWriter | None = None  # set by `setup`, for `flush`

@@ -49,6 +49,7 @@ from raftkv.server.errors import (
     Unhealthy,
     WrongVersion,
 )
+from raftkv.server.logs.member_names import with_names
 from raftkv.server.node_api import MemberInfo, NodeApi, fill_header
 from raftkv.server.settings.config import ADVERTISED_MAX, NAME_PATTERN, NodeConfig, address_of, has_port
 from raftkv.state.commands import CommandKind, context_with_command
@@ -310,7 +311,7 @@ class MemberChanges:
             and not (follower.active and follower.on_record)
         ]
         if not unavailable_voters:
-            return NoMajority(str(error))
+            return NoMajority(with_names(str(error), {each.member_id: each.name for each in self._node.members.all()}))
         reason = f"no majority would answer: {', '.join(map(_name_of, unavailable_voters))} cannot be counted on"
         # As in etcd, there are two errors. `Unhealthy` says that all these voters have run before, and `NoMajority`
         # says that one of them has never started. A voter has client URLs once it has started.
