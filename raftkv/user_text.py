@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import unicodedata
 from collections.abc import Mapping
 from pathlib import Path
@@ -42,6 +43,22 @@ def read_env_variable(name: str, environment: Mapping[str, str] | None = None) -
 def split_list(text: str) -> list[str]:
     """Split text on commas, semicolons and whitespace. Unquote the items and drop empty items."""
     return [part for word in re.split(r"[,;\s]+", unquoted(text)) if (part := unquoted(word))]
+
+
+def shell_word(word: object) -> str:
+    """Quote a word of a command that is printed to be pasted.
+
+    A control character would not survive the terminal, and a backtick would seem to end the command. Such a word is
+    written as $'…', which bash and zsh read.
+    """
+    text = str(word)
+    if text.isprintable() and "`" not in text:
+        return shlex.quote(text)
+    escaped = (
+        each if each.isprintable() and each not in "`'\\!" else "".join(map("\\x{:02x}".format, os.fsencode(each)))
+        for each in text
+    )
+    return f"$'{''.join(escaped)}'"
 
 
 def read_text(path: Path) -> str:

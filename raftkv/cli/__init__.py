@@ -73,12 +73,31 @@ _COMMANDS = {
 _NOT_ON_WINDOWS = {"cron", "recover", "lost-writes", "demo", "chaos", "dashboard", "sim", "cluster", "node"}
 EXIT_OUTCOME_UNKNOWN = 3
 _ALIASES = {"compaction": "compact", "delete": "del"}  # accepted, but not listed in the help
+# Command -> what users of other stores may try instead. A guess is not run, because its arguments may differ.
+_GUESSED_AS = {
+    "put": "set write add create update insert store",
+    "get": "read cat show fetch",
+    "del": "rm remove unset",
+    "ls": "list keys scan dir",
+    "status": "info leader nodes ps",
+    "health": "ping check",
+    "member list": "members",
+    "lease list": "leases",
+    "snapshot save": "backup",
+    "snapshot restore": "restore",
+    "dashboard": "ui web",
+    "cluster up": "server serve start run up init agent",
+    "cluster down": "stop down shutdown",
+    **{f"cluster {name}": name for name in ("kill", "restart", "pause", "resume", "heal", "partition", "upgrade")},
+    "cluster logs": "logs log",
+}
 
 
 class LazyGroup(SuggestingGroup):
     """The group of all commands. It imports each command on demand."""
 
     aliases = _ALIASES
+    guesses = {guess: command for command, guesses in _GUESSED_AS.items() for guess in guesses.split()}  # noqa: RUF012
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         """Return the names of all commands, in the order in which the help shows them."""

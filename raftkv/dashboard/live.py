@@ -48,7 +48,7 @@ class LiveCluster:
         self.load_rate = load_rate  # the test load's writes per second, while a page is open
         self.open_list_count = 0  # how many of the open pages show a list of keys, jobs, locks or leases
         self._connect = connect
-        self._directory = directory
+        self.directory = directory
         self._frame: dict[str, Any] = {}
         self._page_events: set[asyncio.Event] = set()  # one for each open page; set when there is a new frame
         self._report_arrived = asyncio.Event()
@@ -88,7 +88,7 @@ class LiveCluster:
 
     async def is_local(self) -> bool:
         """Return whether the endpoints lead only to the cluster that now runs in the directory."""
-        return await asyncio.to_thread(locality.is_local, self._directory, self.client.endpoints)
+        return await asyncio.to_thread(locality.is_local, self.directory, self.client.endpoints)
 
     def best_node_client(self) -> AsyncClient | None:
         """Return a client for the leader with the highest term, or else for any responding node, or else None."""

@@ -13,6 +13,12 @@ class LocalClusterError(Exception):
     """Base of all errors of a local cluster."""
 
 
+def _command(subcommand: str, directory: Path) -> str:
+    from raftkv.local.layout import command_text  # that module imports this one
+
+    return f"`{command_text(subcommand, Path(directory))}`"
+
+
 class PortInUse(LocalClusterError):
     """A node's port is already taken. `use` names the node and the kind of traffic, as in "n1, clients"."""
 
@@ -68,8 +74,8 @@ class ClusterRunning(LocalClusterError):
         self.pid = pid
         pid_suffix = f" (pid {pid})" if pid else ""
         super().__init__(
-            f"a cluster is already running in {directory}{pid_suffix}: use it, stop it with 'raftkv cluster down', "
-            f"or choose another --dir"
+            f"a cluster is already running in {directory}{pid_suffix}: use it, "
+            f"stop it with {_command('down', directory)}, or choose another --dir"
         )
 
 
@@ -79,7 +85,7 @@ class ClusterNotRunning(LocalClusterError):
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         super().__init__(
-            f"no cluster is running in {directory}: start one with 'raftkv cluster up', or specify its --dir"
+            f"no cluster is running in {directory}: start one with {_command('up', directory)}, or specify its --dir"
         )
 
 
@@ -122,7 +128,7 @@ class TopologyMismatch(LocalClusterError):
         self.wanted = wanted
         super().__init__(
             f"{directory} holds a cluster with {field} {stored}, not {wanted}: omit the option to reuse it, "
-            f"choose another --dir, or remove it with 'raftkv cluster down --remove'"
+            f"choose another --dir, or remove it with {_command('down --remove', directory)}"
         )
 
 

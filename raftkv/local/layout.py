@@ -21,7 +21,6 @@ import dataclasses
 import difflib
 import json
 import os
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,7 +28,7 @@ from raftkv.file_sync import sync_descriptor
 from raftkv.host_port import join_host_port
 from raftkv.local.errors import LocalClusterError
 from raftkv.private_files import owner_only_opener
-from raftkv.user_text import read_env_variable, read_toml
+from raftkv.user_text import read_env_variable, read_toml, shell_word
 
 if TYPE_CHECKING:
     from raftkv.client.connections.tls import TLS
@@ -129,6 +128,15 @@ class Layout:
         return {
             f"RAFTKV_{name.upper()}": text for name, text in {"endpoints": endpoints, **self.client_files()}.items()
         }
+
+    def client_flags(self) -> str:
+        """Return the flags that point a printed client command here, each after a space, or "" if it needs none."""
+        variables = (read_env_variable(f"{prefix}_ENDPOINTS") for prefix in ("RAFTKV", "ETCDCTL"))
+        if is_default_everywhere(self.directory) and not any(variables):
+            return ""
+        endpoints = ",".join(f"{'https' if self.tls else 'http'}://{self.client(node)}" for node in self.nodes)
+        flags = {"endpoints": endpoints, **self.client_files()}
+        return "".join(f" --{name} {shell_word(value)}" for name, value in flags.items())
 
     def save(self, supervisor: dict[str, Any] | None) -> None:
         """Write the state file atomically. `supervisor` holds the running supervisor's pid and socket, or is None."""
@@ -247,12 +255,25 @@ def read_state_file(directory: Path) -> tuple[Layout | None, dict[str, Any] | No
         ) from error
 
 
-def command_text(subcommand: str, directory: Path) -> str:
-    """Return the command line `raftkv cluster SUBCOMMAND` for use in hints, adding --dir if it is needed."""
+def command_text(subcommand: str, directory: Path, *, for_any_terminal: bool = False) -> str:
+    """Return the command line `raftkv cluster SUBCOMMAND` for use in hints, adding --dir if it is needed.
+
+    A supervisor passes `for_any_terminal`, because the reader of its message may have other variables.
+    """
+    is_default = is_default_everywhere(directory) if for_any_terminal else _is_default(directory)
+    option = "" if is_default else f" --dir {shell_word(directory.absolute())}"
+    return f"raftkv cluster {subcommand}{option}"
+
+
+def is_default_everywhere(directory: Path) -> bool:
+    """Return whether commands find this directory without --dir, also in a terminal that lacks RAFTKV_CLUSTER_DIR."""
+    return not read_env_variable("RAFTKV_CLUSTER_DIR") and _is_default(directory)
+
+
+def _is_default(directory: Path) -> bool:
     with contextlib.suppress(LocalClusterError):  # a user without a home directory has no default directory
-        if directory == default_directory().absolute():
-            return f"raftkv cluster {subcommand}"
-    return f"raftkv cluster {subcommand} --dir {shlex.quote(str(directory))}"
+        return directory == default_directory().absolute()
+    return False
 
 
 def create_directory(directory: Path) -> None:

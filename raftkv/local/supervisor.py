@@ -379,15 +379,24 @@ class AsyncLocalCluster:
     async def start_nodes(self, target: str = "all", *, timeout_s: float = 30.0) -> list[str]:
         """Start those target nodes that are down, with their existing data, and return their names.
 
-        Running and paused nodes are left alone. This waits and raises as `restart` does, and without a quorum it
-        waits until the started nodes accept connections.
+        Running and paused nodes are left alone. This waits until the started nodes know a leader. With active faults
+        or without a quorum, it waits only until they accept connections. It raises the same errors as `restart`.
         """
         # A node that is down does not lead, so `followers` need not wait for a leader.
         words = ["all" if word.strip() == "followers" else word for word in target.split(",")]
         names = [name for name in await self.resolve(",".join(words)) if not self._processes[name].alive]
+
+        async def have_joined() -> bool:  # unlike `wait_healthy`, this is not held up by an alarm
+            if not await self._all_listening(names):
+                return False
+            if self.faults or not self._is_majority_running():
+                return True
+            statuses = await self._fetch_statuses(_STATUS_TIMEOUT_S, names)
+            return all(status is not None and status.leader for status in statuses.values())
+
         if names:
-            await self.restart(",".join(names), timeout_s=timeout_s)
-            await self._wait_until("listening", lambda: self._all_listening(names), timeout_s)
+            await self.restart(",".join(names), wait=False)
+            await self._wait_until("following a leader", have_joined, timeout_s)
         return names
 
     async def upgrade(
@@ -414,7 +423,7 @@ class AsyncLocalCluster:
         if self._upgrade_task is not None:
             raise LocalClusterError("an upgrade is already in progress")
         if self.faults:
-            raise FaultsActive(layouts.command_text("heal", self.directory))
+            raise FaultsActive(layouts.command_text("heal", self.directory, for_any_terminal=True))
         self._upgrade_task = asyncio.current_task()
         try:
             await Upgrade(self, command, gate_s, report).run()
@@ -508,7 +517,8 @@ class AsyncLocalCluster:
                 # The subclass NotAllowed means that the node requires authentication, so a retry would not help.
                 if isinstance(error, NotAllowed) or not self._is_majority_running() or time.monotonic() > deadline:
                     raise LocalClusterError(
-                        f"healed, but the NOSPACE alarm may still be active ({error}): `raftkv alarm disarm` clears it"
+                        f"healed, but the NOSPACE alarm may still be active ({error}): "
+                        f"`raftkv alarm disarm{self.layout.client_flags()}` clears it"
                     ) from error
 
     # ---- for control.py, upgrade.py and takeover.py ----

@@ -196,7 +196,7 @@ class SuccessorSupervisor(AsyncLocalCluster):
             node_statuses, self._former = await self._find_supervisor()
             if await self._former.has_faults():
                 # The error names the CLI command `heal`, which ends the injected faults.
-                raise FaultsActive(layouts.command_text("heal", self._cluster_directory))
+                raise FaultsActive(layouts.command_text("heal", self._cluster_directory, for_any_terminal=True))
             self._former_record = record
             for status in node_statuses:
                 name = status["name"]

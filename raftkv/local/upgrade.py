@@ -115,7 +115,7 @@ class Upgrade:
                 remedy = f"{'resume' if status.process == 'paused' else 'restart'} {status.name}"
                 raise LocalClusterError(
                     f"{status.name} is {status.process}: an upgrade needs every node, because it stops each in turn; "
-                    f"run `{command_text(remedy, self._cluster.directory)}` first"
+                    f"run `{command_text(remedy, self._cluster.directory, for_any_terminal=True)}` first"
                 )
         await self._wait_until_serving(statuses[0].name, self._node_timeout_s)
 

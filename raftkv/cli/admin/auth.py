@@ -16,6 +16,7 @@ import click
 
 from raftkv._pb import auth_pb2
 from raftkv.cli.common.calls import call_cluster
+from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import Settings, SuggestingGroup, client_command
 from raftkv.cli.common.passwords import hide_password, hide_password_in_name, read_new_password
 from raftkv.cli.common.ranges import parse_key_range
@@ -65,7 +66,8 @@ def enable(settings: Settings) -> None:
         response = call_cluster(settings, methods.AUTH_ENABLE, request, RoutingPurpose.WRITE)
     except InvalidRequest as error:
         if error.code == "ROOT_USER_MISSING":
-            raise click.ClickException(f"{error.message}; add it with `raftkv user add root`") from None
+            remedy = with_connection("add it with `raftkv user add root`")
+            raise click.ClickException(f"{error.message}; {remedy}") from None
         if error.code != "ROOT_ROLE_MISSING":
             raise
         # The user "root" lacks the role "root". Create the role if necessary, grant it, and retry.

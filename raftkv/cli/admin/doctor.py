@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from raftkv.cli.admin.doctor_findings import Finding, Survey
 
 _COLOURS = {"critical": "red", "warning": "yellow", "note": "cyan"}
+_ABOUT_SILENT_NODES = ("quorum_lost", "no_leader", "no_quorum", "member_unreachable", "endpoint_unreachable")
 _MEMBER_COLUMNS = ("name", "endpoint", "role", "version")
 
 
@@ -37,7 +39,7 @@ def doctor(settings: Settings) -> int:
     from raftkv.cli.admin.doctor_survey import survey_cluster
 
     survey = survey_cluster(settings)
-    members, findings = _member_rows(survey), diagnose(survey)
+    members, findings = _member_rows(survey), list(_for_this_terminal(diagnose(survey), survey))
     problem_count = sum(finding.severity != "note" for finding in findings)
     rows = (
         [
@@ -65,6 +67,19 @@ def doctor(settings: Settings) -> int:
         table=(("SEVERITY", "FINDING", "MEMBERS", "SUMMARY", "REMEDY"), rows),
     )
     return 1 if problem_count else 0
+
+
+def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[Finding]:
+    """Make the remedies reach this cluster. If nodes of the local cluster are stopped, say how to bring them back."""
+    from raftkv.cli.printing.down_nodes import explain_silence
+
+    silent = {answer.address for answer in survey.answers if answer.status is None}
+    lines, stopped = explain_silence(silent)
+    for finding in findings:
+        remedies = [with_connection(finding.remedy)]
+        if lines and finding.name in _ABOUT_SILENT_NODES:
+            remedies = [*(f"{line}." for line in lines), *([] if silent <= stopped else remedies)]
+        yield dataclasses.replace(finding, remedy=" ".join(remedies))
 
 
 def _member_rows(survey: Survey) -> list[list[str]]:

@@ -70,6 +70,7 @@ def status(settings: Settings, all_members: bool) -> int:
         fields=(line for endpoint, response in responses for line in fields.format_status(endpoint, response)),
         table=(_STATUS_COLUMNS, rows),
     )
+    _name_stopped_nodes(set(addresses) - dict(responses).keys())
     return exit_code
 
 
@@ -107,6 +108,7 @@ def health(settings: Settings, all_members: bool) -> int:
         fields=(line for entry in entries for line in fields.format_health(entry)),
         table=(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows),
     )
+    _name_stopped_nodes({entry["endpoint"] for entry in entries if not entry["health"]})
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
@@ -163,6 +165,13 @@ def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
     # Drop http:// or https:// from each member's URL, so that this client's own TLS settings decide whether to use TLS.
     # The scheme may differ from those settings during a migration to TLS, when a member accepts both schemes.
     return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
+
+
+def _name_stopped_nodes(addresses: set[str]) -> None:
+    from raftkv.cli.printing.down_nodes import explain_silence
+
+    for line in explain_silence(addresses)[0]:
+        click.echo(line, err=True)
 
 
 def _call_each_endpoint(

@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING
 import click
 
 from raftkv.cli.common import completers
+from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import ClientCommand, ClientGroup, Settings, client_command
 from raftkv.cli.common.user_input import not_empty
 from raftkv.cli.printing import fields, output
 from raftkv.cli.printing.answers import is_read_by_person, print_answer
 from raftkv.host_port import split_host_port
+from raftkv.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv._pb import cluster_pb2
@@ -92,8 +94,8 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     urls = (each.peerURLs if has_login else each.clientURLs for each in response.members if each.clientURLs)
     join_url = next(urls, settings.endpoints)[0]
     node_command = (
-        f"raftkv node --name {name} --data-dir DIR --listen-peer {peer_address} --listen-client HOST:PORT "
-        f"--join {join_url.removeprefix('http://')}"
+        f"raftkv node --name {shell_word(name)} --data-dir DIR --listen-peer {shell_word(peer_address)} "
+        f"--listen-client HOST:PORT --join {shell_word(join_url.removeprefix('http://'))}"
     )
     lines = [
         f"Member {response.member.ID:x} added to cluster {response.header.cluster_id:x}",
@@ -102,7 +104,8 @@ def member_add(settings: Settings, name: str, peer: str, learner: bool) -> None:
     if "https://" in peer_address + join_url:
         lines.append("Also pass its certificates, as for the other nodes: --cert-file, --peer-cert-file and so on.")
     if learner:
-        lines.append(f"When it has caught up: raftkv member promote {name}")
+        promote = with_connection(f"`raftkv member promote {shell_word(name)}`").strip("`")
+        lines.append(f"When it has caught up: {promote}")
     print_answer(settings.output, simple=lines, json=response)
 
 
@@ -164,7 +167,7 @@ def member_replace(settings: Settings, target: str) -> None:
     request = cluster_pb2.MemberReplaceRequest(ID=_resolve_member_id(settings, target, "MEMBER"))
     response = _write(settings, MEMBER_REPLACE, request)
     done = f"Member {request.ID:x} is taken in again in cluster {response.header.cluster_id:x}"
-    hint = "It will vote again once its node is running and has caught up; see `raftkv member list`."
+    hint = with_connection("It will vote again once its node is running and has caught up; see `raftkv member list`.")
     print_answer(settings.output, simple=[done, hint], json=response)
 
 

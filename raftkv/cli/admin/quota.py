@@ -18,6 +18,7 @@ import click
 
 from raftkv._pb import quota_pb2
 from raftkv.cli.common.calls import call_cluster
+from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import INT64_MAX, Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
 from raftkv.cli.common.user_input import not_empty
@@ -86,7 +87,8 @@ def quota_delete(settings: Settings, prefix: str) -> None:
     response = call_cluster(settings, QUOTA_DELETE, request, RoutingPurpose.WRITE)
     prefix_text = output.printable_text(request.prefix, hex_=settings.hex)
     if not response.deleted:
-        raise click.ClickException(f"{prefix_text} has no quota; `raftkv quota list` shows the prefixes that have one")
+        remedy = with_connection("`raftkv quota list` shows the prefixes that have one")
+        raise click.ClickException(f"{prefix_text} has no quota; {remedy}")
     print_response(settings, response, [f"Quota of {prefix_text} deleted"])
 
 

@@ -71,6 +71,7 @@ class SuggestingGroup(ClientGroup):
     """A group that supports command aliases and suggests the closest match for an unknown command."""
 
     aliases: Mapping[str, str] = {}  # alias -> command name
+    guesses: Mapping[str, str] = {}  # what a newcomer may type -> the words to suggest instead
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command with this name or alias."""
@@ -82,10 +83,23 @@ class SuggestingGroup(ClientGroup):
         """Look up the command. If the name is unknown, fail with a "Did you mean" suggestion."""
         name = args[0] if args else ""
         command_names = [*self.list_commands(ctx), *self.aliases]
+        if name == "help" and not ctx.resilient_parsing:
+            _show_help(ctx, args[1:])
         if name and not name.startswith("-") and name not in command_names:
             close_matches = difflib.get_close_matches(name, command_names, n=1)
+            close_matches = [self.guesses[name]] if name in self.guesses else close_matches
             ctx.fail(f"no such command {name!r}." + (f" Did you mean {close_matches[0]!r}?" if close_matches else ""))
         return super().resolve_command(ctx, args)
+
+
+def _show_help(ctx: click.Context, words: list[str]) -> None:
+    """Show the help of the subcommand that `words` begin with, and exit."""
+    while words and not words[0].startswith("-") and isinstance(ctx.command, click.Group):
+        name, command, words = ctx.command.resolve_command(ctx, words)
+        assert command is not None
+        ctx = click.Context(command, parent=ctx, info_name=name)
+    click.echo(ctx.get_help())
+    ctx.exit()
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only since click 8.4

@@ -17,20 +17,21 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from raftkv.cli.common import completers
-from raftkv.cli.common.options import FORMATS, Duration
-from raftkv.cli.local.down_nodes import down_lines, fetch_down_lines
+from raftkv.cli.common.options import FORMATS, Duration, SuggestingGroup
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
+from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.local.faults.kinds import INJECTED_FAULTS
+from raftkv.user_text import shell_word
 
 if TYPE_CHECKING:
     from raftkv.local.layout import Layout, Topology
@@ -61,7 +62,21 @@ _command_option = click.option(
 )
 
 
-@click.group()
+class ClusterGroup(SuggestingGroup):
+    """The `cluster` command group."""
+
+    command_class = click.Command  # type: ignore[assignment]  # its commands take no connection options
+    guesses = {  # noqa: RUF012
+        **dict.fromkeys(("create", "init", "new", "run", "launch"), "up"),
+        **dict.fromkeys(("destroy", "delete", "remove", "rm", "shutdown"), "down"),
+        **dict.fromkeys(("list", "ls", "ps", "info", "nodes", "leader", "health"), "status"),
+        **dict.fromkeys(("revive", "recover", "restore"), "start"),
+        "freeze": "pause",
+        "unpause": "resume",
+    }
+
+
+@click.group(cls=ClusterGroup)
 def cluster() -> None:
     """Run a cluster on this machine.
 
@@ -122,11 +137,13 @@ def up(
     from raftkv.local.running import running_layout
 
     directory = _resolve_directory(directory)
-    if open_page and ready_fd is None and running_layout(directory) is not None:
-        from raftkv.cli.local import running_page
+    if ready_fd is None and running_layout(directory) is not None:
+        _print_down_nodes(directory)  # the user may be trying to bring them back
+        if open_page:
+            from raftkv.cli.local import running_page
 
-        running_page.open_page(directory, detach=detach)
-        return
+            running_page.open_page(directory, detach=detach)
+            return
     # A topology holds the requested cluster settings, such as the node count and the base port.
     topology = layouts.read_topology(config) if config is not None else layouts.Topology()
     topology = topology.with_options(nodes, base_port, tls)
@@ -268,7 +285,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         raise click.ClickException(error)
     layout, _ = layouts.read_state_file(directory)
     assert layout is not None
-    for line in status_table_lines(fetch_status(directory)):
+    for line in _table_lines(directory, fetch_status(directory)):
         click.echo(line)
     click.echo()
     down_command = layouts.command_text("down", directory)
@@ -281,7 +298,7 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
 
 def _export_lines(layout: Layout) -> list[str]:
     """Return the shell `export` statements that point clients at this cluster."""
-    return [f"export {name}={shlex.quote(value)}" for name, value in layout.client_environment().items()]
+    return [f"export {name}={shell_word(value)}" for name, value in layout.client_environment().items()]
 
 
 # ---- status and logs ----
@@ -313,12 +330,12 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
         table=(COLUMN_NAMES, ([click.unstyle(cell) for cell in _cells(row)] for row in rows)),
     )
     if output_format == "table":
-        for line in _alarm_lines(rows) + down_lines(directory, rows):
+        for line in _trouble_lines(directory, rows):
             click.echo(line, err=True)
 
 
 def _status_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
-    return status_table_lines(rows) + down_lines(directory, rows) + _fault_lines(_fetch_faults(directory))
+    return _table_lines(directory, rows) + _fault_lines(_fetch_faults(directory))
 
 
 @cluster.command("logs")
@@ -368,12 +385,17 @@ def _add_process_command(name: str, past_tense: str, help_text: str) -> Callable
     """Register the subcommand `name`, such as "kill". The supervisor executes the operation."""
 
     @cluster.command(name, help=help_text)
-    @click.argument("targets", metavar="TARGET...", nargs=-1, required=True, shell_complete=completers.targets)
+    @click.argument("targets", metavar="TARGET...", nargs=-1, shell_complete=completers.targets)
     @_directory_option
     def command(targets: tuple[str, ...], directory: Path | None) -> int:
         from raftkv.local.control import ask_cluster
+        from raftkv.local.layout import command_text
 
         directory, target = _resolve_directory(directory), _joined(targets)
+        if not targets:
+            other = {"stop": "down", "kill": "down", "restart": "start"}.get(name)
+            hint = f" Or did you mean `{command_text(other, directory)}`?" if other else ""
+            raise click.UsageError(f"Missing argument 'TARGET': a node such as n1, leader, followers or all.{hint}")
         names: list[str] = ask_cluster(directory, name, target=target)
         if not names:
             click.echo(f"Error: {target}: not running", err=True)
@@ -635,13 +657,21 @@ def _fault_lines(faults: Sequence[dict[str, Any]]) -> list[str]:
 def status_table_lines(rows: Sequence[NodeRow]) -> list[str]:
     """Format the node status table as lines of text."""
     names = [output.style(name, bold=True) for name in COLUMN_NAMES]
-    table = output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
-    return table + _alarm_lines(rows)
+    return output.plain_table(names, [_cells(row) for row in rows], right_aligned=NUMERIC_COLUMN_INDEXES)
 
 
-def _alarm_lines(rows: Sequence[NodeRow]) -> list[str]:
+def _table_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
+    return status_table_lines(rows) + _trouble_lines(directory, rows)
+
+
+def _trouble_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
+    """Name the alarms and the stopped nodes, each with the command to run next."""
+    from raftkv.local.layout import read_state_file
+
     kinds = sorted({kind for row in rows for kind in row.alarms})
-    return [output.style(f"alarm {kind}", fg="red") + ": `raftkv doctor` says what to do" for kind in kinds]
+    layout = read_state_file(directory)[0] if kinds else None
+    advice = f": `raftkv doctor{layout.client_flags() if layout else ''}` says what to do"
+    return [output.style(f"alarm {kind}", fg="red") + advice for kind in kinds] + down_lines(directory, rows)
 
 
 def _cells(row: NodeRow) -> list[str]:
@@ -695,25 +725,34 @@ class LiveText:
             click.echo("\n".join(lines))
 
 
+def _lines_to_try(layout: Layout) -> Iterator[str]:
+    """Yield commands for a new shell, which has neither this one's variables nor its virtual environment."""
+    from raftkv.local.layout import command_text, is_default_everywhere
+
+    script = Path(sys.executable).with_name("raftkv")
+    if sys.prefix != sys.base_prefix and script.exists():
+        yield f'export PATH={shell_word(script.parent)}:"$PATH"'
+    if not is_default_everywhere(layout.directory):  # `status` and `doctor` ask its supervisor which nodes are down
+        yield f"export RAFTKV_CLUSTER_DIR={shell_word(layout.directory)}"
+    yield from _export_lines(layout)
+    yield "raftkv put greeting hello; raftkv get greeting"
+    yield command_text("kill leader", layout.directory)
+    yield command_text("start", layout.directory)
+
+
 async def _show_live_table(
     local_cluster: AsyncLocalCluster, down_requested: asyncio.Future[bool], startup_s: float
 ) -> None:
     """Show a live status table until shutdown is requested, for example by `cluster down`."""
-    from raftkv.local.layout import command_text
-
     click.echo(
         f"{len(local_cluster.names)} nodes up in {startup_s:.1f} s. Ctrl-C stops them all. From another terminal:\n"
     )
-    click.echo("\n".join(f"  {line}" for line in _export_lines(local_cluster.layout)))
-    click.echo("  raftkv put greeting hello; raftkv get greeting")
-    for subcommand in ("kill leader", "start"):
-        click.echo(f"  {command_text(subcommand, local_cluster.directory)}")
-    click.echo()
+    click.echo("".join(f"  {line}\n" for line in _lines_to_try(local_cluster.layout)))
     live_text = LiveText()
     while not down_requested.done():
         rows = await local_cluster.status()
-        notes = down_lines(local_cluster.directory, rows)
+        notes = _trouble_lines(local_cluster.directory, rows)
         notes += _fault_lines([fault.as_dict() for fault in local_cluster.faults])
         node_states = [f"{row.name} {row.process} {row.role} {row.pid}" for row in rows]
-        live_text.show(status_table_lines(rows) + notes, change_key=node_states + _alarm_lines(rows) + notes)
+        live_text.show(status_table_lines(rows) + notes, change_key=node_states + notes)
         await asyncio.wait([down_requested], timeout=REFRESH_S)

@@ -22,9 +22,11 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from raftkv.cli.common.errors import explain_missing_package
+from raftkv.cli.common.hints import connection_flags
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.signals import run_until_signal
 from raftkv.host_port import split_host_port
+from raftkv.user_text import read_env_variable, shell_word
 
 if TYPE_CHECKING:
     from raftkv.dashboard.live import LiveCluster
@@ -76,12 +78,21 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
     from raftkv.local.errors import ClusterNotRunning
     from raftkv.local.layout import default_directory, read_state_file
 
+    # The page's commands are pasted into another terminal, which may lack this one's variables.
+    flags = connection_flags()
+    if any(map(read_env_variable, ("RAFTKV_ENDPOINTS", "ETCDCTL_ENDPOINTS", "RAFTKV_CLUSTER_DIR"))):
+        files = settings.tls_settings.environment if settings.tls_settings else {}
+        flags = {"--endpoints": ",".join(settings.endpoints)} | flags
+        flags |= {f"--{name.removeprefix('RAFTKV_').lower()}": path for name, path in files.items()}
+    client_flags = "".join(f" {flag} {shell_word(value)}" for flag, value in flags.items())
     endpoints, client_arguments = settings.endpoints, settings.tls_and_login_arguments
     if directory is not None:
+        directory = directory.expanduser().absolute()
         layout, supervisor = read_state_file(directory)  # `supervisor` is None if the cluster was stopped
         if layout is None or not supervisor:
             raise ClusterNotRunning(directory)
         endpoints, client_arguments["tls"] = tuple(map(layout.client, layout.nodes)), layout.client_tls()
+        client_flags = layout.client_flags()
 
     def connect(addresses: Sequence[str]) -> AsyncClient:
         return AsyncClient(addresses, timeout=settings.timeout_s, **client_arguments)
@@ -92,7 +103,9 @@ def command(settings: Settings, listen: str, no_open: bool, directory: Path | No
         # The directory lets the page's buttons find a local cluster.
         live = LiveCluster(connect, endpoints, directory or default_directory())
         user = client_arguments.get("user") or ""
-        await serve_until_cancelled(_serve_live(live, listen, allows_writes=allow_writes, user=user), no_open)
+        await serve_until_cancelled(
+            _serve_live(live, listen, client_flags, allows_writes=allow_writes, user=user), no_open
+        )
 
     run_until_signal(show())
 
@@ -127,7 +140,7 @@ async def open_dashboard(
     lowest_nonzero_rate = RATES[1]
     live = LiveCluster(partial(AsyncClient, tls=cluster.tls), cluster.endpoints, cluster.directory, lowest_nonzero_rate)
     live.faults.is_allowed = allows_faults
-    async with _serve_live(live, DEFAULT_LISTEN_ADDRESS, allows_writes=True) as page:
+    async with _serve_live(live, DEFAULT_LISTEN_ADDRESS, cluster.layout.client_flags(), allows_writes=True) as page:
         _open_browser(page)
         yield _page_line(page.url)
 
@@ -137,15 +150,20 @@ def _page_line(url: str) -> str:
 
 
 @contextlib.asynccontextmanager
-async def _serve_live(live: LiveCluster, listen: str, *, allows_writes: bool, user: str = "") -> AsyncIterator[Page]:
+async def _serve_live(
+    live: LiveCluster, listen: str, client_flags: str, *, allows_writes: bool, user: str = ""
+) -> AsyncIterator[Page]:
     from raftkv.dashboard.routes import live_routes
     from raftkv.dashboard.server import serve
+    from raftkv.local.layout import command_text
 
     listener = listen_on(listen)
     # Avoid a task group: a failure of `live.run()` must not cancel the caller, which may be running the nodes.
     live_task = asyncio.create_task(live.run())
     try:
         page_settings = {"endpoints": live.client.endpoints, "mayWrite": allows_writes or await live.is_local()}
+        page_settings["clientFlags"] = client_flags
+        page_settings["killCommand"] = command_text("kill leader", live.directory, for_any_terminal=True)
         async with serve(live_routes(live, allows_writes=allows_writes, user=user), page_settings, listener) as page:
             yield page
     finally:

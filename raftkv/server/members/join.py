@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shlex
 import ssl
 from collections.abc import Sequence
 from typing import Final
@@ -121,7 +122,7 @@ def _contact_addresses(config: NodeConfig) -> Sequence[str]:
 
 
 def _add_command(config: NodeConfig) -> str:
-    return f"raftkv member add {config.name} --peer {config.peer_address}"
+    return shlex.join(["raftkv", "member", "add", config.name, "--peer", config.peer_address])
 
 
 async def _join_at_either_port(config: NodeConfig, environment: Environment, address: str) -> JoinInfo:

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import json
+import os
 import re
 import shlex
 import signal
 import socket
+import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.support.commands import Terminal, wait_gone
+from tests.support.commands import RAFTKV, Terminal, wait_gone
 
 # More than twenty commands in a test, each a process: on a busy machine the start of one takes seconds.
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -63,6 +66,46 @@ def test_the_commands_in_messages_work_as_they_are(terminal: Terminal, tmp_path:
     assert f"this port is for other nodes, clients use {client}" in wrong_port
     terminal.run(*shlex.split(down), "--remove")
     assert not elsewhere.exists()
+
+
+@pytest.mark.failover
+def test_the_banner_and_the_way_back_are_pasted_into_another_shell(terminal: Terminal, tmp_path: Path) -> None:
+    directory = tmp_path / "it's  my $cluster"
+    script = tmp_path / "raftkv"
+    script.write_text(f'#!/bin/sh\nexec {shlex.join(RAFTKV)} "$@"\n')
+    script.chmod(0o755)
+    variables = terminal.environment | {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+
+    def paste(*lines: str, code: int = 0) -> str:
+        done = subprocess.run(
+            ["bash", "-ec", "\n".join(lines)], env=variables, capture_output=True, text=True, check=False
+        )
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    launcher = terminal.start("cluster", "up", "-n", "3", "--base-port", "0", "--tls", "--dir", str(directory))
+    assert any("From another terminal" in line for line in launcher.stdout)
+    banner = list(itertools.takewhile(str.strip, itertools.islice(launcher.stdout, 1, None)))
+    exports = [line for line in banner if "export " in line]
+    shown = paste(*banner)
+    assert re.search(r"greeting\nhello\nkilled (n\d)\nstarted \1\n", shown), shown
+
+    there = ("--dir", str(directory))
+    assert terminal.call("cluster", "start", *there) == "no node is down\n"
+    assert terminal.call("cluster", "kill", "n1", "n3", *there) == "killed n1, n3\n"
+    advice = r"n1, n3 are down; `(.*?)` starts them"
+    for command in ("status", "health", "doctor"):
+        assert re.findall(advice, paste(*exports, f"raftkv {command}", code=1)), command
+    terminal.call("cluster", "pause", "n2", *there)
+    assert re.findall(advice, paste(shlex.join(["raftkv", "cluster", "heal", *there])))
+    assert re.findall(advice, terminal.call("cluster", "up", *there, code=1))
+    shown = terminal.call("cluster", "status", *there)
+    (start,), (resume,) = re.findall(advice, shown), re.findall("n2 is paused; `(.*?)` resumes it", shown)
+    assert "started n1, n3\nresumed n2\nhello\n" in paste(
+        start, resume, *exports, "raftkv get greeting --print-value-only"
+    )
+    assert "`" not in terminal.call("cluster", "status", *there)
+    terminal.call("cluster", "down", *there)
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])

@@ -132,7 +132,7 @@ def test_a_cluster_with_authentication_stays_manageable() -> None:
         client.auth.grant_role("root", "root")
         client.auth.enable()
         cluster.inject("full-disk", "leader")
-        with pytest.raises(LocalClusterError, match=r"healed, but .* `raftkv alarm disarm`"):
+        with pytest.raises(LocalClusterError, match=r"healed, but .* `raftkv alarm disarm --endpoints "):
             cluster.heal()
         before = {row.pid for row in cluster.status()}
         cluster.upgrade()

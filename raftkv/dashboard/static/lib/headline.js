@@ -1,4 +1,5 @@
 // The state of a live cluster in words.
+import { withConnection } from "./commands.js";
 import { clock, duration } from "./format.js";
 
 const list = new Intl.ListFormat("en-GB");
@@ -41,7 +42,7 @@ export function alarmsText(conditions) {
   const alarms = conditions.filter(({ alarm }) => alarm);
   const texts = [...Map.groupBy(alarms, ({ alarm }) => alarm)].map(([kind, group]) => {
     const names = list.format(group.map(({ node }) => node).filter(Boolean));
-    return `Alarm ${kind}${names && ` on ${names}`}. ${group[0].summary} ${group[0].remedy}`;
+    return `Alarm ${kind}${names && ` on ${names}`}. ${group[0].summary} ${withConnection(group[0].remedy)}`;
   });
   return texts.join(" ");
 }

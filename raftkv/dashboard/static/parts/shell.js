@@ -1,4 +1,5 @@
 // The frame around every view, and the boxes that views are made of.
+import { withConnection } from "../lib/commands.js";
 import { html, useLayoutEffect, useState } from "../lib/ui.js";
 
 function ThemeButton() {
@@ -75,7 +76,7 @@ export function Empty({ title, command, children }) {
     <div class="empty">
       <strong>${title}</strong>
       <p class="muted">${children}</p>
-      ${command && html`<code>${command}</code>`}
+      ${command && html`<code>${withConnection(command)}</code>`}
     </div>
   `;
 }

@@ -1,11 +1,12 @@
 // The stories of the latest failovers. The address names one by its term.
 import { download } from "../lib/api.js";
+import { connection } from "../lib/commands.js";
 import { clock } from "../lib/format.js";
 import { html, useEffect, useState } from "../lib/ui.js";
 import { Heading, Problem } from "../parts/shell.js";
 import { NoStories, Story } from "../parts/story.js";
 
-export function Failovers({ cluster: { stories, measured }, argument }) {
+export function Failovers({ cluster: { stories, measured, actions }, argument }) {
   const [problem, setProblem] = useState("");
   const story = stories.find((each) => String(each.term) === argument) ?? stories[0];
   useEffect(() => {
@@ -15,7 +16,7 @@ export function Failovers({ cluster: { stories, measured }, argument }) {
   if (!story) {
     return html`
       <${Heading} title="Failovers" />
-      <${NoStories} measured=${measured} command="raftkv cluster kill leader"
+      <${NoStories} measured=${measured} command=${actions.includes("kill") && connection.killCommand}
         >Each change of the leader can be replayed here, step by step.<//
       >
     `;

@@ -1,4 +1,5 @@
 // The members of the cluster: their health, resources, addresses and indexes.
+import { withConnection } from "../lib/commands.js";
 import { bytes, duration, number, percent, standing } from "../lib/format.js";
 import { html } from "../lib/ui.js";
 import { Card, Facts, Heading } from "../parts/shell.js";
@@ -12,7 +13,7 @@ const CERTIFICATES = {
 
 const warning = (text) => text && html`<span class="warning">${text}</span>`;
 const problem = ({ summary, detail, remedy }) =>
-  html`<div>${warning(summary)} ${detail && `(${detail}) `}<span class="muted">${remedy}</span></div>`;
+  html`<div>${warning(summary)} ${detail && `(${detail}) `}<span class="muted">${withConnection(remedy)}</span></div>`;
 
 function database({ size, sizeInUse, quota }, isFull) {
   if (size == null) return null;

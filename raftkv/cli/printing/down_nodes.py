@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -24,6 +24,27 @@ def down_lines(directory: Path, rows: Sequence[NodeRow]) -> list[str]:
 
 
 def fetch_down_lines(directory: Path) -> list[str]:
+    """Return `down_lines` for the cluster in `directory`."""
+    return down_lines(directory, _stopped_nodes(directory))
+
+
+def explain_silence(addresses: Iterable[str]) -> tuple[list[str], set[str]]:
+    """Look for addresses that gave no answer among the stopped nodes of the default local cluster.
+
+    Return `down_lines` for those nodes, and their names and given addresses.
+    """
+    from raftkv.local.running import running_layout
+
+    given = {address.replace("localhost:", "127.0.0.1:"): address for address in addresses}
+    layout = running_layout() if given else None
+    if layout is None or given.keys().isdisjoint(map(layout.client, layout.nodes)):
+        return [], set()
+    directory = layout.directory.absolute()
+    rows = [row for row in _stopped_nodes(directory) if row.client in given]
+    return down_lines(directory, rows), {word for row in rows for word in (row.name, given[row.client])}
+
+
+def _stopped_nodes(directory: Path) -> list[NodeRow]:
     """Ask the supervisor, which need not wait for any node. Return [] if it does not answer."""
     from raftkv.local.control import ask_cluster
     from raftkv.local.errors import LocalClusterError
@@ -33,4 +54,4 @@ def fetch_down_lines(directory: Path) -> list[str]:
         nodes = ask_cluster(directory, "overview", timeout_s=2.0)["nodes"]
     except LocalClusterError:
         return []
-    return down_lines(directory, [NodeRow.from_dict(node) for node in nodes])
+    return [NodeRow.from_dict(node) for node in nodes if node["process"] != "running"]

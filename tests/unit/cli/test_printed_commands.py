@@ -1,0 +1,141 @@
+"""The commands in raftkv's messages exist, survive a shell, and reach the cluster that the message is about."""
+
+from __future__ import annotations
+
+import ast
+import os
+import re
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from raftkv import cli
+from raftkv.cli.common.errors import print_error
+from raftkv.cli.common.hints import with_connection
+from raftkv.cli.common.options import ClientCommand, client_command
+from raftkv.cli.local.cluster import cluster
+from raftkv.local import control
+from raftkv.local.errors import ClusterNotRunning, ClusterRunning, LocalClusterError, TopologyMismatch, UnknownNode
+from raftkv.local.status import NodeRow
+from raftkv.user_text import shell_word
+from tests.support import ROOT
+from tests.support.commands import cli_runner
+from tests.unit.cli.running import run
+
+ODD_NAMES = ["two  spaces", "it's $HOME *", "a`id`b!x\\", "tab\tline\n\x1b[2J", "caf\udce9\xa0"]
+
+
+def pasted(command: str) -> list[str]:
+    """The words that a shell makes of a command."""
+    words = subprocess.run(["bash", "-c", f"printf '%s\\0' {command}"], capture_output=True, check=True).stdout
+    return [os.fsdecode(word) for word in words.split(b"\0")[:-1]]
+
+
+def commands_in_the_source() -> Iterator[str]:
+    for path in (ROOT / "raftkv").rglob("*.py"):
+        for node in ast.walk(ast.parse(path.read_text())):
+            if isinstance(node, ast.JoinedStr):
+                text = "".join(part.value if isinstance(part, ast.Constant) else " VALUE" for part in node.values)
+                yield from re.findall(r"`raftkv ([^`]+)`", text)
+            elif isinstance(node, ast.Constant) and isinstance(node.value, str):
+                yield from re.findall(r"`raftkv ([^`]+)`", node.value)
+            elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("command_text"):
+                yield from (f"cluster {word.value}" for word in node.args[:1] if isinstance(word, ast.Constant))
+    for path in (ROOT / "raftkv/dashboard/static/views").glob("*.js"):
+        yield from re.findall(r'"raftkv ([^"]+)"', path.read_text())
+
+
+def unknown_words(text: str) -> list[str]:
+    """The subcommands and options in a command line that raftkv does not have."""
+    command: click.Command | None = cli.cli
+    words = text.partition(" -- ")[0].split()
+    while isinstance(command, click.Group) and words and words[0][0].islower():
+        name = words.pop(0)
+        if (command := command.get_command(click.Context(command), name)) is None:
+            return [name]
+    options = {"--help", "--version", *(name for each in command.params for name in each.opts + each.secondary_opts)}
+    return [word for word in words if re.match("--?[a-z]", word) and word.partition("=")[0] not in options]
+
+
+def test_every_command_in_a_message_or_a_guess_exists() -> None:
+    guesses = [*cli.cli.guesses.values(), *(f"cluster {name}" for name in cluster.guesses.values())]
+    commands = {*commands_in_the_source(), *guesses}
+    assert {"cluster heal", "alarm disarm", "lease grant 30"} <= commands
+    assert unknown_words("cluster begin") + unknown_words("get k --perfix") == ["begin", "--perfix"]
+    assert {command: words for command in commands if (words := unknown_words(command))} == {}
+
+
+@pytest.mark.parametrize("name", ODD_NAMES)
+def test_an_error_gives_the_command_for_its_own_directory(name: str, tmp_path: Path, capsys) -> None:
+    directory = tmp_path / name
+    assert shell_word(directory).isprintable()
+    for error, words in (
+        (ClusterNotRunning(directory), ["up"]),
+        (ClusterRunning(directory, 7), ["down"]),
+        (TopologyMismatch(directory, "nodes", 3, 5), ["down", "--remove"]),
+    ):
+        print_error(str(error).encode(errors="backslashreplace").decode())  # as stderr does
+        command = re.findall("`(raftkv cluster [^`]*)`", capsys.readouterr().err)[-1]
+        assert pasted(command) == ["raftkv", "cluster", *words, "--dir", str(directory)]
+
+
+def test_a_remedy_gets_the_connection_flags_but_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
+    @click.command(cls=ClientCommand)
+    @client_command
+    def advise(settings: object) -> None:
+        click.echo(with_connection("`raftkv member remove n3` `raftkv doctor --user root` `raftkv recover OLD`"))
+
+    monkeypatch.setitem(cli._COMMANDS, "advise", ("", "", ""))
+    monkeypatch.setattr(cli.LazyGroup, "get_command", lambda *_: advise)
+    monkeypatch.setattr("raftkv.process_title.set_title", lambda title: None)
+    words = ["--endpoints", "127.0.0.1:1", "--user", "me:secret", "advise", "--endpoints", "[::1]:2"]
+    assert cli_runner().invoke(cli.cli, words).stdout == (
+        "`raftkv member remove n3 --endpoints '[::1]:2' --user me` "
+        "`raftkv doctor --user root --endpoints '[::1]:2'` `raftkv recover OLD`\n"
+    )
+
+
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        ("set k v", "Did you mean 'put'?"),
+        ("server", "Did you mean 'cluster up'?"),
+        ("kill leader", "Did you mean 'cluster kill'?"),
+        ("help statsu", "Did you mean 'status'?"),
+        ("cluster list", "Did you mean 'status'?"),
+        ("cluster strat", "Did you mean 'start'?"),
+        ("cluster stop", "did you mean `raftkv cluster down`?"),
+    ],
+)
+def test_a_wrong_guess_leads_to_the_command(words: str, text: str) -> None:
+    done = run(*words.split())
+    assert done.returncode == 2
+    assert text in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "command"),
+    [("help", ""), ("help cluster start", "cluster start"), ("cluster help", "cluster"), ("help lock x -- y", "lock")],
+)
+def test_help_shows_the_help_and_runs_nothing(words: str, command: str) -> None:
+    done = run(*words.split())
+    assert (done.returncode, done.stdout) == (0, run(*command.split(), "--help").stdout)
+
+
+def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    states = {"n1": "exited", "n2": "paused", "n3": "running", "n4": "exited"}
+
+    def supervisor_of_0_5(directory: Path, operation: str, target: str = "") -> object:
+        if operation == "status":
+            return [NodeRow(name, state, "silent", "", "").as_dict() for name, state in states.items()]
+        if operation == "restart":
+            return target.split(",")
+        raise LocalClusterError(f"this version does not understand the request: op {operation!r}")
+
+    monkeypatch.setattr(control, "ask_cluster", supervisor_of_0_5)
+    assert [control.start_nodes(tmp_path, target) for target in ("all", "n2,n4", "n3")] == [["n1", "n4"], ["n4"], []]
+    with pytest.raises(UnknownNode):
+        control.start_nodes(tmp_path, "n9")
