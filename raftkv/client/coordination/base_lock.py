@@ -202,7 +202,7 @@ class Acquisition(abc.ABC):
     async def release_after_body(self, error: BaseException | None) -> None:
         """Release the lock after the body of an `async with` has ended. `error` is what the body raised, if anything.
 
-        A failed release is ignored, because the lease will expire anyway.
+        A failed release is ignored, because the client finishes it in the background.
         """
         if isinstance(error, (asyncio.CancelledError, GeneratorExit)):
             self.abandon()  # this task must not wait any longer
@@ -360,8 +360,8 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
         Raises:
             LockLost: the lock had already been lost.
-            Unavailable, OutcomeUnknown: the cluster did not confirm the release. The client briefly retries it in the
-                background, even if this call is cancelled. If the retries fail too, the lease expires.
+            Unavailable, OutcomeUnknown: the cluster did not confirm the release. The client retries it in the
+                background until the cluster answers or the client is closed, even if this call is cancelled.
         """
         acquisition = self._current_acquisition()
         self._acquisition = None

@@ -32,6 +32,7 @@ import os
 import secrets
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
@@ -40,6 +41,7 @@ from raftkv.client import callbacks, clock
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination.keepalive import REVOKED_REASON, LeaseKeepAlive
 from raftkv.client.coordination.repeatable import ATTEMPTS_MAX, TimeoutBudget, call_repeatable, track_unknown_outcomes
+from raftkv.client.coordination.revoker import Revoker
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.errors import (
     Closed,
@@ -50,6 +52,7 @@ from raftkv.client.errors import (
     LeaseNotFound,
     OutcomeUnknown,
     RaftkvError,
+    Unavailable,
 )
 from raftkv.client.keys import LeaseArg, encoding_error, lease_id_of
 from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE_TIME_TO_LIVE
@@ -60,7 +63,7 @@ if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
 
 TTL_MAX_S: Final = 9_000_000_000  # etcd's limit
-REVOKE_TIMEOUT_S: Final = 2.0  # the timeout for revoking in the background or when leaving an `async with`
+REVOKE_TIMEOUT_S: Final = 2.0  # for one attempt to revoke in the background, or when leaving an `async with`
 REVOKE_PATIENCE_S: Final = 10.0  # the same after a lost response on etcd, whose election alone may take 2 s
 # The timeout of the query in `why_key_is_gone`. It is short, because the query delays the report of a lost lock.
 REASON_TIMEOUT_S: Final = 0.25
@@ -237,6 +240,9 @@ class Lease:
         self._lost_callbacks: Final = callbacks.Callbacks()
         self._needs_revoke = False  # True once the lease may exist in the cluster and this object has to revoke it
         self._revoking = False  # whether a background revocation has started
+        # How often the lease may come to exist. 0 if a caller chose the id, which may come to name another lease.
+        self._grants = 0 if id else 1
+        self._is_grant_in_doubt = False  # whether an unanswered grant may still create the lease, and take a lock
         self._first_renewal: asyncio.Future[None] | None = None  # not None while `grant` waits for the first renewal
         # The id that the lease will have. The client chooses it in advance, so that it can revoke a lease whose grant
         # is in doubt. On etcd, a repeated grant gets another id.
@@ -268,22 +274,32 @@ class Lease:
         if self._is_adopted:
             await self._take_over(budget, renewer)
             return lease_pb2.LeaseGrantResponse()
-        self._needs_revoke = True
+        if self._revoking:  # an earlier grant has failed, and its revocation must not hit this one
+            self.chosen, self._revoking = _random_id(), False
+        self._needs_revoke, self._grants = True, 1
         sent_at = clock.now()
+        unknown_outcomes: list[OutcomeUnknown] = []
         try:
-            with renewer.granting(self):  # closing the client during the grant revokes this lease
+            # Closing the client during the grant revokes this lease.
+            with renewer.granting(self), track_unknown_outcomes() as unknown_outcomes:
                 ttl_s = self._requested_ttl_s + self._linger_s
-                response = await _request_grant(context, ttl_s, budget, self.chosen, lock=lock)
-        except (asyncio.CancelledError, OutcomeUnknown):
+                response = await _request_grant(context, ttl_s, budget, self.chosen, unknown_outcomes, lock=lock)
+        except (asyncio.CancelledError, OutcomeUnknown) as error:
+            if lock is not None and not context.pool.view.is_etcd:
+                self._grants = len(unknown_outcomes) + isinstance(error, asyncio.CancelledError)
+                self._is_grant_in_doubt, self._revoking = True, False
             self._revoke_in_background()
             raise
-        if self.chosen != response.ID:
-            self.chosen, self._revoking = response.ID, False
-            if self.lost.is_set():  # that has revoked the earlier id
-                self._revoke_in_background()
+        except Unavailable:
+            self._grants = 0
+            raise
+        if lock is not None and unknown_outcomes and not context.pool.view.is_etcd:
+            self._grants, self._is_grant_in_doubt = len(unknown_outcomes) + 1, True
+        self.chosen, self._revoking = response.ID, False
         self.id, self.ttl_s = response.ID, _ttl_s_of(response) - self._linger_s
         self.confirmed = sent_at
         if self.lost.is_set():  # revoked while the grant was in flight
+            self._revoke_in_background()  # that revocation may have overtaken the grant, or named an earlier id
             raise LeaseLost(f"lease {self.id:x} is lost: {self.why_lost}", code="LEASE_LOST")
         if not self._keep_alive:
             renewer.monitor_expiry(self)  # marks the lease lost at its deadline, without renewing it
@@ -413,11 +429,11 @@ class Lease:
     async def revoke(self, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke the lease and delete its keys. Do nothing if the lease is already gone.
 
-        If this call fails or is cancelled, the client retries the revocation for 2 s in the background.
+        If this call fails or is cancelled, the client retries in the background until the cluster answers or the client
+        is closed. For a lease from `keep_alive`, whose id somebody may use again, it retries only for 2 s.
 
         Raises:
-            Unavailable, OutcomeUnknown: the cluster did not confirm the revocation. If the retries fail too, the lease
-                expires.
+            Unavailable, OutcomeUnknown: the cluster did not confirm the revocation.
         """
         await self._revoke(timeout)
 
@@ -432,6 +448,9 @@ class Lease:
         except BaseException:
             self._revoke_in_background()  # otherwise, waiters for a lock would be blocked until the lease expires
             raise
+        if self._is_grant_in_doubt and not self._revoking:
+            self._grants -= 1
+            self._revoke_in_background()
 
     async def _send_revocation(self, timeout: TimeoutArg, patience_s: float | None) -> None:
         budget = TimeoutBudget(timeout_from(timeout, self._context.timeout), patience_s)
@@ -481,21 +500,15 @@ class Lease:
             self._is_adopted = False
             self.let_run_out()
             raise
-        self._needs_revoke = True
+        self._needs_revoke, self._grants = True, 1  # the lease is a lock's, so its id is never used again
 
     def _revoke_in_background(self) -> None:
-        pool = self._context.pool
-        if not self._revoking and not pool.closed and self._pid == os.getpid():
+        if not self._revoking and self._pid == os.getpid():
             self._revoking = True
-            pool.spawn_awaited_by_close(self._revoke_quietly(self.chosen), f"revoke {self.chosen:x}")
-
-    async def _revoke_quietly(self, id: int) -> None:
-        request = lease_pb2.LeaseRevokeRequest(ID=id)
-        budget = TimeoutBudget(timeout_from(REVOKE_TIMEOUT_S, self._context.timeout), REVOKE_PATIENCE_S)
-        try:
-            await call_repeatable(self._context, LEASE_REVOKE, request, RoutingPurpose.WRITE, budget)
-        except RaftkvError:
-            return  # the lease is no longer renewed, so it will expire anyway
+            ttl_s = (self.ttl_s or self._requested_ttl_s) + self._linger_s
+            revoke_in_background(
+                self._context, self.chosen, ttl_s, grants=self._grants, is_grant_in_doubt=self._is_grant_in_doubt
+            )
 
     def __await__(self) -> Generator[Any, None, Self]:
         return self.grant().__await__()
@@ -526,6 +539,23 @@ def keepalive_of(context: ClientContext) -> LeaseKeepAlive:
     return context.pool.shared(LeaseKeepAlive)
 
 
+def revoke_in_background(
+    context: ClientContext, id: int, ttl_s: float, *, grants: int = 1, is_grant_in_doubt: bool = False
+) -> None:
+    """Have the client revoke a lease, unless it is closed. See `Revoker.revoke`."""
+    if not context.pool.closed:
+        send = partial(_try_to_revoke, context, id)
+        context.pool.shared(Revoker).revoke(send, ttl_s, grants=grants, is_grant_in_doubt=is_grant_in_doubt)
+
+
+async def _try_to_revoke(context: ClientContext, id: int) -> None:
+    timeout = timeout_from(REVOKE_TIMEOUT_S + 3 * context.pool.view.round_trip_s(), context.timeout)
+    request = lease_pb2.LeaseRevokeRequest(ID=id)
+    await call_repeatable(
+        context, LEASE_REVOKE, request, RoutingPurpose.WRITE, TimeoutBudget(timeout, REVOKE_PATIENCE_S)
+    )
+
+
 def check_ttl(ttl: Duration, field: str = "ttl") -> float:
     """Return `ttl` in seconds. Raise ConfigError unless it is a valid time to live."""
     ttl = check_seconds(field, ttl)
@@ -544,7 +574,10 @@ def _ttl_s_of(response: lease_pb2.LeaseGrantResponse) -> float:
 
 async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:
     """Grant a lease that nobody renews. An `id` of 0 chooses a random one."""
-    response = await _request_grant(context, ttl_s, budget, id or _random_id(), is_id_fixed=id != 0)
+    with track_unknown_outcomes() as unknown_outcomes:
+        response = await _request_grant(
+            context, ttl_s, budget, id or _random_id(), unknown_outcomes, is_id_fixed=id != 0
+        )
     return LeaseGrant(response.ID, _ttl_s_of(response))
 
 
@@ -553,6 +586,7 @@ async def _request_grant(
     ttl_s: float,
     budget: TimeoutBudget,
     lease_id: int,
+    unknown_outcomes: list[OutcomeUnknown],
     *,
     is_id_fixed: bool = False,
     lock: LockToJoin | None = None,
@@ -560,6 +594,8 @@ async def _request_grant(
     """Grant a lease. A request with an unknown outcome is retried.
 
     Args:
+        unknown_outcomes: from `track_unknown_outcomes`, without which an `Unavailable` after an unknown outcome would
+            wrongly promise that no lease was granted.
         is_id_fixed: if False, a retry on etcd asks for another id, so that a late copy cannot revive the lease.
     """
     try:
@@ -568,25 +604,22 @@ async def _request_grant(
         raise encoding_error(error) from None
     if lock is not None:
         request.lock_name, request.lock_value, request.lock_if_free = lock
-    # Once an attempt has had an unknown outcome, this block replaces a later `Unavailable` with that OutcomeUnknown.
-    # `Unavailable` would wrongly promise that no lease was granted.
-    with track_unknown_outcomes() as unknown_outcomes:
-        for _ in range(ATTEMPTS_MAX):
-            try:
-                timeout = budget.for_write(context, len(unknown_outcomes))
-                return await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, timeout)
-            except OutcomeUnknown as error:
-                unknown_outcomes.append(error)
-                if not budget.allows_retry(context):
-                    break
-                if context.pool.view.is_etcd and not is_id_fixed:
-                    request.ID = lease_id = _random_id()
-            except ConditionFailed as error:
-                if error.code != "LEASE_EXISTS" or not unknown_outcomes:
-                    raise
-                # An earlier attempt created the lease, but its response was lost. Ask for the granted ttl.
-                info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
-                info = await context.call(LEASE_TIME_TO_LIVE, info_request, RoutingPurpose.READ, budget.remaining())
-                if info.TTL >= 0:  # the lease still exists; if it has expired, the loop grants it again
-                    return lease_pb2.LeaseGrantResponse(ID=lease_id, TTL=info.grantedTTL)
+    for _ in range(ATTEMPTS_MAX):
+        try:
+            timeout = budget.for_write(context, len(unknown_outcomes))
+            return await context.call(LEASE_GRANT, request, RoutingPurpose.WRITE, timeout)
+        except OutcomeUnknown as error:
+            unknown_outcomes.append(error)
+            if not budget.allows_retry(context):
+                break
+            if context.pool.view.is_etcd and not is_id_fixed:
+                request.ID = lease_id = _random_id()
+        except ConditionFailed as error:
+            if error.code != "LEASE_EXISTS" or not unknown_outcomes:
+                raise
+            # An earlier attempt created the lease, but its response was lost. Ask for the granted ttl.
+            info_request = lease_pb2.LeaseTimeToLiveRequest(ID=lease_id)
+            info = await context.call(LEASE_TIME_TO_LIVE, info_request, RoutingPurpose.READ, budget.remaining())
+            if info.TTL >= 0:  # the lease still exists; if it has expired, the loop grants it again
+                return lease_pb2.LeaseGrantResponse(ID=lease_id, TTL=info.grantedTTL)
     raise unknown_outcomes[-1]  # this line is reached only after at least one OutcomeUnknown

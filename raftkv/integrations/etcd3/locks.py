@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Self, TypeVar
 
 from raftkv import Compacted, ConditionFailed, Delete, Key, LeaseNotFound, OutcomeUnknown, Text
+from raftkv.client.coordination.lease import revoke_in_background
 from raftkv.integrations.etcd3.etcdrpc import LeaseKeepAliveResponse
 from raftkv.integrations.etcd3.exceptions import translated
 from raftkv.integrations.etcd3.leases import Lease
@@ -68,8 +69,13 @@ class Lock:
             sdk.put(self.key, self.uuid, lease=grant.id, if_absent=True)
         except BaseException as error:
             # Each attempt has its own lease. Revoking it undoes the put, and makes a put that is still under way fail.
-            with contextlib.suppress(LeaseNotFound):
-                _repeat(lambda: sdk.revoke_lease(grant.id))
+            try:
+                with contextlib.suppress(LeaseNotFound):
+                    _repeat(lambda: sdk.revoke_lease(grant.id))
+            except BaseException:
+                context = sdk.async_client._context
+                sdk.loop_thread.schedule_release(lambda: revoke_in_background(context, grant.id, grant.ttl_s))
+                raise
             if isinstance(error, ConditionFailed):
                 return False
             raise

@@ -84,6 +84,7 @@ from raftkv.shield import shield
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
+PUT_BACK_PAUSE_S: Final = 0.5
 PUT_BACK_WAIT_S: Final = 5.0  # how long `client.close` waits for an interrupted `get` to put its item back
 LINE_LOCK_TTL_S: Final = 10.0
 INITIAL_PAGE_SIZE: Final = 32  # initial page size when searching for an unclaimed item
@@ -193,7 +194,7 @@ class Queue(Named):
         """Remove the first item and return it.
 
         If this call is interrupted after it removed an item, the item is put back in its old position. The item is lost
-        if the process dies before the item is back, or if the cluster is unreachable. `take` never loses items.
+        if the client ends before the item is back, and may be if a response is lost. `take` never loses items.
 
         Args:
             timeout: seconds to wait for an item. None waits forever, and 0 only takes an item that is free now.
@@ -239,9 +240,12 @@ class Queue(Named):
         async def restore() -> None:
             try:
                 item = removal if isinstance(removal, Item) else await removal
-                if item is not None:
+                while item is not None:
                     # Do not retry after an unknown outcome: a second put could deliver the item twice.
-                    await self._client.put(self._items_prefix + item.id, item.value)
+                    with contextlib.suppress(Unavailable):
+                        await self._client.put(self._items_prefix + item.id, item.value)
+                        return
+                    await asyncio.sleep(PUT_BACK_PAUSE_S)
             except RaftkvError as error:
                 LOG.warning("raftkv queue %r: an interrupted get() may have lost an item: %s", self._name, error)
 
@@ -398,7 +402,7 @@ async def _release_line_lock(line_lock: Lock) -> None:
     try:
         await line_lock.release(timeout=RELEASE_TIMEOUT_S)
     except RaftkvError:
-        return  # the lock was already lost, or will expire with its lease
+        return  # the lock was already lost, or the client releases it in the background
 
 
 class _ClaimAcquisition(RecipeAcquisition):

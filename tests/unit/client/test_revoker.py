@@ -1,0 +1,155 @@
+"""A living client finishes the cleanups that an outage has interrupted. Virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+import grpc
+import pytest
+
+from raftkv import LeaseNotFound, OutcomeUnknown, RaftkvError, Unavailable
+from raftkv._pb import lease_pb2
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.coordination import revoker
+from raftkv.client.methods import LEASE_GRANT
+from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Registry, Semaphore
+from tests.unit.client.fake_cluster import Tools
+
+TTL_S = 3600
+HOLDS = {
+    "lock": lambda client: client.lock("x", ttl=TTL_S),
+    "election": lambda client: client.election("x", ttl=TTL_S).campaign("me"),
+    "lease": lambda client: client.lease(TTL_S),
+    "semaphore": lambda client: Semaphore(client, "x", 1, TTL_S).permit(),
+    "read-write lock": lambda client: ReadWriteLock(client, "x", TTL_S).write(),
+    "double barrier": lambda client: DoubleBarrier(client, "x", 1, TTL_S),
+    "claim": lambda client: Queue(client, "q").take(ttl=TTL_S),
+    "registration": lambda client: Registry(client, "x").register("web", "127.0.0.1:80", ttl=TTL_S),
+}
+
+
+def pending(client):
+    return client._context.pool.shared(revoker.Revoker)._pending
+
+
+@pytest.mark.parametrize("ending", ["fails to enter", "is cancelled", "fails to leave"])
+@pytest.mark.parametrize("kind", HOLDS)
+async def test_nothing_stays_held_after_a_stall(virtual, kind, ending):
+    (member,) = await virtual.start(1)
+    async with virtual.client(timeout=1) as client:
+        await Queue(client, "q").put("item")
+        if ending != "fails to leave":
+            member.loop.stall(30)
+        with contextlib.suppress(RaftkvError, TimeoutError):
+            async with asyncio.timeout(0.1 if ending == "is cancelled" else 15), HOLDS[kind](client):
+                assert ending == "fails to leave"
+                member.loop.stall(30)
+        await asyncio.sleep(45)
+        assert await client.leases() == ()
+
+
+async def test_an_outage_that_is_longer_than_the_ttl_does_not_end_the_retries(virtual):
+    (member,) = await virtual.start(1)
+    async with virtual.client(timeout=1) as client:
+        lock = await client.lock("x", ttl=30).acquire()
+        await member.crash()
+        with pytest.raises((Unavailable, OutcomeUnknown)):
+            await lock.release()
+        await asyncio.sleep(100)
+        member.start()
+        await asyncio.sleep(15)
+        assert await lock.holder() is None
+        assert not pending(client)
+
+
+async def test_a_grant_that_is_executed_after_the_cleanup_is_revoked_too(virtual, monkeypatch):
+    await virtual.start(1)
+    async with virtual.client(retry=None) as client, virtual.client() as other:
+        await client.put("k", "v")
+        call, delayed = type(client._context).call, []
+
+        async def lose_grant(context, method, request, *arguments):
+            if method is not LEASE_GRANT or delayed:
+                return await call(context, method, request, *arguments)
+            delayed.append(request)
+            return await asyncio.Event().wait()
+
+        monkeypatch.setattr(type(client._context), "call", lose_grant)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(client.lock("x", ttl=TTL_S).acquire(), 1)
+        await asyncio.sleep(10)
+        assert (await other.call(LEASE_GRANT, delayed[0], RoutingPurpose.WRITE)).fence
+        async with other.lock("x", timeout=30):
+            assert not pending(client)
+
+
+async def test_the_checks_for_a_late_grant_end_with_the_ttl(virtual):
+    await virtual.start(1)
+    async with virtual.client() as client:
+        await client.put("k", "v")
+        sent = []
+
+        async def send():
+            sent.append(asyncio.get_running_loop().time())
+            raise LeaseNotFound("no such lease")
+
+        client._context.pool.shared(revoker.Revoker).revoke(send, 60, is_grant_in_doubt=True)
+        await asyncio.sleep(200)
+        assert len(sent) < 10
+        assert 60 <= sent[-1] - sent[0] < 62
+
+
+async def test_a_second_grant_of_the_same_object_is_not_revoked(client, node):
+    node.script = Tools.holding(asyncio.Event(), "LeaseGrant", "LeaseRevoke")
+    lease = client.lease(TTL_S)
+    with pytest.raises(OutcomeUnknown):
+        await lease.grant()
+    node.script = None
+    await lease.grant()
+    await asyncio.sleep(20)
+    assert list(node.cluster.leases) == [lease.id]
+
+
+async def test_an_id_that_a_caller_has_chosen_can_be_used_again(client, node):
+    await client.grant_lease(TTL_S, id=42)
+    lease = await client.keep_alive(42)
+    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    with pytest.raises(Unavailable):
+        await lease.revoke()
+    await asyncio.sleep(15)
+    node.cluster.expire(42)
+    node.cluster.grant(lease_pb2.LeaseGrantRequest(ID=42, ttl_ms=9000))
+    node.script = None
+    await asyncio.sleep(15)
+    assert 42 in node.cluster.leases
+
+
+async def test_the_retries_are_bounded_and_end_with_a_last_attempt_at_close(client, node, monkeypatch):
+    monkeypatch.setattr(revoker, "PENDING_MAX", 50)
+    leases = [await client.lease(TTL_S + number) for number in range(60)]
+    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    for lease in leases:
+        lease.abandon()
+    await asyncio.sleep(15)
+    before = client.stats().calls
+    await asyncio.sleep(30)
+    assert client.stats().calls - before < 30
+    node.script = None
+    await client.close()
+    assert set(node.cluster.leases) == {lease.id for lease in leases[:10]}
+
+
+async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtual):
+    (member,) = await virtual.start(1)
+    async with virtual.client(timeout=1) as client:
+        queue = Queue(client, "q")
+        await queue.put("item")
+        item = await queue.get()
+        await member.crash()
+        await asyncio.sleep(1)
+        queue._put_back(item)
+        await asyncio.sleep(10)
+        member.start()
+        await asyncio.sleep(15)
+        assert await queue.get(timeout=0) == item
