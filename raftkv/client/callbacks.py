@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import threading
 from collections.abc import Callable
@@ -47,7 +48,9 @@ def call_and_log_errors(callback: Callable[[], None]) -> None:
 def call_logged(text: str, subject: object, callback: Callable[..., object], *arguments: object) -> None:
     """Call `callback` with `arguments`. If it raises, log `text % subject`."""
     try:
-        callback(*arguments)
+        if inspect.iscoroutine(result := callback(*arguments)):
+            result.close()
+            LOG.error("%s: it is an `async def`, so it has not run; pass a plain function", text % (subject,))
     except Exception:
         LOG.exception(text, subject)
     except SystemExit:

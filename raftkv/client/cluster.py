@@ -185,6 +185,7 @@ class Cluster:
     async def _id_of(self, member: int | str, timeout: TimeoutArg) -> int:
         if isinstance(member, str):
             return await self._id_of_name(member, timeout)
+        member = getattr(member, "id", member)  # a `Member`
         if not 0 <= member < 1 << 64:
             raise InvalidRequest(f"{member} is not a valid 64-bit member id", code="INVALID_ARGUMENT")
         return member

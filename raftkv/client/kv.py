@@ -524,6 +524,7 @@ class KV:
     async def commit(self, branches: Branches, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> TxnResult:
         """Execute a prebuilt transaction (`txn().branches`). Equivalent to `txn().commit()`."""
         context = self._context
+        branches = getattr(branches, "branches", branches)  # the builder itself
         try:
             request = branches.to_pb(context.namespace)
         except ValueError as error:

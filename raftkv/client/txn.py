@@ -305,7 +305,7 @@ class Branches:
 
     def writes(self) -> bool:
         """Return whether any branch writes. A transaction without writes is a read and is safe to retry."""
-        for op in self.then + self.otherwise:
+        for op in (*self.then, *self.otherwise):
             if op.writes() if isinstance(op, Branches) else not isinstance(op, Get):
                 return True
         return False

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from raftkv.backoff import Backoff
 from raftkv.client.calls.faults import Fault, FaultKind
 from raftkv.client.errors import ConfigError
+from raftkv.client.options import to_seconds
 
 UNCLASSIFIED_ATTEMPTS_MAX = 3  # for errors of no known kind; enough to try each node of a typical cluster once
 
@@ -46,6 +47,8 @@ class Retry:
     """
 
     def __post_init__(self) -> None:
+        for name in ("backoff_initial_s", "backoff_max_s"):
+            object.__setattr__(self, name, to_seconds(getattr(self, name)))
         if not 0 < self.backoff_initial_s <= self.backoff_max_s:
             raise ConfigError("retry.backoff_initial_s", f"{self.backoff_initial_s} is not in (0, backoff_max_s]")
         if not 1 <= self.backoff_factor <= 100:

@@ -25,6 +25,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from raftkv.client.errors import ConfigError
+from raftkv.client.options import to_seconds
 
 
 class BreakerState(enum.Enum):
@@ -49,6 +50,7 @@ class BreakerConfig:
     """A half-open breaker admits this many trials at once, and closes after this many successes."""
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "reset_s", to_seconds(self.reset_s))
         if self.failures_max < 1:
             raise ConfigError("breaker.failures_max", f"{self.failures_max} must be at least 1")
         if self.reset_s < 0:

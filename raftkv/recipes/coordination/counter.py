@@ -10,8 +10,10 @@ changed the number first, the change is retried with the new number.
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from numbers import Number
 
 from raftkv.client import (
     DEFAULT,  # as a timeout: use the client's own setting
@@ -89,6 +91,7 @@ class Counter(Named):
         """
         if timeout is not None:
             timeout = check_seconds("timeout", timeout, allow_zero=True)
+        amount = self._whole(amount)
         deadline, guards = Deadline(timeout), guards_of(guards)
         async with self._hold_mutex(deadline):
             current_item = await self._client.get(self._key, serializable=False, timeout=deadline.for_request())
@@ -114,7 +117,7 @@ class Counter(Named):
 
     async def set(self, value: int, *, guards: Guards = (), timeout: TimeoutArg = DEFAULT) -> None:
         """Set the number unconditionally. It raises the same errors as `AsyncClient.put`."""
-        await self._client.put(self._key, str(int(value)), guards=guards, timeout=timeout)
+        await self._client.put(self._key, str(self._whole(value)), guards=guards, timeout=timeout)
 
     @asynccontextmanager
     async def _hold_mutex(self, deadline: Deadline) -> AsyncIterator[None]:
@@ -131,6 +134,14 @@ class Counter(Named):
 
     def _contention_error(self) -> DeadlineExceeded:
         return DeadlineExceeded(f"counter {self._name!r}: timed out due to concurrent updates", code="CONTENDED")
+
+    def _whole(self, number: int) -> int:
+        """Convert to an int, because a stored "1.0" would make the counter unreadable."""
+        whole = int(number)
+        if isinstance(number, Number) and whole != number:
+            text = f"raftkv counter {self._name!r} holds whole numbers, so a fraction is cut off"
+            warnings.warn(text, RuntimeWarning, stacklevel=3)
+        return whole
 
     def _parse_number(self, item: KeyValue | None) -> int:
         if item is None:

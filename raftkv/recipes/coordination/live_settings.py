@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Final, Generic, TypeVar
 
 from raftkv.client import AsyncClient, Closed, ConfigError, Json, KeyValue, RaftkvError, Text
-from raftkv.client.codecs import check_decodable
+from raftkv.client.codecs import check_decodable, ignored_fields
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination.following import follow
@@ -31,7 +31,8 @@ RETRY_DELAY_S: Final = 1.0
 class LiveSettings(Named, Generic[T]):
     """Settings that are stored as JSON in one key. Every process has a copy in memory, which follows the changes.
 
-    An invalid value is logged as an error, and the previous settings stay. So they do during an outage.
+    An invalid value is logged as an error, and the previous settings stay. So they do during an outage. A field
+    that `type` does not have is ignored, and logged as a warning.
 
     Args:
         client: a raftkv or etcd client. Closing it stops the updates.
@@ -119,9 +120,15 @@ class LiveSettings(Named, Generic[T]):
 
     def _load(self, item: KeyValue | None) -> None:
         try:
-            self._latest = (self._codec.loads(b"{}" if item is None else decode_text(item.value).encode()),)
+            data = b"{}" if item is None else decode_text(item.value).encode()
+            self._latest = (self._codec.loads(data),)
             self._error = None
         except Exception as error:  # noqa: BLE001 - the type's validators may raise anything
             problem = "does not exist" if item is None else f"is invalid at revision {item.mod_revision}"
             self._error = ValueError(f"{self._name!r} {problem}: {error}")
             LOG.error("raftkv settings: not updated, because %s", self._error)
+            return
+        with suppress(Exception):  # the type's serializers may raise anything, and the settings are valid all the same
+            if fields := list(ignored_fields(self._codec, data, self._latest[0])):
+                text = "raftkv settings: %r has fields that %r ignores: %r; a misspelt setting has its default value"
+                LOG.warning(text, self._name, self._codec, fields)

@@ -9,7 +9,7 @@ import json
 import linecache
 import pickle
 import re
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -168,6 +168,8 @@ def test_an_attempt_requires_a_lock_itself(sync) -> None:
         "recipes.Queue(client, 'q').take()",
         "recipes.DoubleBarrier(client, 'b', 2)",
         "recipes.Registry(client).register('s', 'a:1')",
+        "recipes.LeaderTask(client, 't', print)",
+        "recipes.deadline(1)",
     ],
 )
 async def test_a_handle_that_is_thrown_away_warns(client: AsyncClient, sync, call: str) -> None:
@@ -199,3 +201,29 @@ def test_nothing_tells_a_blocking_caller_to_await() -> None:
         if isinstance(each, type) and issubclass(each, Wrapper):
             for member in (each, *(getattr(each, name) for name in dir(each) if not name.startswith("_"))):
                 assert not re.search(r"\bawait \w+[.(]|async (with|for)", inspect.getdoc(member) or ""), member
+
+
+def test_a_float_does_not_break_a_counter(sync) -> None:
+    counter = blocking.Counter(sync, "c")
+    counter.add(6 / 3)
+    with pytest.warns(RuntimeWarning, match="a fraction is cut off"):
+        counter.add(1.5)
+    assert counter.value() == 3
+
+
+def test_an_async_callback_is_reported(sync, caplog) -> None:
+    async def callback() -> None: ...
+
+    with sync.lease(60) as lease:
+        lease.on_lost(callback)
+    assert "it is an `async def`, so it has not run" in caplog.text
+
+
+def test_near_misses_of_a_type_work(sync) -> None:
+    second = timedelta(seconds=1)
+    assert raftkv.Retry(backoff_initial_s=second, backoff_max_s=second) == raftkv.Retry(backoff_initial_s=1.0)
+    assert raftkv.BreakerConfig(reset_s=second).reset_s == 1
+    assert sync.commit(sync.txn().then(Put("k"))).succeeded
+    assert sync.commit(raftkv.Branches(then=[Put("k")])).succeeded
+    with pytest.raises(raftkv.RaftkvError, match="learner"):
+        sync.cluster.promote(sync.cluster.members()[0])

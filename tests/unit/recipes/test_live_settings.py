@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from typing import Any, TypedDict
 
 import pydantic
 import pytest
@@ -121,3 +122,41 @@ async def test_wrong_arguments(virtual, make, key, kind, field):
     with pytest.raises(ConfigError) as caught:
         LiveSettings(make(), key, kind)
     assert caught.value.field == field
+
+
+class Nested(TypedDict, total=False):
+    parts: list[Settings]
+    by_number: dict[int, Settings]
+    anything: dict[str, Any]
+
+
+class Renamed(pydantic.BaseModel):
+    rate: int = pydantic.Field(1, validation_alias="perSecond")
+    extra: Any = pydantic.Field(None, validation_alias="more")
+    token: str = pydantic.Field("", exclude=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "ignored"),
+    [
+        (Settings, {"greting": "secret"}, ["greting"]),
+        (Settings, {"greeting": "secret"}, []),
+        (
+            Nested,
+            {"part": [], "parts": [{}, {"x": 1}], "by_number": {"1": {"y": 1}}},
+            ["part", "parts.1.x", "by_number.1.y"],
+        ),
+        (Nested, {"anything": {"a": {"b": 1}}}, []),
+        (Renamed, {"perSecond": 2, "more": 1, "token": "secret"}, []),
+        (Renamed, {"persecond": 2}, ["persecond"]),
+    ],
+)
+async def test_a_misspelt_field_is_named(virtual, make, caplog, kind, value, ignored):
+    client = make()
+    await client.put_json("s", value)
+    settings = LiveSettings(client, "s", kind)
+    await settings.get()
+    warnings = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
+    assert [repr(ignored) in text for text in warnings] == [True] * bool(ignored)
+    assert "secret" not in caplog.text
+    assert settings.error is None
