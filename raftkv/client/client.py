@@ -20,7 +20,7 @@ from contextlib import aclosing
 from dataclasses import asdict, replace
 from functools import partial
 from types import TracebackType
-from typing import Any, Final, Self
+from typing import Any, Final, Self, TypeVar
 
 from raftkv.client.auth import Auth
 from raftkv.client.calls.authenticate import authenticate
@@ -63,12 +63,15 @@ from raftkv.client.options import (
     timeout_from,
 )
 from raftkv.client.quotas import Quotas
+from raftkv.client.slips import warn_at_caller
 from raftkv.rpc import grpc_library
 from raftkv.rpc.grpc_library import grpc
 
 DEFAULT_TIMEOUT: Final = Timeout()
 DEFAULT_RETRY: Final = Retry()
 DEFAULT_BREAKER: Final = BreakerConfig()
+
+_T = TypeVar("_T")
 
 
 class Connectivity:
@@ -166,7 +169,9 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         _check_choice("routing", routing, ROUTINGS)
         _check_choice("consistency", consistency, CONSISTENCIES)
         _check_choice("discover", discover, DISCOVERIES)
-        check_seconds("lost_after_s", lost_after_s)
+        lost_after_s = check_seconds("lost_after_s", lost_after_s)
+        retry = _or_default("retry", retry, DEFAULT_RETRY) if retry else None
+        breaker = _or_default("breaker", breaker, DEFAULT_BREAKER)
         credentials = credentials_from(user, password)
         if endpoints is None:  # never send the environment's credentials to explicitly given endpoints
             tls = tls or tls_from_environment()
@@ -248,7 +253,7 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
         if timeout is not DEFAULT:
             context = replace(context, timeout=timeout_from(timeout, context.timeout))
         if not isinstance(retry, Default):
-            context = replace(context, retry=retry)
+            context = replace(context, retry=_or_default("retry", retry, DEFAULT_RETRY) if retry else None)
         if namespace is not None:
             context = replace(context, namespace=Namespace(to_bytes(namespace, "namespace")))
         if consistency is not None:
@@ -460,6 +465,15 @@ def settings_from_url(url: str) -> dict[str, Any]:
         except ValueError:
             raise ConfigError("url", f"timeout={settings['timeout']!r} is not a number of seconds") from None
     return settings
+
+
+def _or_default(field: str, value: _T, default: _T) -> _T:
+    """Return `value`, or warn if it is not of the class of `default`. Only a failed attempt would reveal that."""
+    if not isinstance(value, int | float | str | dict | type | None):
+        return value
+    text = f"raftkv: {field}={value!r} is ignored, because it is not a `raftkv.{type(default).__name__}(...)`"
+    warn_at_caller(text)
+    return default
 
 
 def _check_choice(field: str, value: str, choices: Sequence[str]) -> None:

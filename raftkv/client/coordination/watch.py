@@ -74,6 +74,7 @@ class WatchCalls:
 
         Same as etcd v3 `Watch`.
         """
+        filters = [filters] if isinstance(filters, str) and filters else filters  # type: ignore[list-item]
         unknown_filters = set(filters) - set(FILTERS)
         if unknown_filters:
             raise InvalidRequest(

@@ -18,6 +18,7 @@ import raftkv
 from raftkv import AsyncClient, Client, ConfigError, Key, LeaseLost, LeaseNotFound, LockLost, NotLeading, Put, recipes
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.recipes import blocking
+from tests.support.ports import own_port
 
 pytestmark = pytest.mark.integration
 
@@ -169,6 +170,7 @@ def test_an_attempt_requires_a_lock_itself(sync) -> None:
         "recipes.DoubleBarrier(client, 'b', 2)",
         "recipes.Registry(client).register('s', 'a:1')",
         "recipes.LeaderTask(client, 't', print)",
+        "recipes.ScheduledTask(client, 't', print, every=1)",
         "recipes.deadline(1)",
     ],
 )
@@ -180,6 +182,7 @@ async def test_a_handle_that_is_thrown_away_warns(client: AsyncClient, sync, cal
 
 
 def test_a_handle_that_was_used_may_be_thrown_away(sync) -> None:
+    pickle.loads(pickle.dumps(recipes.deadline(1)))(print)
     sync.lock("l").holder()
     sync.lock("l").acquire()
     sync.lease(2).grant()
@@ -223,7 +226,25 @@ def test_near_misses_of_a_type_work(sync) -> None:
     second = timedelta(seconds=1)
     assert raftkv.Retry(backoff_initial_s=second, backoff_max_s=second) == raftkv.Retry(backoff_initial_s=1.0)
     assert raftkv.BreakerConfig(reset_s=second).reset_s == 1
+    sync.watch("k", filters="noput").close()
     assert sync.commit(sync.txn().then(Put("k"))).succeeded
     assert sync.commit(raftkv.Branches(then=[Put("k")])).succeeded
     with pytest.raises(raftkv.RaftkvError, match="learner"):
         sync.cluster.promote(sync.cluster.members()[0])
+
+
+@pytest.mark.parametrize("setting", [{"retry": 3}, {"retry": raftkv.Retry}, {"breaker": None}])
+def test_a_wrong_policy_is_named_before_the_first_failure(setting) -> None:
+    with pytest.warns(RuntimeWarning, match="is ignored") as caught:
+        client = Client(f"127.0.0.1:{own_port()}", timeout=0.2, **setting)
+    assert [each.filename for each in caught] == [__file__]
+    with client, pytest.raises(raftkv.Unavailable):
+        client.get("k")
+
+
+def test_a_subclass_of_a_task_is_not_taken_for_a_slip(sync) -> None:
+    class Task(blocking.LeaderTask):
+        def __init__(self) -> None:
+            super().__init__(sync, "t", print)
+
+    assert not Task().leading
