@@ -36,6 +36,7 @@ _COMMANDS = {
     "jobs": ("Coordination", "coordination.jobs:jobs", "Jobs: list, show, run, pause, resume, remove, check."),
     "lease": ("Coordination", "coordination.lease:lease", "Leases: grant, revoke, keep-alive, timetolive, list."),
     "lock": ("Coordination", "coordination.lock:lock", "Hold a lock, or run a command under it."),
+    "locks": ("Coordination", "coordination.locks:locks", "List the locks with their holders and waiters."),
     "elect": ("Coordination", "coordination.lock:elect", "Campaign in an election, or observe its leader."),
     "cron": ("Coordination", "coordination.cron:cron", "Run a command on a schedule, on one of several machines."),
     "auth": ("Access", "admin.auth:auth", "Authentication: enable, disable, status."),

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from raftkv.cli.common.errors import refuse_on_windows
+from raftkv.cli.common.hints import with_connection
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
 
@@ -89,6 +90,9 @@ def lock(
     if not command:
         from raftkv.cli.coordination.lock_runner import hold_until_signal
 
+        if name in (b"list", b"ls"):
+            note = f"Note: this takes the lock named {name.decode()!r}; `raftkv locks` lists the locks"
+            click.echo(with_connection(note), err=True)
         return hold_until_signal(settings, name, ttl_s=ttl, wait_s=wait_s)
     refuse_on_windows("lock NAME -- COMMAND")  # COMMAND could not be stopped in good order if the lock is lost
     from raftkv.cli.common.child import check_command

@@ -1,0 +1,81 @@
+"""The `locks` command, which lists who holds each lock and who waits for it."""
+
+from __future__ import annotations
+
+import base64
+import itertools
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftkv.cli.common.options import ClientCommand, Settings, client_command
+from raftkv.cli.common.ranges import argument_bytes
+from raftkv.cli.printing import fields, output
+from raftkv.cli.printing.answers import print_answer
+
+if TYPE_CHECKING:
+    from raftkv.dashboard.lock_holders import Contender, Lock
+
+COLUMNS = ("NAME", "KIND", "STATE", "OWNER", "FENCE", "LEASE", "TTL")
+_FIELDS = ("Name", "Kind", "State", "Owner", "Fence", "Lease", "TTL")
+
+
+@click.command(cls=ClientCommand)
+@click.argument("prefix", default="")
+@client_command
+def locks(settings: Settings, prefix: str) -> None:
+    """List the locks, or those whose names begin with PREFIX, with their holders and waiters.
+
+    Elections, semaphores and the other recipes that have a queue are listed too. This reads the names of all keys
+    under PREFIX, so give one on a large store, or if you may read only some of the keys.
+    """
+    from raftkv.cli.common.calls import create_client, run_coroutine
+    from raftkv.dashboard.lock_holders import list_locks
+
+    async def read() -> list[Lock]:
+        async with create_client(settings) as client:
+            return await list_locks(client, argument_bytes(prefix))
+
+    found = run_coroutine(read())
+    if not found:
+        click.echo("no lock with this prefix is held" if prefix else "no lock is held", err=True)
+    rows = [row for lock in found for row in _rows(lock, settings.hex)]
+    cells = zip(itertools.cycle(_FIELDS), itertools.chain.from_iterable(rows))
+    print_answer(
+        settings.output,
+        simple=output.plain_table(COLUMNS, rows, right_aligned=(4, 6)) if rows else [],
+        json={"locks": [_lock_json(lock) for lock in found]},
+        fields=(f'"{name}" : {fields.quoted(cell)}' for name, cell in cells),
+        table=(COLUMNS, rows),
+    )
+
+
+def _rows(lock: Lock, as_hex: bool) -> Iterator[list[str]]:
+    def text(data: bytes) -> str:  # escaped in a pipe too, so that an owner cannot pass for another line
+        return output.escaped(output.maybe_hex_escaped(data, hex_=as_hex))
+
+    kind = lock.kind if lock.limit is None else f"{lock.kind} of {lock.limit}"
+    for each in lock.queue:
+        state = {True: "holds", False: "waits", None: "queued"}[each.holds]
+        state += f" to {each.mode}" if each.mode else f" behind {text(lock.behind)}" if lock.behind else ""
+        ttl = "-" if each.remaining_s is None else f"{each.remaining_s:.0f}s"
+        yield [text(lock.name), kind, state, text(each.owner) or "-", str(each.fence), f"{each.lease:x}", ttl]
+
+
+def _lock_json(lock: Lock) -> dict[str, Any]:
+    queue = [_contender_json(each) for each in lock.queue]
+    behind = _text_json("behind", lock.behind) if lock.behind else {"behind": None}
+    return {**_text_json("name", lock.name), "kind": lock.kind, "limit": lock.limit, **behind, "queue": queue}
+
+
+def _contender_json(each: Contender) -> dict[str, Any]:
+    facts = {"holds": each.holds, "mode": each.mode, "fence": each.fence, "lease": f"{each.lease:x}"}
+    return {**_text_json("owner", each.owner), **facts, "ttl": each.remaining_s}
+
+
+def _text_json(field: str, data: bytes) -> dict[str, str]:
+    try:
+        return {field: data.decode()}
+    except UnicodeDecodeError:  # as in `raftkv ls`
+        return {f"{field}_base64": base64.b64encode(data).decode()}

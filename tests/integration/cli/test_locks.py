@@ -1,0 +1,93 @@
+"""`raftkv locks`, with contenders that run in this process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import pytest
+
+from raftkv import recipes
+from tests.support.commands import ask_raftkv
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def locks(endpoints):
+    def run(*words):
+        code, out, error = ask_raftkv(",".join(endpoints), "locks", *words)
+        assert code == 0, error
+        return json.loads(out)["locks"] if "json" in words else out + error
+
+    return run
+
+
+@pytest.fixture
+def join(blocking_client):
+    """Puts a lock of the asyncio client into its queue, until the test ends."""
+    tasks = []
+
+    async def hold(lock):
+        async with lock:
+            await asyncio.Event().wait()
+
+    async def start(lock):
+        tasks.append(asyncio.create_task(hold(lock)))
+
+    async def leave():
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    def run(make_lock, owner):
+        blocking_client.loop_thread.run(start(make_lock(owner=owner)))
+        until(lambda: any(item.value == owner.encode() for item in blocking_client.scan("")), owner)
+
+    yield run
+    blocking_client.loop_thread.run(leave())
+
+
+def test_holders_and_waiters_follow_the_rules_of_each_recipe(blocking_client, join, locks, raftkv_namespace):
+    client, there = blocking_client.async_client, raftkv_namespace
+    assert locks(there) == "no lock with this prefix is held\n"
+    pool, shared = recipes.Semaphore(client, "pool", 2, ttl=60), recipes.ReadWriteLock(client, "rw", ttl=60)
+    readers = [f"r{number}" for number in range(22)]  # more than the dashboard lists
+    for owner in ("first", "second\n\x1b[2J"):
+        join(lambda owner: client.lock("deploy", 60, owner=owner), owner)
+    for owner in ("s1", "s2", "s3"):
+        join(pool.permit, owner)
+    for owner in (*readers, "w", "late"):
+        join(shared.write if owner == "w" else shared.read, owner)
+    for name in ("a/b", "a"):
+        join(lambda owner: client.lock(owner, 60, owner=owner), name)
+    blocking_client.put("users/0123456789abcdef", "no lock")
+    blocking_client.put("session/x", "no lock", ttl=60)
+
+    found = {lock["name"].removeprefix(there): lock for lock in locks(there, "-o", "json")}
+    holders = {name: [each["owner"] for each in lock["queue"] if each["holds"]] for name, lock in found.items()}
+    assert holders == {"a": [], "a/b": ["a/b"], "deploy": ["first"], "pool": ["s1", "s2"], "rw": readers}
+    assert [(each["owner"], each["mode"]) for each in found["rw"]["queue"][-2:]] == [("w", "write"), ("late", "read")]
+    assert (found["pool"]["kind"], found["pool"]["limit"], found["a"]["behind"]) == ("semaphore", 2, f"{there}a/b")
+
+    first, _ = found["deploy"]["queue"]
+    key = blocking_client.get(f"deploy/{first['lease']}")
+    assert (first["fence"], 0 < first["ttl"] <= 60) == (key.create_revision, True)
+    assert [line.split()[:4] for line in locks(f"{there}dep").splitlines()[1:]] == [
+        [f"{there}deploy", "lock", "holds", "first"],
+        [f"{there}deploy", "lock", "waits", r"second\x0a\x1b[2J"],
+    ]
+    assert '"Owner" : "first"' in locks(f"{there}dep", "-o", "fields")
+    assert "| semaphore of 2 |" in locks(f"{there}pool", "-o", "table")
+    for part in (f"deploy/{found['deploy']['queue'][1]['lease']}", "rw/.rwlock/w"):  # a waiter alone would seem to hold
+        assert locks(there + part, "-o", "json") == []
+
+
+def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
+    holder = terminal.start("lock", "list", "--endpoints", ",".join(endpoints))
+    assert holder.stdout.readline().startswith("list/")
+    assert "`raftkv locks --endpoints " in holder.stderr.readline()
+    assert [lock["name"] for lock in locks("list", "-o", "json")] == ["list"]
+    holder.terminate()
+    assert holder.wait(60) == 0
