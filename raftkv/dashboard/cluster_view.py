@@ -16,6 +16,7 @@ from raftkv.dashboard.call_statistics import CallStatistics
 from raftkv.dashboard.event_descriptions import NodeEvent, describe_event, timeline_step
 from raftkv.dashboard.member_details import conditions_of, details_of
 from raftkv.dashboard.node_feed import NodeFeed, dashboard_time
+from raftkv.dashboard.node_history import NodeHistory
 from raftkv.dashboard.rates import RateMeter
 from raftkv.dashboard.recording import MESSAGE_KINDS, NodeState, RecordedFault, RecordedStep, set_lags
 
@@ -26,8 +27,7 @@ HISTORY_S = 600  # how long rates and latencies are kept
 LINK_ACTIVE_S = 0.7
 """A link is shown as active if a message has arrived over it within this time, or within the election timeout."""
 RECENT_ELECTION_S = 3.0
-"""An election counts as recent for this long. Only the story of a recent election uses the current faults and process
-states. At the time of an older election, the faults and process states may have been different."""
+"""The nodes' reports of one election are at most this far apart."""
 STORY_REBUILD_S = 12.0
 """A story keeps being rebuilt for this long, because reports and the outcomes of stalled client calls arrive late."""
 _STOPPED_STATES = ("down", "paused")
@@ -50,9 +50,9 @@ class ClusterView:
         self._last_event_numbers: dict[int, int] = {}  # by incarnation, which identifies one run of a node
         self._elections: dict[int, NodeEvent] = {}  # by term: the first event that names its leader
         self._shown_events: list[RecordedStep] | None = None  # a cache; None after a new event
-        # Stories that are still being rebuilt: term -> (time the election was detected, process states, active faults)
-        self._unfinished_stories: dict[int, tuple[float, dict[str, str], list[RecordedFault]]] = {}
-        self._told_states: dict[str, str] = {}  # `process_states` at the time of the last frame
+        # Stories that are still being rebuilt: term -> the time at which the election was detected
+        self._unfinished_stories: dict[int, float] = {}
+        self._node_history = NodeHistory()
         self._last_message_at: dict[tuple[int, int], float] = {}  # by sender and receiver
         self._messages: Counter[tuple[str, str, str]] = Counter()  # by sender, receiver and kind; reset by `frame`
         self._writes, self._reads = RateMeter(), RateMeter()
@@ -126,10 +126,11 @@ class ClusterView:
         is_new_second = self._second < int(at)
         if has_new_events:
             self._shown_events = self._latest_steps()
-            self._start_stories_for_new_elections(nodes)
-        has_new_states, self._told_states = self._told_states != self.process_states, self.process_states
+            self._start_stories_for_new_elections()
+        heard_at = {member: feed.reported_at for member, feed in self.feeds.items()}
+        has_new_states = self._node_history.record(at, dict(zip(members, nodes, strict=True)), heard_at)
         if has_new_events or has_new_states or is_new_second:
-            self._rebuild_stories(nodes)
+            self._rebuild_stories()
         writes, reads = self._writes.summary(at), self._reads.summary(at)
         if is_new_second:
             self._extend_history(int(at))
@@ -275,24 +276,18 @@ class ClusterView:
             if event.kind not in ("last_heard", "last_write", "first_write", "pre_vote_won") and describe_event(event)
         ][:EVENTS_SHOWN]
 
-    def _start_stories_for_new_elections(self, nodes: list[NodeState]) -> None:
+    def _start_stories_for_new_elections(self) -> None:
         elections = failover.find_elections(self._events)
         for term in sorted(elections.keys() - self._elections.keys())[-STORIES_MAX:]:
-            is_recent = dashboard_time() - elections[term].at < RECENT_ELECTION_S
-            process_states = {node["name"]: node["process"] if is_recent else "silent" for node in nodes}
-            self._unfinished_stories[term] = (dashboard_time(), process_states, self.faults if is_recent else [])
+            self._unfinished_stories[term] = dashboard_time()
         self._elections = elections
 
-    def _rebuild_stories(self, nodes: list[NodeState]) -> None:
-        for term, (detected_at, process_states, faults) in list(self._unfinished_stories.items()):
+    def _rebuild_stories(self) -> None:
+        for term, detected_at in list(self._unfinished_stories.items()):
             if dashboard_time() - detected_at > STORY_REBUILD_S:
                 del self._unfinished_stories[term]
-            elif dashboard_time() - detected_at < RECENT_ELECTION_S / 2:
-                # News of a killed node may arrive after the election.
-                process_states.update(
-                    {node["name"]: node["process"] for node in nodes if node["process"] in _STOPPED_STATES}
-                )
-            if story := failover.build_story(term, self._events, process_states, faults, self.call_statistics.had_load):
+            sightings, had_load = self._node_history.by_name(), self.call_statistics.had_load
+            if story := failover.build_story(term, self._events, sightings, self.faults, had_load):
                 elected_at = story["began"] + story["elected"] / 1000  # `elected` is in milliseconds since `began`
                 # Describe in words what clients experienced during the failover and shortly after it.
                 story["callers"] = self.call_statistics.describe_calls(story["began"], elected_at + LINK_ACTIVE_S)

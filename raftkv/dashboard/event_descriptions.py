@@ -49,7 +49,7 @@ class NodeEvent:
     peer: str = ""  # the other node involved, if any
     detail: str = ""  # free text; for "fault" and "repair", the whole sentence
     revision: int = 0  # for "last_write" and "first_write", the revision of that write, which `detail` may qualify
-    fault: RecordedFault | None = None  # for "fault", unless a process was killed or paused
+    fault: RecordedFault | None = None  # for "fault" and "repair", unless they concern a process
 
 
 def describe_event(event: NodeEvent) -> str:

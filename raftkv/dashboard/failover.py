@@ -29,7 +29,9 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from raftkv.dashboard.event_descriptions import MAJOR_KINDS, NodeEvent, describe_event, timeline_step
-from raftkv.dashboard.recording import Flight, NodeState, RecordedFault, RecordedStep, Recording
+from raftkv.dashboard.node_history import Sighting
+from raftkv.dashboard.recording import Flight, RecordedFault, RecordedStep, Recording
+from raftkv.dashboard.scenes import Scenes
 
 CAUSE_WINDOW_S = 3.0
 """A fault belongs to the story if it occurred at most this long before a node noticed the leader's failure."""
@@ -39,17 +41,6 @@ LAST_WRITE_AGE_S = 1.0
 """An older write has nothing to do with the failover."""
 IDLE_S = 0.1
 """If a working leader gets no write for this long, nobody may have tried to write. Such time is no outage."""
-
-# A node's role after each kind of event.
-_ROLE_AFTER = {
-    "pre_campaign": "pre-candidate",
-    "campaign": "candidate",
-    "became_leader": "leader",
-    "stepped_down": "follower",
-    "quorum_lost": "follower",
-    "vote_granted": "follower",
-    "leader_changed": "follower",
-}
 
 
 class Story(Recording):
@@ -76,7 +67,7 @@ def find_elections(events: Iterable[NodeEvent]) -> dict[int, NodeEvent]:
 def build_story(
     term: int,
     events: Sequence[NodeEvent],
-    process_states: Mapping[str, str],
+    sightings: Mapping[str, Sequence[Sighting]],
     faults: list[RecordedFault],
     had_load: Callable[[float, float], bool] = lambda since, until: False,
 ) -> Story | None:
@@ -84,8 +75,8 @@ def build_story(
 
     Args:
         events: the events of all nodes, sorted by time.
-        process_states: the state of each node's process during the election, such as "up" or "down", by node name.
-        faults: the faults that were active during the election.
+        sightings: the states in which the dashboard has seen each node, by name.
+        faults: the faults that are active now.
         had_load: whether the dashboard's test load made calls between two times.
     """
     elections_by_term = find_elections(events)
@@ -127,6 +118,7 @@ def build_story(
     if not story_events:
         return None
     start = min(story_events[0].at, 0) - 1  # 1 ms early, so that the initial states precede all events
+    scenes = Scenes(events, began, start, story_events[-1].at)
     return Story(
         title=f"{new_election.leader} leads again"
         if new_election.leader == old_election.leader
@@ -139,8 +131,8 @@ def build_story(
         callers=[],  # filled in later, by `cluster_view`
         start=start,
         end=story_events[-1].at,
-        states=_states(story_events, start, old_election, process_states),
-        faults=[(0, faults)],  # active from time 0 on
+        states=scenes.states(sightings, old_election),
+        faults=scenes.faults(faults),
         flights=_flights(story_events),
         steps=[timeline_step(event) for event in story_events],
         summary=_summary(story_events, new_election),
@@ -171,7 +163,7 @@ def _cause(
     heard = [event for event in earlier if event.kind == "last_heard" and event.term == old_election.term]
     return (
         [event for event in own if event.kind == "fault"]
-        or [event for event in earlier if event.fault and could_depose(event.fault)]
+        or [event for event in earlier if event.kind == "fault" and event.fault and could_depose(event.fault)]
         or [event for event in own if event.kind == "unreachable"]
         or [event for event in heard if was_silent and event.node in electors]
     )[-1:]
@@ -274,28 +266,6 @@ def _summary(story_events: Sequence[NodeEvent], new_election: NodeEvent) -> list
         ):
             steps.append(step)
     return steps
-
-
-def _states(
-    story_events: Sequence[NodeEvent], start: float, old_election: NodeEvent, process_states: Mapping[str, str]
-) -> list[tuple[float, NodeState]]:
-    """Return the role and term of each node over time, as its events show them."""
-    initially_up_nodes = {old_election.leader, *(event.node for event in story_events)}
-    states = []
-    for name, process in process_states.items():
-        role = "leader" if name == old_election.leader else "follower"
-        state = NodeState(
-            name=name, process="up" if name in initially_up_nodes else process, role=role, term=old_election.term
-        )
-        states.append((start, state))
-        if name == old_election.leader:
-            states.append((0, {**state, "process": process}))
-    states.extend(
-        (event.at, NodeState(name=event.node, process="up", role=_ROLE_AFTER[event.kind], term=event.term))
-        for event in story_events
-        if event.kind in _ROLE_AFTER and event.node in process_states
-    )
-    return sorted(states, key=lambda time_and_state: time_and_state[0])
 
 
 def _flights(story_events: Sequence[NodeEvent]) -> list[Flight]:

@@ -78,7 +78,8 @@ class LocalFaults:
                 view.add_event(NodeEvent(started_at, node="", kind="fault", detail=fault["text"], fault=fault))
         for fault in self._announced_faults:
             if fault not in overview["faults"]:
-                view.add_event(NodeEvent(dashboard_time(), node="", kind="repair", detail=f"Healed: {fault['text']}"))
+                text = f"Healed: {fault['text']}"
+                view.add_event(NodeEvent(dashboard_time(), node="", kind="repair", detail=text, fault=fault))
         self._announced_faults = overview["faults"]
 
     async def act(self, action: str, target: str) -> None:

@@ -29,7 +29,7 @@ class NodeState(TypedDict, total=False):
     """One node at one moment. Fields that are not known are left out."""
 
     name: str
-    process: str  # "up", "down", "paused", or "silent" (not responding, for an unknown reason)
+    process: str  # "up", "down", "paused", "removed", or "silent" (not responding, for an unknown reason)
     role: str  # the Raft role, or "proposer" or "acceptor" in Paxos
     term: int
     last: int  # the index of the last log entry
@@ -107,7 +107,7 @@ class Recording(TypedDict):
     title: str
     start: float
     end: float
-    states: list[tuple[float, NodeState]]  # (time, state); the first state of each node is at `start`
+    states: list[tuple[float, NodeState]]  # (time, state); a node's first state is at `start`, or when it was added
     faults: list[tuple[float, list[RecordedFault]]]  # (time, the faults that are active from then on)
     flights: list[Flight]
     steps: list[RecordedStep]

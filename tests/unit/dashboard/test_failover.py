@@ -33,9 +33,7 @@ KILL = [NodeEvent(10, "a", "fault", detail="a is killed"), NodeEvent(10.004, "b"
 
 
 def story_with(*more: NodeEvent) -> Story:
-    story = build_story(
-        2, sorted([*ELECTION, *more], key=lambda each: each.at), {"a": "down", "b": "up", "c": "up"}, []
-    )
+    story = build_story(2, sorted([*ELECTION, *more], key=lambda each: each.at), {}, [])
     assert story is not None
     return story
 
