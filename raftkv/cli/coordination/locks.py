@@ -31,13 +31,17 @@ def locks(settings: Settings, prefix: str) -> None:
     under PREFIX, so give one on a large store, or if you may read only some of the keys.
     """
     from raftkv.cli.common.calls import create_client, run_coroutine
+    from raftkv.client import PermissionDenied
     from raftkv.dashboard.lock_holders import list_locks
 
     async def read() -> list[Lock]:
         async with create_client(settings) as client:
             return await list_locks(client, argument_bytes(prefix))
 
-    found = run_coroutine(read())
+    try:
+        found = run_coroutine(read())
+    except PermissionDenied as error:
+        raise click.ClickException(f"{error.message}: give a PREFIX whose keys you may read") from None
     if not found:
         click.echo("no lock with this prefix is held" if prefix else "no lock is held", err=True)
     rows = [row for lock in found for row in _rows(lock, settings.hex)]
