@@ -161,8 +161,20 @@ class BlockingMaintenance(Wrapper, twin=Maintenance):
         return self._loop_thread.run(self._wrapped.save_snapshot(path, endpoint=endpoint, timeout=timeout))
 
 
+class _Connectivity(Connectivity):
+    """Keeps its client open, like everything else that a blocking client returns."""
+
+    __slots__ = ("_loop_thread",)
+
+    def __init__(self, client: AsyncClient, thread: LoopThread) -> None:
+        super().__init__(client._context.pool)
+        self._loop_thread = thread
+
+
 class Client(BlockingCoordination, twin=AsyncClient):
     """A blocking, thread-safe client for a raftkv or etcd cluster.
+
+    A client that is dropped is closed once nothing obtained from it is in use, and it renews no lease.
 
     Callbacks given in `event_hooks` or to `client.state.on_change` run in the loop thread, which all blocking clients
     of the process share. A callback must not use a blocking client, because that would deadlock the loop thread.
@@ -215,6 +227,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
     def _wrap(self, async_client: AsyncClient, thread: LoopThread) -> None:
         self._wrapped = async_client
         self._loop_thread = thread
+        self._state = _Connectivity(async_client, thread)
         self.cluster = BlockingCluster(async_client.cluster, thread)
         self.maintenance = BlockingMaintenance(async_client.maintenance, thread)
         self.auth = BlockingAuth(async_client.auth, thread)
@@ -280,7 +293,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
     @property
     def state(self) -> Connectivity:
         """Whether the client can reach its cluster: `state.current`, and `state.on_change(listener)`."""
-        return self._wrapped.state
+        return self._state
 
     @property
     def revision(self) -> int:
@@ -326,6 +339,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
         """See `AsyncClient.close`. In a forked child this does nothing, because the parent owns the connections."""
         if not self._loop_thread.is_inherited:
             self._loop_thread.run(self._wrapped.close(grace_s=grace_s))
+            self._loop_thread.forget_if_closed()
 
     def __enter__(self) -> Self:
         return self

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import functools
 import os
 import threading
@@ -18,6 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 from raftkv import host_process
+from raftkv.client.blocking import dropped
 from raftkv.client.callbacks import LOG
 from raftkv.client.errors import Closed, RaftkvError
 from raftkv.host_process import ctrl_c, real_time
@@ -172,6 +174,11 @@ class _SharedThread:
         finally:
             self.has_ended = True
 
+    def close_when_idle(self, client: AsyncClient) -> None:
+        """Called by the garbage collector, in any thread."""
+        if self.pid == os.getpid() and not self.has_ended:
+            self.loop.call_soon_threadsafe(dropped.close_when_idle, client, context=contextvars.Context())
+
     def shut_down(self) -> None:
         """Close the clients that are still open and stop the thread. Runs at process exit."""
         if self.pid != os.getpid() or self.has_ended:
@@ -219,9 +226,10 @@ class LoopThread:
     """
 
     def __init__(self, client: AsyncClient | None = None) -> None:
-        """`client` is closed when the process exits."""
-        self._client = None if client is None else weakref.ref(client)
+        """`client` is closed when the process exits, or some time after this object is dropped; see `dropped`."""
+        self._client = client
         self._shared: _SharedThread | None = None
+        self._finalizer: weakref.finalize[..., LoopThread] | None = None
         _register_shutdown()
 
     @property
@@ -237,7 +245,7 @@ class LoopThread:
     @property
     def is_open(self) -> bool:
         """Whether the client is in use in this process, and not closed."""
-        client = self._client and self._client()
+        client = self._client
         return self._thread_if_running() is not None and not (client and client._context.pool.closed)
 
     @property
@@ -255,10 +263,22 @@ class LoopThread:
         with _startup_lock:
             if _shared_thread is None or _shared_thread.pid != os.getpid():
                 _shared_thread = _SharedThread()
-            if self._client is not None and (client := self._client()) is not None:
+            if self._finalizer is None and (client := self._client) is not None:
                 _shared_thread.clients.add(client)
+                self._finalizer = weakref.finalize(self, _shared_thread.close_when_idle, client)
+                self._finalizer.atexit = False
             self._shared = _shared_thread
         return self._shared
+
+    def close_when_idle(self) -> None:
+        """Treat the client as dropped."""
+        if self._finalizer is not None:
+            self._finalizer()
+
+    def forget_if_closed(self) -> None:
+        """Let a closed client be freed, even if one of its hooks refers to this object."""
+        if self._finalizer is not None and not self.is_open:
+            self._finalizer.detach()
 
     def _thread_if_running(self) -> _SharedThread | None:
         shared = self._shared

@@ -107,6 +107,11 @@ class LeaseKeepAlive:
         self.closing = False  # once the client is closing, no new leases may be requested
         pool.close_start_callbacks.append(self._revoke_all)
 
+    @property
+    def has_leases(self) -> bool:
+        """Whether any lease is being granted, renewed or monitored."""
+        return bool(self._granting or self._kept_alive or self._not_kept_alive)
+
     def add(self, lease: Lease) -> None:
         """Keep `lease` alive from now on."""
         # `lease.confirmed` is the send time of the grant, or of the latest confirmed renewal.

@@ -35,8 +35,6 @@ SORT_SIGNS: Final = {None: "", "ascend": "", "descend": "-"}
 SORT_TARGETS: Final = ("key", "version", "create", "mod", "value")
 ALARM_TYPES: Final = {"none": etcdrpc.NONE, "no space": etcdrpc.NOSPACE}
 
-_closing: Final[set[asyncio.Task[None]]] = set()
-
 
 class Etcd3Client(WatchCalls):
     """A thread-safe client of etcd or raftkv that fails over between the members.
@@ -79,7 +77,7 @@ class Etcd3Client(WatchCalls):
         self._given_endpoints = self.sdk.endpoints
         self._refreshing = weakref.WeakValueDictionary[int, asyncio.Lock]()  # used in the loop thread only
         self._sdk_callbacks = Callbacks(self.sdk)
-        _close_when_dropped(self.sdk)
+        weakref.finalize(self.sdk, self.sdk.loop_thread.close_when_idle).atexit = False  # even if `sdk.state` is kept
 
     @property
     def timeout(self) -> float | None:
@@ -349,14 +347,3 @@ def _endpoints(host: str | Sequence[str] | None, port: int | str | None) -> list
         return None
     hosts = ["localhost"] if host is None else host.split(",") if isinstance(host, str) else host
     return [each if port is None or re.search(r":\d+\W*$(?<!\])", each) else f"{each.strip()}:{port}" for each in hosts]
-
-
-def _close_when_dropped(sdk: raftkv.Client) -> None:
-    """python-etcd3's programs often leave a client to the garbage collector, and the SDK's would stay connected."""
-    async_client = sdk.async_client
-
-    def close() -> None:
-        _closing.add(task := asyncio.create_task(async_client.close()))
-        task.add_done_callback(_closing.discard)
-
-    weakref.finalize(sdk, sdk.loop_thread.schedule_release, close).atexit = False

@@ -1,0 +1,48 @@
+"""Closes a blocking client that the program has dropped.
+
+Every blocking object that can make a call holds the client's `LoopThread`, so the client is *dropped* once that is
+garbage collected. It may still work for the program: for example, it renews a lock that nobody refers to.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Final
+
+from raftkv.client.callbacks import LOG
+from raftkv.client.coordination.lease import keepalive_of
+from raftkv.client.coordination.revoker import Revoker
+
+if TYPE_CHECKING:
+    from raftkv.client.client import AsyncClient
+
+CHECK_INTERVAL_S: Final = 1.0
+
+_tasks: Final[set[asyncio.Task[None]]] = set()
+
+
+def close_when_idle(client: AsyncClient) -> None:
+    """Close `client` once it has nothing left to do. Call this in its event loop."""
+    _tasks.add(task := asyncio.create_task(_close_when_idle(client), name="raftkv-client dropped"))
+    task.add_done_callback(_tasks.discard)
+
+
+async def _close_when_idle(client: AsyncClient) -> None:
+    # The first pause is for a `__del__` method that was collected together with the client, and still uses it.
+    await asyncio.sleep(CHECK_INTERVAL_S)
+    while _is_busy(client):  # noqa: ASYNC110 - it has many causes, and the delay does no harm
+        await asyncio.sleep(CHECK_INTERVAL_S)
+    try:
+        await client.close()
+    except Exception:  # noqa: BLE001 - from a `before_close` callback
+        LOG.exception("raftkv client: closing a dropped client failed")
+
+
+def _is_busy(client: AsyncClient) -> bool:
+    pool = client._context.pool
+    return not pool.closed and bool(
+        keepalive_of(client._context).has_leases
+        or pool.shared(Revoker).is_busy
+        or pool._listeners
+        or client._close_delays
+    )

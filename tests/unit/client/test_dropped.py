@@ -1,0 +1,126 @@
+"""A blocking client that is dropped closes, but not before the program is done with it."""
+
+from __future__ import annotations
+
+import gc
+import subprocess
+import sys
+import time
+import weakref
+
+import grpc
+import pytest
+
+from raftkv import Client, Unavailable
+from raftkv.client.blocking import dropped
+from raftkv.recipes import blocking as recipes
+from tests.support.waiting import until
+from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.leasing import node_in_thread
+
+OBTAINED = {
+    "view": lambda client: client.with_options(namespace="a/"),
+    "method": lambda client: client.get,
+    "state": lambda client: client.state,
+    "cluster": lambda client: client.cluster,
+    "transaction": lambda client: client.txn(),
+    "scan": lambda client: client.scan("k"),
+    "lock": lambda client: client.lock("x"),
+    "decorated function": lambda client: client.lock("x")(lambda: None),
+    "lease": lambda client: client.lease(9),
+    "watch": lambda client: client.watch("k").__enter__(),
+    "election": lambda client: client.election("x"),
+    "semaphore": lambda client: recipes.Semaphore(client, "x", 1),
+    "queue": lambda client: recipes.Queue(client, "x"),
+    "counter": lambda client: recipes.Counter(client, "x"),
+    "ids": lambda client: recipes.Ids(client),
+    "cache": lambda client: recipes.KeyCache(client, "x/"),
+    "once": lambda client: recipes.once(client, key=lambda: "k", name="x")(lambda: None),
+}
+
+
+@pytest.fixture
+def node(monkeypatch):
+    monkeypatch.setattr(dropped, "CHECK_INTERVAL_S", 0.005)
+    with node_in_thread() as node:
+        yield node
+
+
+def connected(node, **settings):
+    client = Client(node.endpoint, **settings)
+    client.put("k", "v")
+    return client, client.async_client._context.pool
+
+
+def stays_open(pool):
+    gc.collect()
+    time.sleep(10 * dropped.CHECK_INTERVAL_S)
+    return not pool.closed
+
+
+def await_close(pool):
+    until(lambda: pool.closed or (gc.collect() and False))
+
+
+def test_a_dropped_client_disconnects_and_is_freed(node):
+    pool = weakref.ref(connected(node)[1])
+    until(lambda: gc.collect() >= 0 and pool() is None and not node.watching)
+
+
+@pytest.mark.filterwarnings("ignore:raftkv.*it was dropped")
+@pytest.mark.parametrize("kind", OBTAINED)
+def test_what_was_obtained_keeps_the_client_open(node, kind):
+    client, pool = connected(node)
+    obtained = OBTAINED[kind](client)
+    del client
+    assert stays_open(pool)
+    del obtained
+    await_close(pool)
+
+
+def test_a_lock_without_any_reference_is_renewed_until_it_is_lost(node, clock):
+    pool = Client(node.endpoint).lock("x", ttl=9).acquire()._wrapped._context.pool
+    assert stays_open(pool)
+    clock.advance(4)
+    until(lambda: node.count("KeepAlive"))
+    assert node.cluster.keys(b"x/")
+    clock.advance(20)
+    await_close(pool)
+
+
+def test_a_listener_keeps_the_client_open(node):
+    client, pool = connected(node)
+    stop = client.state.on_change(lambda _: None)
+    del client
+    assert stays_open(pool)
+    stop()
+    await_close(pool)
+
+
+def test_a_failed_release_is_finished_first(node):
+    client, pool = connected(node, retry=None)
+    lock = client.lock("x", ttl=3600).acquire()
+    node.script = Tools.failing(grpc.StatusCode.UNAVAILABLE, "etcdserver: no leader", only="LeaseRevoke")
+    with pytest.raises(Unavailable):
+        lock.release()
+    del client, lock
+    assert stays_open(pool)
+    node.script = None
+    await_close(pool)
+    assert not node.cluster.leases
+
+
+def test_a_closed_client_is_freed_even_if_its_hook_refers_to_it(node):
+    seen = []
+    client, _ = connected(node, event_hooks={"leader": seen.append})
+    seen.append(client)
+    client.close()
+    client = weakref.ref(client)
+    del seen, _
+    until(lambda: gc.collect() >= 0 and client() is None)
+
+
+def test_the_exit_releases_the_lock_of_a_dropped_client(node):
+    program = f"import gc, raftkv; raftkv.Client({node.endpoint!r}).lock('x', ttl=3600).acquire(); gc.collect()"
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert (len(node.cluster.granted), node.cluster.leases, result.stderr) == (1, {}, "")
