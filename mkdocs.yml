@@ -40,6 +40,7 @@ nav:
   - Home: index.md
   - Start:
       - start/tutorial.md
+      - start/failover.md
       - start/data-model.md
       - start/guarantees.md
       - start/comparison.md

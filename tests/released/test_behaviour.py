@@ -40,7 +40,11 @@ PATIENT_NODES = {"RAFTKV_HEARTBEAT_MS": "400", "RAFTKV_ELECTION_MS": "2000"}
 # The rules leave out fixed addresses. Should they miss one, nothing else listens in a network namespace of our own.
 ISOLATED = ("unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "sh")
 # These start their own clusters, on free ports, and check their own results.
-ARGUMENTS = {"stock": ("--nodes=3", "--sellers=4", "--stock=50", "--kills=1"), "orders": ("--nodes=3", "--kills=1")}
+ARGUMENTS = {
+    "stock": ("--nodes=3", "--sellers=4", "--stock=50", "--kills=1"),
+    "orders": ("--nodes=3", "--kills=1"),
+    "failover": (),
+}
 
 
 @pytest.fixture(scope="session")

@@ -39,7 +39,7 @@ ON_A_CLUSTER = {
     "retry_and_breaker": "second worker: the breaker 'examples/payments' is open",
     "safe_mode": "back to normal, just for you: oolong",
 }
-BY_ITSELF = {"stock", "orders"}  # workflows/test_orders.py runs the second
+BY_ITSELF = {"stock", "orders", "failover"}  # workflows/test_orders.py runs the second
 
 
 def run(name: str, *arguments: str, timeout_s: float = 100, **variables: str) -> str:
@@ -68,7 +68,7 @@ def test_the_page_has_every_recipe_and_every_example() -> None:
     twins = {name for name in recipes.__all__ if getattr(blocking, name, None) not in (None, getattr(recipes, name))}
     table = page[page.index("| Task |") :].split("\n\n")[0]
     assert twins - {"Registration"} <= set(re.findall(r"`@?(\w+)\(", table)) <= set(recipes.__all__)
-    assert {path.name for path in EXAMPLES.glob("*.py")} == set(re.findall(r"`examples/(\w+\.py)", page))
+    assert {*ON_A_CLUSTER, *BY_ITSELF} - {"failover"} == set(re.findall(r"`examples/(\w+)\.py", page))
 
 
 @pytest.mark.parametrize("name", ON_A_CLUSTER)
@@ -85,3 +85,27 @@ def test_the_stock_is_exact_while_nodes_and_sellers_die() -> None:
     assert out.splitlines()[-1] == "stock 100, left 0, receipts 100, each once: exact"
     assert out.count("holds the lock: True") == 2
     assert out.count("was killed, is back") == 3
+
+
+@pytest.mark.slow
+@pytest.mark.failover
+@pytest.mark.timeout(300)
+def test_the_failover_shows_what_its_page_shows() -> None:
+    story = (
+        r"killing the leader, (n\d)",
+        r"(?!\1)n\d leads term",
+        r"\1 UNAVAILABLE",
+        r"freezing the leader, (n\d)",
+        r"counted to 3",
+        r"\2 DEADLINE_EXCEEDED",
+        r"client of \2 is SUSPENDED",
+        r"resuming \2",
+        r"client of \2 is CONNECTED",
+        r"NOT_SERVING",
+        r"quorum",
+        r"on n\d failed with NO_LEADER; retrying in [1-9]\d* ms",
+        r"watching the counter",
+        r"counted to [45]",  # 5 if the outcome of the write without a quorum was unknown
+    )
+    for text in ((ROOT / "docs/start/failover.md").read_text(), run("failover", timeout_s=280)):
+        assert re.search(".*".join(story), text, re.DOTALL), text
