@@ -1,6 +1,5 @@
-"""The examples of the README and the manual run as they are printed."""
+"""The examples of the manual run as they are printed. test_first_hour.py runs those of the README and the tutorial."""
 
-import contextlib
 import os
 import re
 import subprocess
@@ -10,19 +9,18 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.ports import free_row
+from tests.support.pages import BLOCK, README, TUTORIAL
 
 pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(300)]
 
-README, TUTORIAL = ROOT / "README.md", ROOT / "docs/start/tutorial.md"
-BLOCK = re.compile(r"^(?:<!-- (.+) -->\n)?```(\w+)\n((?s:.*?))^```$", re.MULTILINE)
+PAGES = [page for page in sorted(ROOT.glob("docs/**/*.md")) if page != TUTORIAL]
 
 # One process for a page saves the imports. Each program has its own globals, and meets the keys of its first run.
 TWICE = "import runpy, sys\nfor path in sys.argv[1:] * 2: runpy.run_path(path, run_name='__main__')"
 
 
 def programs(page):
-    """A comment before a block says why it runs elsewhere: in the tutorial's session, or with the etcd tools."""
+    """A comment before a block says why it runs elsewhere, for example with the etcd tools."""
     return [text for note, language, text in BLOCK.findall(page.read_text()) if language == "python" and not note]
 
 
@@ -43,9 +41,7 @@ def run(command, folder, **variables):
     return done.stdout
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in [README, *sorted(ROOT.glob("docs/**/*.md"))] if programs(page)], ids=lambda p: p.stem
-)
+@pytest.mark.parametrize("page", [page for page in PAGES if programs(page)], ids=lambda p: p.stem)
 def test_programs_run_twice(page, raftkv_cluster, tmp_path):
     endpoints = ",".join(raftkv_cluster.endpoints)
     scripts = save([text for text in programs(page) if "def test_" not in text], tmp_path, "example")
@@ -83,28 +79,6 @@ assert app_2.store.get("reports/latest").text == "done"
 def test_the_applications_for_frameworks_do_their_work(raftkv_cluster, tmp_path):
     save(programs(ROOT / "docs/build/frameworks.md"), tmp_path, "app")
     run([sys.executable, "-c", USE_THE_APPLICATIONS], tmp_path, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints))
-
-
-def test_the_tutorial_from_start_to_end(tmp_path):
-    """Its commands and programs in one shell, on free ports. What it shows as output is printed, in that order."""
-    base, lines, shown = free_row(10), ["set -e"], []
-    for number, (_, language, text) in enumerate(BLOCK.findall(TUTORIAL.read_text())):
-        if language == "python":
-            lines.append(f"{sys.executable} {save([text], tmp_path, f'step{number}')[0]}")
-        elif language == "console":
-            lines += [line[2:] for line in text.splitlines() if line.startswith("$ ")]
-            shown += [line for line in text.splitlines() if not line.startswith("$ ")]
-    script = re.sub(r":23(\d\d)\b", lambda port: f":{base + int(port[1]) - 79}", "\n".join(lines))
-    script = script.replace("cluster up", f"cluster up --base-port {base}")
-    folder = {"RAFTKV_CLUSTER_DIR": str(tmp_path / "cluster")}
-    try:
-        printed = run(["bash", "-c", script], tmp_path, **folder).splitlines()
-    finally:
-        with contextlib.suppress(AssertionError):
-            run(["raftkv", "cluster", "down"], tmp_path, **folder)
-    rest = iter(printed)
-    assert all(line in rest for line in shown), printed
-    assert {"booked", "delete workers/ada", "counted to 200"} <= set(printed)
 
 
 def test_the_first_examples_are_well_typed_and_a_misspelt_name_is_not(tmp_path):

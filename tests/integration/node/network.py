@@ -63,14 +63,14 @@ class Network:
         """Start a process that ends with this one at the latest; what it says is added to `log`."""
         tied = {**self._environment(), **environment, "RAFTKV_LIFELINE": f"parent={os.getpid()}"}
         with log.open("ab") as output:
-            process = subprocess.Popen(self._inside(command), env=tied, stdout=output, stderr=output)
+            process = subprocess.Popen(self.inside(command), env=tied, stdout=output, stderr=output)
         self._started.append(process)
         return process
 
     def run(self, *command: str, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
         """Run a command to its end."""
         return subprocess.run(
-            self._inside(command), env=self._environment(), capture_output=True, text=True, timeout=timeout_s
+            self.inside(command), env=self._environment(), capture_output=True, text=True, timeout=timeout_s
         )
 
     def _environment(self) -> dict[str, str]:
@@ -80,6 +80,7 @@ class Network:
             "HOME": str(self._hosts.parent),
         }
 
-    def _inside(self, command: tuple[str, ...]) -> list[str]:
+    def inside(self, command: tuple[str, ...]) -> list[str]:
+        """Return a command line that runs `command` in the namespaces."""
         holder = f"--target={self._holder.pid}"
         return ["nsenter", holder, "--user", "--preserve-credentials", "--mount", "--net", "--", *command]
