@@ -271,6 +271,9 @@ def test_the_dashboard_command_finds_all_nodes_from_one(page: Page, terminal: Te
         expect(page.locator("body")).to_have_css("background-color", "rgb(10, 14, 23)")
         click(page, "Light or dark")
         expect(page.locator("body")).to_have_css("background-color", "rgb(243, 245, 249)")
+        page.get_by_role("link", name="Jobs").click()
+        expect(page.locator(".empty code")).to_contain_text(f"raftkv --endpoints {client.endpoints[0]} cron hello")
+        page.get_by_role("link", name="Cluster", exact=True).click()
     expect(page.get_by_role("alert")).to_contain_text("Has it ended?")
 
 
