@@ -284,11 +284,12 @@ class LoopThread:
         shared = self._shared
         return shared if shared is not None and shared.pid == os.getpid() and not shared.has_ended else None
 
-    def run_at_exit(self, job: Callable[[], object]) -> bool:
+    @staticmethod
+    def run_at_exit(job: Callable[[], object]) -> bool:
         """Hand `job` to the thread that waits for the clients to close at exit. Return False before the exit."""
-        if self._shared is None or self._shared.exit_jobs is None:
+        if _shared_thread is None or _shared_thread.exit_jobs is None:
             return False
-        self._shared.exit_jobs.put(job)
+        _shared_thread.exit_jobs.put(job)
         return True
 
     def __call__(self, coroutine: Coroutine[Any, Any, T]) -> T:

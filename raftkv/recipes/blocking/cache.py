@@ -42,8 +42,7 @@ def _call_without_exit(function: Callable[..., T], *args: object) -> T:
 class _Pool:
     """Runs functions in threads. One that waits for a cache gives up its slot, which the awaited load may need."""
 
-    def __init__(self, loop_thread: LoopThread) -> None:
-        self._loop_thread = loop_thread
+    def __init__(self) -> None:
         self._slots = asyncio.Semaphore(THREADS_MAX)
         self._failures = FailureLog()
         self.executor = ThreadPoolExecutor(THREADS_MAX**2, "raftkv-cache", lambda: setattr(_this_thread, "pool", self))
@@ -73,7 +72,7 @@ class _Pool:
                 future.set_exception(error)
 
         # At exit, Python starts no more threads, but buffered writes must still be stored.
-        if self._loop_thread.run_at_exit(run_job):
+        if LoopThread.run_at_exit(run_job):
             return future
         try:
             return self.executor.submit(job)
@@ -184,7 +183,7 @@ class Cache(BlockingBaseCache[V]):
         check_synchronous("load", load)
         if store is not None:
             check_synchronous("store", store)
-        pool = self._pool = _Pool(client.loop_thread)
+        pool = self._pool = _Pool()
 
         async def load_in_thread(key: str) -> V | None:
             return await pool.run(load, key)

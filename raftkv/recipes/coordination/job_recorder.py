@@ -112,6 +112,7 @@ class Recorder:
         self._stored = 0  # about how many entries the cluster has
         self._keep = RUNS_MAX
         self._running: tuple[JobRun, float] | None = None  # with the loop's time at its start
+        self._is_run_open = False  # between `start` and `end`
         self._is_refused = False
         self._settled = asyncio.Event()  # set while there is no point in waiting for the writer
         self._writer: asyncio.Task[None] | None = None
@@ -147,14 +148,21 @@ class Recorder:
         run = JobRun("running", scheduled, datetime.now(UTC), self._runner, manual=manual)
         self.add(run)
         self._running = run, asyncio.get_running_loop().time()
+        self._is_run_open = True
         await self.save()
 
     def end(self, outcome: Outcome, error: str = "") -> None:
         """Set the outcome of the run that was started last. The next `save` writes it."""
         if self._running is not None:
             run, started_at = self._running
+            self._is_run_open = False
             duration_s = round(asyncio.get_running_loop().time() - started_at, 3)
             self._unwritten[self._entries - 1] = replace(run, outcome=outcome, error=error, duration_s=duration_s)
+
+    def removal_of_running(self) -> list[Op]:
+        """Return the operations that delete the entry of the run that was started last, unless it has ended."""
+        key = self.key_of(self._entries - 1)
+        return [Delete(key)] if self._is_run_open and key is not None and not self._is_refused else []
 
     def save_soon(self) -> None:
         """Write what has changed in the background."""

@@ -337,10 +337,12 @@ class Shift:
             await self._recorder.close()
 
     async def _give_back(self, undo: Put) -> None:
+        await self._recorder.close()
+        ops = [undo, *self._recorder.removal_of_running()]  # or the history would show the run twice
         # The write also defeats a claim that is still on its way.
         try:
             async with asyncio.timeout(WAIT_MAX_S):
-                await overwrite(self._client, [Key(undo.key)], [undo], self._commit)
+                await overwrite(self._client, [Key(undo.key)], ops, self._commit)
         except (RaftkvError, TimeoutError) as error:
             LOG.warning("raftkv schedule %r: a run that has not begun may be lost: %r", self._schedule.name, error)
 

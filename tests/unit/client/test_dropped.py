@@ -35,6 +35,7 @@ OBTAINED = {
     "counter": lambda client: recipes.Counter(client, "x"),
     "ids": lambda client: recipes.Ids(client),
     "cache": lambda client: recipes.KeyCache(client, "x/"),
+    "loading cache": lambda client: recipes.Cache(client, "x", lambda key: "v"),
     "once": lambda client: recipes.once(client, key=lambda: "k", name="x")(lambda: None),
 }
 

@@ -13,8 +13,11 @@ from raftkv._pb import lease_pb2
 from raftkv.client.connections.routing import RoutingPurpose
 from raftkv.client.coordination import revoker
 from raftkv.client.methods import LEASE_GRANT
+from raftkv.integrations import etcd3
 from raftkv.recipes import DoubleBarrier, Queue, ReadWriteLock, Registry, Semaphore
+from tests.support.waiting import until
 from tests.unit.client.fake_cluster import Tools
+from tests.unit.client.leasing import node_in_thread
 
 TTL_S = 3600
 HOLDS = {
@@ -153,3 +156,17 @@ async def test_the_item_of_an_interrupted_get_is_put_back_after_an_outage(virtua
         member.start()
         await asyncio.sleep(15)
         assert await queue.get(timeout=0) == item
+
+
+def test_a_failed_acquire_of_the_etcd3_adapter_is_cleaned_up():
+    async def refuse(name, request, context):
+        if name in ("Txn", "LeaseRevoke"):
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, "etcdserver: permission denied")
+
+    with node_in_thread() as node, etcd3.client(node.endpoint) as client:
+        node.script = refuse
+        with pytest.raises(grpc.RpcError):
+            client.lock("x", ttl=TTL_S).acquire()
+        assert node.cluster.leases
+        node.script = None
+        until(lambda: not node.cluster.leases)

@@ -311,6 +311,7 @@ async def test_a_run_that_has_not_begun_is_given_back(world, monkeypatch, step):
     world.start("b")
     job = await world.at(15)
     assert (world.ran, job.history[0].runner, job.attention) == ([10], "b", None)
+    assert history(job) == [(10, "succeeded")]
 
 
 async def test_a_process_that_cannot_reach_the_cluster_says_so(world, caplog):
