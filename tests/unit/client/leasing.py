@@ -231,7 +231,9 @@ def node_in_thread() -> Iterator[LeasingNode]:
     thread.start()
     assert ready.wait(10)
     node, stop = found[0]
-    yield node
-    stop()
-    thread.join(10)
+    try:
+        yield node
+    finally:  # or a failed test would keep the process from ending
+        stop()
+        thread.join(10)
     assert not thread.is_alive()
