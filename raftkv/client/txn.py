@@ -22,7 +22,7 @@ from raftkv.client.errors import InvalidRequest
 from raftkv.client.keys import LeaseArg, Namespace, Text, lease_id_of, to_bytes
 from raftkv.client.options import DEFAULT, TimeoutArg  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import DeleteResult, OpResult, PutResult, RangeResult, TxnResult
-from raftkv.client.slips import UngrantedId, warn_if_discarded
+from raftkv.client.slips import UngrantedId
 
 Compare = kv_pb2.Compare
 _OPERATORS: Final = {"==": Compare.EQUAL, "!=": Compare.NOT_EQUAL, "<": Compare.LESS, ">": Compare.GREATER}
@@ -347,14 +347,13 @@ _CommitResult = TypeVar("_CommitResult")  # a `TxnResult`, or an awaitable of on
 class TxnBuilder(Generic[_CommitResult]):
     """Builds a transaction. `commit` sends it; the other methods return the builder."""
 
-    __slots__ = ("__weakref__", "_otherwise", "_send", "_then", "_unused", "_when")
+    __slots__ = ("_otherwise", "_send", "_then", "_when")
 
     def __init__(self, send: Callable[[Branches, TimeoutArg], _CommitResult]) -> None:
         self._send = send  # the client's function that executes a transaction
         self._when: tuple[Comparison, ...] = ()
         self._then: tuple[Op, ...] = ()
         self._otherwise: tuple[Op, ...] = ()
-        self._unused = warn_if_discarded(self, "end it with `commit()`")
 
     def __repr__(self) -> str:
         counts = f"when={len(self._when)} then={len(self._then)} otherwise={len(self._otherwise)}"
@@ -363,7 +362,6 @@ class TxnBuilder(Generic[_CommitResult]):
     @property
     def branches(self) -> Branches:
         """The transaction built so far, which can be nested in another transaction."""
-        self._unused = None
         return Branches(self._when, self._then, self._otherwise)
 
     def when(self, *comparisons: Comparison) -> Self:

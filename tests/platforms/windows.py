@@ -205,7 +205,7 @@ def refusals():
 def time_zones():
     zoneinfo.reset_tzpath([])  # conda's Python has a database, and python.org's has none
     with silent_address() as address, raftkv.Client(address) as client:
-        _ = recipes.ScheduledTask(client, "report", print, cron="30 2 * * *", timezone="Europe/Berlin")
+        recipes.ScheduledTask(client, "report", print, cron="30 2 * * *", timezone="Europe/Berlin")
 
 
 def files():

@@ -28,7 +28,6 @@ from raftkv.client.deadline_scope import cancel_on_caller_deadline
 from raftkv.client.errors import Closed, ConfigError, LockLost, RaftkvError
 from raftkv.client.keys import Text, to_bytes  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg  # `DEFAULT` selects the client's own timeout
-from raftkv.client.slips import warn_if_discarded
 from raftkv.client.txn import Guard
 
 KEY_GONE_REASON: Final = "its key is gone"  # a reason for losing a lock, used in error messages
@@ -256,7 +255,6 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         self._cancelled_body = False  # whether `_body_task` was cancelled because the lock was lost
         # True if a call such as `release` has already raised LockLost. `__aexit__` then does not repeat that error.
         self._loss_reported = False
-        self._unused = warn_if_discarded(self, "use it in a `with` statement, or call its `acquire()`")
 
     # --- for subclasses ---------------------------------------------------------------------------------------------
 
@@ -339,7 +337,6 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
 
     @cancel_on_caller_deadline  # obeys the caller's `with deadline(...)` block
     async def _acquire(self, timeout_s: float | None) -> None:
-        self._unused = None
         previous = self._acquisition
         if previous is not None and previous.state is not LockState.LOST:
             raise ConfigError(self._noun_in_errors, f"{self._name!r} is already held or being acquired by this object")
@@ -407,7 +404,6 @@ class BaseLock(abc.ABC, Generic[AcquisitionT]):
         return self._unacquired_copy()
 
     def _unacquired_copy(self) -> Self:
-        self._unused = None
         lock = copy.copy(self)
         lock._acquisition = lock._body_task = None
         return lock

@@ -57,7 +57,7 @@ from raftkv.client.errors import (
 from raftkv.client.keys import LeaseArg, encoding_error, lease_id_of
 from raftkv.client.methods import LEASE_GRANT, LEASE_LEASES, LEASE_REVOKE, LEASE_TIME_TO_LIVE
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, check_seconds, timeout_from
-from raftkv.client.slips import IdBeforeGrant, warn_if_discarded
+from raftkv.client.slips import IdBeforeGrant
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -124,7 +124,7 @@ class LeaseCalls:
             timeout: seconds to wait for the grant.
         """
         ttl = check_ttl(ttl)
-        return Lease(self._context, ttl, keep_alive, timeout)._for_caller()
+        return Lease(self._context, ttl, keep_alive, timeout)
 
     def keep_alive(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> Lease:
         """Take over an existing lease, possibly from another process. This client then renews and revokes it.
@@ -141,7 +141,7 @@ class LeaseCalls:
         """
         if not id:
             raise ConfigError("id", "must not be 0")
-        return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=lease_id_of(id))._for_caller()
+        return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=lease_id_of(id))
 
     async def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
         """Grant a lease without keeping it alive.
@@ -251,11 +251,6 @@ class Lease:
         self.ttl_s = 0.0  # as granted, without `linger_s`; 0.0 before the grant
         self.confirmed = 0.0  # the `clock.now()` time at which the latest confirmed renewal (or the grant) was sent
         self.lost: Final = asyncio.Event()
-        self._unused: object = None
-
-    def _for_caller(self) -> Self:
-        self._unused = warn_if_discarded(self, "use it in a `with` statement, or call its `grant()`")
-        return self
 
     @cancel_on_caller_deadline
     async def grant(self) -> Self:
@@ -264,7 +259,6 @@ class Lease:
         return self
 
     async def _grant(self, budget: TimeoutBudget, lock: LockToJoin | None = None) -> lease_pb2.LeaseGrantResponse:
-        self._unused = None
         if self.id:
             raise ConfigError("lease", "has already been granted")
         context = self._context

@@ -23,7 +23,6 @@ from raftkv.client.errors import Closed, Compacted, DeadlineExceeded, InvalidReq
 from raftkv.client.keys import Text, encoding_error  # `Text` is str or bytes
 from raftkv.client.options import DEFAULT, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
 from raftkv.client.results import Event, WatchBatch
-from raftkv.client.slips import warn_if_discarded
 
 if TYPE_CHECKING:
     from raftkv.client.calls.context import ClientContext
@@ -123,7 +122,6 @@ class Watch:
         self._events: list[Event] = []  # events that were taken from the queue but not read yet, in reverse order
         self._started = False
         self._revision = 0
-        self._unused = warn_if_discarded(self, "use it in a `with` statement, and iterate over it")
 
     @property
     def revision(self) -> int:
@@ -143,7 +141,7 @@ class Watch:
     def _start(self) -> None:
         if not self._started:
             loop, queue = self._pool.ensure_open(), self._queue
-            self._started, self._unused = True, None
+            self._started = True
             queue.begin()
 
             def on_garbage_collected() -> None:  # the caller dropped the watch without closing it

@@ -28,7 +28,6 @@ from raftkv.client import (
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.lost_event import LostEvent
 from raftkv.client.blocking.twins import Wrapper
-from raftkv.client.slips import warn_if_never_run
 from raftkv.host_process import ctrl_c, sigterm
 from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
@@ -155,7 +154,6 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         self._is_stopping = False  # a signal handler cannot safely set an event, so the loop thread sets `_stopped`
         self._stopped = ctrl_c.Event()
         self._thread: threading.Thread | None = None  # runs the task during a `with` block
-        warn_if_never_run(self)
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""
@@ -372,7 +370,6 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         election = self._schedule.keys.election
         self._leader_task = LeaderTask(client, election, self._run_as_leader, value=owner, ttl=ttl, record=False)
         self._leader_task._expendable = self._schedule.keys
-        warn_if_never_run(self)
 
     def __enter__(self) -> Self:
         """Run the task in a thread until the block ends. The end of the block calls `stop`, and waits for `work`."""

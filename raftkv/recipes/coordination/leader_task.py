@@ -39,7 +39,6 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.keys import to_bytes
-from raftkv.client.slips import warn_if_never_run
 from raftkv.host_process import sigterm
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobFailed, JobKeys, error_text
@@ -226,7 +225,6 @@ class LeaderTask(Named, Generic[T]):
         self._leadership: Leadership | None = None
         self._times_led = 0
         self._background: BackgroundTasks | None = None
-        warn_if_never_run(self)
 
     async def __aenter__(self) -> Self:
         if self._background is not None:

@@ -51,7 +51,6 @@ from raftkv.client.coordination.base_lock import KEY_GONE_REASON, LockState
 from raftkv.client.coordination.lease import check_ttl
 from raftkv.client.deadline_scope import cancel_on_caller_deadline  # obeys a caller's `deadline(...)` block
 from raftkv.client.keys import to_bytes
-from raftkv.client.slips import warn_if_discarded
 from raftkv.host_process import register_for_fork
 from raftkv.recipes.coordination.following import follow
 from raftkv.recipes.coordination.recipe_lock import RecipeAcquisition
@@ -190,7 +189,6 @@ class Registration:
         self.lost: Final = asyncio.Event()
         self.losses = 0
         self.failure: RaftkvError | None = None
-        self._unused = warn_if_discarded(self, "use it in a `with` statement")
         register_for_fork(self)
 
     def _is_registered(self) -> bool:
@@ -247,7 +245,6 @@ class Registration:
 
     @cancel_on_caller_deadline
     async def __aenter__(self) -> Self:
-        self._unused = None
         if self._task is not None:
             raise ConfigError("registration", "this object is already registered")
         await self._register()

@@ -56,7 +56,6 @@ from raftkv.client import (
 )
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
-from raftkv.client.slips import warn_if_never_run
 from raftkv.host_process import ctrl_c
 from raftkv.recipes.coordination import job_records, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
@@ -480,7 +479,6 @@ class ScheduledTask(Named):
         )
         self._leader_task._expendable = self._schedule.keys
         self._after_run: Callable[[], object] = lambda: None  # lets `raftkv cron` stop between two runs
-        warn_if_never_run(self)
 
     async def __aenter__(self) -> Self:
         await self._leader_task.__aenter__()

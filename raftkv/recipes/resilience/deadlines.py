@@ -20,7 +20,6 @@ from typing import Final
 from raftkv.client import Duration
 from raftkv.client.deadline_scope import DeadlineScope, TimeIsUp, current_scope, deadline_error
 from raftkv.client.options import check_seconds
-from raftkv.client.slips import warn_if_discarded
 
 # A `DualContextManager` supports both `with` and `async with`. It calls `_begin` on entry and `_end` on exit.
 from raftkv.recipes.resilience.wrapping import DualContextManager, FunctionT, wrap_in_context
@@ -90,7 +89,6 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
         self.interrupts = interrupt
         self._seconds = seconds
         self._was_entered = False
-        self._unused = warn_if_discarded(self, "use it in a `with` statement, or as a decorator")
 
     def __call__(self, function: FunctionT) -> FunctionT:
         # Each call of the decorated function runs inside a new block.
@@ -101,7 +99,7 @@ class DeadlineBlock(DualContextManager, DeadlineScope):
             raise RuntimeError("this deadline has already been used; call deadline() for each block")
         if min(self._seconds, remaining_s()) <= 0:
             raise deadline_error()
-        self._was_entered, self._unused = True, None
+        self._was_entered = True
         self.end, self.outer = time.monotonic() + self._seconds, current_scope.get()
         current_scope.set(self)
 

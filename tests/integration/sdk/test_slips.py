@@ -156,39 +156,6 @@ def test_an_attempt_requires_a_lock_itself(sync) -> None:
         sync.put("k", "v", guards=[attempt])
 
 
-@pytest.mark.parametrize(
-    "call",
-    [
-        "client.lock('l')",
-        "client.lease(2)",
-        "client.watch('k')",
-        "client.election('e').campaign('me')",
-        "client.txn().then(Put('k'))",
-        "recipes.Semaphore(client, 's', 1).permit()",
-        "recipes.ReadWriteLock(client, 'l').write()",
-        "recipes.Queue(client, 'q').take()",
-        "recipes.DoubleBarrier(client, 'b', 2)",
-        "recipes.Registry(client).register('s', 'a:1')",
-        "recipes.LeaderTask(client, 't', print)",
-        "recipes.ScheduledTask(client, 't', print, every=1)",
-        "recipes.deadline(1)",
-    ],
-)
-async def test_a_handle_that_is_thrown_away_warns(client: AsyncClient, sync, call: str) -> None:
-    for names in ({"client": client, "recipes": recipes}, {"client": sync, "recipes": blocking}):
-        with pytest.warns(RuntimeWarning, match="has no effect") as caught:
-            exec(compile(f"kept = {call}\ndel kept\n{call}\n", "program.py", "exec"), {**names, "Put": Put})
-        assert [(each.filename, each.lineno) for each in caught] == [("program.py", 3)]
-
-
-def test_a_handle_that_was_used_may_be_thrown_away(sync) -> None:
-    pickle.loads(pickle.dumps(recipes.deadline(1)))(print)
-    sync.lock("l").holder()
-    sync.lock("l").acquire()
-    sync.lease(2).grant()
-    sync.txn().then(sync.txn().then(Put("k"))).commit()
-
-
 def test_nothing_tells_a_blocking_caller_to_await() -> None:
     package = Path(raftkv.__file__).parent
     found = set()
