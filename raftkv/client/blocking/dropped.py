@@ -15,10 +15,22 @@ from raftkv.client.coordination.revoker import Revoker
 
 if TYPE_CHECKING:
     from raftkv.client.client import AsyncClient
+    from raftkv.client.connections.pool import Pool
 
 CHECK_INTERVAL_S: Final = 1.0
 
 _tasks: Final[set[asyncio.Task[None]]] = set()
+
+
+def keep_open_during(client: AsyncClient, task: asyncio.Task[None]) -> None:
+    """Count `client` as busy until `task` ends. Unlike `delay_close`, this does not hold up a call of `close`."""
+    work = client._context.pool.shared(_work_of)
+    work.add(task)
+    task.add_done_callback(work.discard)
+
+
+def _work_of(_: Pool) -> set[asyncio.Task[None]]:
+    return set()
 
 
 def close_when_idle(client: AsyncClient) -> None:
@@ -43,6 +55,7 @@ def _is_busy(client: AsyncClient) -> bool:
     return not pool.closed and bool(
         keepalive_of(client._context).has_leases
         or pool.shared(Revoker).is_busy
+        or pool.shared(_work_of)
         or pool._listeners
         or client._close_delays
     )

@@ -42,6 +42,7 @@ from raftkv.client import (
     Text,
     Unauthenticated,
 )
+from raftkv.client.blocking.dropped import keep_open_during
 from raftkv.client.deadline_scope import cancel_on_caller_deadline, no_deadline
 from raftkv.client.keys import to_bytes
 from raftkv.client.options import check_seconds
@@ -109,6 +110,7 @@ class WriteBehind(Generic[V]):
         self.pending.add(key, entry)
         if self._delayed_flush_task is None or self._delayed_flush_task.done():
             self._delayed_flush_task = self._tasks.start(self._write_later())
+            keep_open_during(self._client, self._delayed_flush_task)
             remove_callback = self._client.before_close(partial(self._flush_before_close))
             self._delayed_flush_task.add_done_callback(lambda _: self._on_flusher_done(remove_callback))
         return None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import subprocess
 import sys
+import threading
 import time
 import weakref
 
@@ -125,3 +126,20 @@ def test_the_exit_releases_the_lock_of_a_dropped_client(node):
     program = f"import gc, raftkv; raftkv.Client({node.endpoint!r}).lock('x', ttl=3600).acquire(); gc.collect()"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert (len(node.cluster.granted), node.cluster.leases, result.stderr) == (1, {}, "")
+
+
+def test_buffered_writes_are_stored_first(node):
+    client, pool = connected(node)
+    source, is_up = {}, threading.Event()
+
+    def store(key, value):
+        if not is_up.is_set():
+            raise OSError("the source is down")
+        source[key] = value
+
+    recipes.Cache(client, "x", source.get, store=store, write_behind=0.001).put("k", "v")
+    del client
+    assert stays_open(pool)
+    is_up.set()
+    await_close(pool)
+    assert source == {"k": "v"}
