@@ -80,7 +80,9 @@ _GUESSED_AS = {
     "get": "read cat show fetch",
     "del": "rm remove unset",
     "ls": "list keys scan dir",
-    "status": "info leader nodes ps",
+    "status": "info",
+    "cluster status": "leader nodes ps",
+    "lock": "unlock release",
     "health": "ping check",
     "member list": "members",
     "lease list": "leases",
@@ -92,12 +94,17 @@ _GUESSED_AS = {
     **{f"cluster {name}": name for name in ("kill", "restart", "pause", "resume", "heal", "partition", "upgrade")},
     "cluster logs": "logs log",
 }
+_NOTES_ON_GUESSES = {
+    "cluster status": "For a cluster on other machines, `raftkv doctor` lists the members and their roles.",
+    "lock": "A lock is released when its holder ends: press Ctrl-C there. `raftkv locks` lists the holders.",
+}
 
 
 class LazyGroup(SuggestingGroup):
     """The group of all commands. It imports each command on demand."""
 
     aliases = _ALIASES
+    notes = _NOTES_ON_GUESSES
     guesses = {guess: command for command, guesses in _GUESSED_AS.items() for guess in guesses.split()}  # noqa: RUF012
 
     def list_commands(self, ctx: click.Context) -> list[str]:

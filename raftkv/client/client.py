@@ -177,6 +177,8 @@ class AsyncClient(KV, LeaseCalls, WatchCalls, LockCalls, ElectionCalls):
             tls = tls or tls_from_environment()
             if credentials is None and all(env_credentials := user_and_password_from_environment()):
                 credentials = credentials_from(*env_credentials)
+        if tls is not None and not isinstance(tls, TLS):
+            raise ConfigError("tls", f"must be None or a `raftkv.TLS`, such as TLS(ca=PATH), not {type(tls).__name__}")
         self._credentials = credentials
         self._root: AsyncClient | None = None  # a clone (see `with_options`) stores its original here
         self._close_delays: dict[asyncio.Task[Any], float] = {}  # task -> its timeout; see `delay_close`

@@ -29,6 +29,9 @@ LeaseArg: TypeAlias = int | _HasId
 def lease_id_of(lease: LeaseArg) -> int:
     """Return the id of `lease`. Raise ConfigError for a lease that is not granted, whose id 0 would mean no lease."""
     if not hasattr(lease, "id"):
+        if lease and not hasattr(lease, "__index__"):
+            hint = "; to write under a lock, pass it in `guards`" if hasattr(lease, "guard") else ""
+            raise TypeError(f"lease must be a lease or its id (an int), not {type(lease).__name__}{hint}")
         return lease
     if not lease.id:
         remedy = "await it" if hasattr(lease, "__await__") else "call its `grant()`"

@@ -28,7 +28,7 @@ from raftkv.client.coordination.expiry import ExpiryLeases
 from raftkv.client.coordination.lease import TTL_MAX_S, check_ttl, grant
 from raftkv.client.coordination.repeatable import TimeoutBudget
 from raftkv.client.deadline_scope import cancel_on_caller_deadline
-from raftkv.client.errors import ConditionFailed, ConfigError, FutureRevision, InvalidRequest
+from raftkv.client.errors import ConditionFailed, ConfigError, FutureRevision, InvalidRequest, LeaseNotFound
 from raftkv.client.keys import LeaseArg, Text, encoding_error, key_list, lease_id_of, to_bytes
 from raftkv.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, TXN
 from raftkv.client.options import DEFAULT, Duration, TimeoutArg, timeout_from  # `DEFAULT`: use the client's own timeout
@@ -370,30 +370,37 @@ class KV:
                 self.put, key, value, prev=prev, if_revision=if_revision, if_absent=if_absent, ignore_value=ignore_value
             )
             return await self._put_expiring(check_ttl(ttl), partial(put_with, guards=guards), timeout)
-        if if_absent or if_revision is not None:
-            put = Put(key, value, lease, prev, ignore_value, ignore_lease)
-            return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
-        if type(lease) is UngrantedId:
-            lease.warn()
-            lease = 0
-        has_options = lease or prev or ignore_value or ignore_lease
-        if guards and has_options:  # a transaction checks the options in another order, on which the error depends
-            put = Put(key, value, lease, prev, ignore_value, ignore_lease)
-            (op_result,) = (await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)).results
-            assert isinstance(op_result, PutResult), "a Put must return a PutResult"
-            return op_result
-        request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
         try:
-            request.key = context.namespace.prefixed_key(key)
-            request.value = value if type(value) is bytes else to_bytes(value, "value")
-            if has_options:
-                request.lease, request.prev_kv = lease_id_of(lease), prev
-                request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
-            for guard in guards:
-                request.guards.add(key=guard.key, token=guard.token)
-        except ValueError as error:
-            raise encoding_error(error) from None
-        response = await context.call(PUT, request, RoutingPurpose.WRITE, timeout)
+            if if_absent or if_revision is not None:
+                put = Put(key, value, lease, prev, ignore_value, ignore_lease)
+                return await self._put_if(put, _expected_revision(if_revision, if_absent), guards, timeout)
+            if type(lease) is UngrantedId:
+                lease.warn()
+                lease = 0
+            has_options = lease or prev or ignore_value or ignore_lease
+            if guards and has_options:  # the error depends on the order of checks, which differs in a transaction
+                put = Put(key, value, lease, prev, ignore_value, ignore_lease)
+                (op_result,) = (await self.commit(Branches(then=(put,)), guards=guards, timeout=timeout)).results
+                assert isinstance(op_result, PutResult), "a Put must return a PutResult"
+                return op_result
+            request = kv_pb2.PutRequest()  # assigning fields is over twice as fast as constructor arguments
+            try:
+                request.key = context.namespace.prefixed_key(key)
+                request.value = value if type(value) is bytes else to_bytes(value, "value")
+                if has_options:
+                    request.lease, request.prev_kv = lease_id_of(lease), prev
+                    request.ignore_value, request.ignore_lease = ignore_value, ignore_lease
+                for guard in guards:
+                    request.guards.add(key=guard.key, token=guard.token)
+            except ValueError as error:
+                raise encoding_error(error) from None
+            response = await context.call(PUT, request, RoutingPurpose.WRITE, timeout)
+        except LeaseNotFound as error:
+            if type(lease) is int and 0 < lease <= TTL_MAX_S:  # the ids that a cluster chooses are far larger
+                error.add_note(
+                    f"`lease` takes a lease or its id; for a key that expires in {lease} s, pass ttl={lease}"
+                )
+            raise
         revision = response.header.revision
         return put_result(response, context.namespace, revision) if prev else PutResult(revision)
 
@@ -544,6 +551,7 @@ class KV:
         *,
         ttl: Duration | None = None,
         max_retries: int | None = None,
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
         """Read, modify and write one key. Retry if another client changes the key in between.
@@ -556,11 +564,13 @@ class KV:
                 several times, so it should have no side effects.
             ttl: as in `put`, counted from this update. None keeps the key's lease, and so the time at which it expires.
             max_retries: the maximum number of retries after conflicts. None retries until `timeout` has passed.
+            guards: as in `put`.
             timeout: applies to each request, and to a wait in which no update of the key succeeds.
         Returns:
             The key as written.
         Raises:
             ConditionFailed: every attempt conflicted with another write. `.current` is the key's current item.
+            LockLost: a guard failed, so the key was not changed.
             OutcomeUnknown: the write was sent and no response arrived. Calling `update` again might apply `change` a
                 second time.
             Unavailable: the key was not changed.
@@ -568,9 +578,10 @@ class KV:
         context = self._context
         timeout_s = timeout_from(timeout, context.timeout).total
         ttl_s = None if ttl is None else check_ttl(ttl)
+        guards = guards_of(guards)  # now, because the lock may have been acquired again by the time of a retry
         turns = context.key_turns.setdefault(context.namespace.prefixed_key(key), Turns())
         async with turns.take(timeout_s, f"an update of {key!r}"):
-            return await self._update(key, change, ttl_s, max_retries, timeout, timeout_s)
+            return await self._update(key, change, ttl_s, max_retries, guards, timeout, timeout_s)
 
     async def _update(
         self,
@@ -578,6 +589,7 @@ class KV:
         change: Callable[[KeyValue | None], Text],
         ttl_s: float | None,
         max_retries: int | None,
+        guards: Guards,
         timeout: TimeoutArg,
         timeout_s: float | None,
     ) -> KeyValue:
@@ -588,7 +600,7 @@ class KV:
         while True:
             expected_revision = current.mod_revision if current is not None else 0
             value = to_bytes(change(current), "the value returned by change()")
-            write = partial(self._put_and_get, key, value, expected_revision)
+            write = partial(self._put_and_get, key, value, expected_revision, guards)
             if ttl_s is None:
                 result = await write(ignore_lease=current is not None and current.lease != 0, timeout=timeout)
             else:
@@ -610,6 +622,7 @@ class KV:
         key: Text,
         value: bytes,
         if_revision: int,
+        guards: Guards,
         *,
         lease: int = 0,
         ignore_lease: bool = False,
@@ -617,7 +630,7 @@ class KV:
     ) -> TxnResult:
         put = Put(key, value, lease, ignore_lease=ignore_lease)
         branches = Branches(when=(Key(key).mod_revision == if_revision,), then=(put, Get(key)), otherwise=(Get(key),))
-        return await self.commit(branches, timeout=timeout)
+        return await self.commit(branches, guards=guards, timeout=timeout)
 
     async def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:
         """Discard the history before `revision`. The state as of `revision` and everything later stay readable.

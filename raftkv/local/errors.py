@@ -126,8 +126,9 @@ class TopologyMismatch(LocalClusterError):
         self.field = field
         self.stored = stored
         self.wanted = wanted
+        held = f"{stored} node{'s' * (stored != 1)}" if field == "nodes" else f"{field} {stored}"
         super().__init__(
-            f"{directory} holds a cluster with {field} {stored}, not {wanted}: omit the option to reuse it, "
+            f"{directory} holds a cluster with {held}, not {wanted}: omit the option to reuse it, "
             f"choose another --dir, or remove it with {_command('down --remove', directory)}"
         )
 

@@ -21,7 +21,14 @@ if TYPE_CHECKING:
     from raftkv.cli.admin.doctor_findings import Finding, Survey
 
 _COLOURS = {"critical": "red", "warning": "yellow", "note": "cyan"}
-_ABOUT_SILENT_NODES = ("quorum_lost", "no_leader", "no_quorum", "member_unreachable", "endpoint_unreachable")
+_ABOUT_SILENT_NODES = (
+    "quorum_lost",
+    "no_leader",
+    "no_quorum",
+    "member_unreachable",
+    "endpoint_unreachable",
+    "read_failed",
+)
 _MEMBER_COLUMNS = ("name", "endpoint", "role", "version")
 
 
@@ -70,11 +77,11 @@ def doctor(settings: Settings) -> int:
 
 
 def _for_this_terminal(findings: Sequence[Finding], survey: Survey) -> Iterator[Finding]:
-    """Make the remedies reach this cluster. If nodes of the local cluster are stopped, say how to bring them back."""
-    from raftkv.cli.printing.down_nodes import explain_silence
+    """Make the remedies reach this cluster. If the local cluster has stopped nodes or faults, say how to undo that."""
+    from raftkv.cli.printing.down_nodes import explain_trouble
 
     silent = {answer.address for answer in survey.answers if answer.status is None}
-    lines, stopped = explain_silence(silent)
+    lines, stopped = explain_trouble((answer.address for answer in survey.answers), silent)
     for finding in findings:
         remedies = [with_connection(finding.remedy)]
         if lines and finding.name in _ABOUT_SILENT_NODES:

@@ -70,7 +70,7 @@ def status(settings: Settings, all_members: bool) -> int:
         fields=(line for endpoint, response in responses for line in fields.format_status(endpoint, response)),
         table=(_STATUS_COLUMNS, rows),
     )
-    _name_stopped_nodes(set(addresses) - dict(responses).keys())
+    _print_next_steps(settings, addresses, set(addresses) - dict(responses).keys())
     return exit_code
 
 
@@ -108,7 +108,8 @@ def health(settings: Settings, all_members: bool) -> int:
         fields=(line for entry in entries for line in fields.format_health(entry)),
         table=(("ENDPOINT", "HEALTH", "TOOK", "ERROR"), rows),
     )
-    _name_stopped_nodes({entry["endpoint"] for entry in entries if not entry["health"]})
+    unhealthy = {entry["endpoint"] for entry in entries if not entry["health"]}
+    _print_next_steps(settings, [entry["endpoint"] for entry in entries], unhealthy)
     return 0 if all(entry["health"] for entry in entries) else 1
 
 
@@ -167,11 +168,14 @@ def target_endpoints(settings: Settings, all_members: bool) -> list[str]:
     return [parse_endpoint(url.rpartition("://")[2]) for member in members for url in member.clientURLs[:1]]
 
 
-def _name_stopped_nodes(addresses: set[str]) -> None:
-    from raftkv.cli.printing.down_nodes import explain_silence
+def _print_next_steps(settings: Settings, asked: list[str], silent: set[str]) -> None:
+    from raftkv.cli.printing.down_nodes import explain_trouble
+    from raftkv.client.connections.outages import UP_HINT
 
-    for line in explain_silence(addresses)[0]:
+    for line in explain_trouble(asked, silent)[0]:
         click.echo(line, err=True)
+    if settings.is_endpoint_default and silent == set(asked):
+        click.echo(f"If no cluster is running, {UP_HINT}", err=True)
 
 
 def _call_each_endpoint(

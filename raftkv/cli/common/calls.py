@@ -33,7 +33,9 @@ def create_client(settings: Settings) -> AsyncClient:
     """Create an SDK client for the cluster configured in `settings`."""
     from raftkv.client import AsyncClient
 
-    return AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
+    client = AsyncClient(settings.endpoints, timeout=settings.timeout_s, **settings.tls_and_login_arguments)
+    client._context.pool.is_default = settings.is_endpoint_default
+    return client
 
 
 def call_cluster(
@@ -47,8 +49,10 @@ def call_cluster(
     `purpose` is the kind of request, such as a read or a write. It determines which nodes may serve the request, and
     whether the SDK may retry it.
     """
-    timeout_s, arguments = settings.timeout_s, settings.tls_and_login_arguments
-    return run_coroutine(call_once(settings.endpoints, method, request, purpose, timeout_s=timeout_s, **arguments))
+    arguments: dict[str, Any] = {"timeout_s": settings.timeout_s, "is_default": settings.is_endpoint_default}
+    return run_coroutine(
+        call_once(settings.endpoints, method, request, purpose, **arguments, **settings.tls_and_login_arguments)
+    )
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:

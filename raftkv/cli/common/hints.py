@@ -1,4 +1,4 @@
-"""Makes the commands in a message reach the same cluster as the command that prints them."""
+"""Hints about command lines: printed commands reach the same cluster, and a missing `--` is named."""
 
 from __future__ import annotations
 
@@ -47,3 +47,22 @@ def with_connection(text: str) -> str:
         return f"`{' '.join([*words, *missing])}`"
 
     return _COMMAND.sub(complete, text)
+
+
+def warn_of_options_after_command(ctx: click.Context, args: list[str], own_arguments: int) -> None:
+    """Warn if options follow COMMAND without `--`. COMMAND comes after `own_arguments` positional arguments."""
+    params = ctx.command.get_params(ctx)
+    with_value = {name for each in params if isinstance(each, click.Option) and not each.is_flag for name in each.opts}
+    words, argument_count, options = iter(args), 0, []
+    for word in words:
+        if word == "--":
+            break
+        if word == "-" or not word.startswith("-"):
+            argument_count += 1
+        elif argument_count > own_arguments:
+            options.append(shell_word(word.partition("=")[0]))
+        if word in with_value:
+            next(words, None)
+    if options and not ctx.resilient_parsing:
+        text = f"Warning: raftkv reads {', '.join(options)} itself; to pass options to COMMAND, put -- before COMMAND"
+        click.echo(text, err=True)

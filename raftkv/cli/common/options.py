@@ -72,6 +72,7 @@ class SuggestingGroup(ClientGroup):
 
     aliases: Mapping[str, str] = {}  # alias -> command name
     guesses: Mapping[str, str] = {}  # what a newcomer may type -> the words to suggest instead
+    notes: Mapping[str, str] = {}  # the words suggested for a guess -> a sentence to add
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Return the command with this name or alias."""
@@ -88,7 +89,8 @@ class SuggestingGroup(ClientGroup):
         if name and not name.startswith("-") and name not in command_names:
             close_matches = difflib.get_close_matches(name, command_names, n=1)
             close_matches = [self.guesses[name]] if name in self.guesses else close_matches
-            ctx.fail(f"no such command {name!r}." + (f" Did you mean {close_matches[0]!r}?" if close_matches else ""))
+            suggestion = f" Did you mean {close_matches[0]!r}?" if close_matches else ""
+            ctx.fail(f"no such command {name!r}.{suggestion} {self.notes.get(self.guesses.get(name, ''), '')}".rstrip())
         return super().resolve_command(ctx, args)
 
 
@@ -181,6 +183,7 @@ class Settings:
     tls_settings: TLSSettings | None = None  # the SDK's `TLS` object, and the equivalent environment variables
     credentials: Credentials | None = None
     is_output_default: bool = False  # whether neither a flag nor a variable chose `output`
+    is_endpoint_default: bool = False  # no endpoints were given, and no local cluster runs
     is_timeout_default: bool = False
 
     @property
@@ -350,6 +353,7 @@ def client_command(function: Callable[..., R]) -> Callable[..., R]:
             tls_settings=tls_settings,
             credentials=passwords.credentials_from(options),
             is_output_default=not options["output"],
+            is_endpoint_default=endpoints == (DEFAULT_ENDPOINT,) and not _explicit_endpoints(options["endpoints"]),
             is_timeout_default=not options["timeout_s"],
         )
         return function(settings, *args, **kwargs)

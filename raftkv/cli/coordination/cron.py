@@ -8,6 +8,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from raftkv.cli.common.hints import warn_of_options_after_command
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
 from raftkv.durations import parse_seconds
@@ -22,6 +23,7 @@ class CronCommand(ClientCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, and check that exactly COMMAND follows `--`."""
+        warn_of_options_after_command(ctx, args, own_arguments=2)
         try:
             unparsed = super().parse_args(ctx, list(args))
         except click.NoSuchOption as error:

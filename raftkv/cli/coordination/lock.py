@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from raftkv.cli.common.errors import refuse_on_windows
-from raftkv.cli.common.hints import with_connection
+from raftkv.cli.common.hints import warn_of_options_after_command, with_connection
 from raftkv.cli.common.options import ClientCommand, Duration, Settings, TimeToLive, client_command
 from raftkv.cli.common.ranges import argument_bytes
 
@@ -21,6 +21,7 @@ class LockCommand(ClientCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, adding a hint if `--` or NAME seems to be missing."""
+        warn_of_options_after_command(ctx, args, own_arguments=1)
         try:
             unparsed = super().parse_args(ctx, list(args))
             # If $NAME is unset, `lock $NAME -- COMMAND` becomes `lock -- COMMAND`. COMMAND is then taken as the lock's
@@ -56,7 +57,7 @@ def _check_name(ctx: click.Context, param: click.Parameter, value: str) -> bytes
 
 @click.command(cls=LockCommand)
 @click.argument("name", callback=_check_name)
-@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- COMMAND...]")
 @_ttl_option
 @click.option(
     "--wait",

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftkv._pb import kv_pb2
 from raftkv.cli.common.calls import create_client, run_coroutine
@@ -53,7 +54,18 @@ RELEASE_TIMEOUT_S = 5.0  # if the release times out, the lock remains held until
 
 def hold_until_signal(settings: Settings, name: bytes, *, ttl_s: float, wait_s: float | None) -> int:
     """Run `lock NAME`: acquire the lock, print its key, and hold it until a signal arrives."""
-    return run_coroutine(_hold(settings, lambda client: client.lock(name, ttl_s, owner=b"", timeout=wait_s)))
+    note_after_s = _note_delay_s(settings, wait_s)
+    return run_coroutine(
+        _hold(settings, lambda client: client.lock(name, ttl_s, owner=b"", timeout=wait_s), note_after_s)
+    )
+
+
+def _note_delay_s(settings: Settings, wait_s: float | None) -> float | None:
+    """If --timeout may have been meant as --wait, return how long to wait before saying so."""
+    context = click.get_current_context()
+    sources = {each.get_parameter_source("timeout_s") for each in (context, context.find_root())}
+    # The margin lets the error of an unreachable cluster come first.
+    return settings.timeout_s + 0.5 if wait_s is None and ParameterSource.COMMANDLINE in sources else None
 
 
 def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: float) -> int:
@@ -61,14 +73,14 @@ def lead_until_signal(settings: Settings, name: bytes, value: bytes, *, ttl_s: f
     return run_coroutine(_hold(settings, lambda client: client.election(name, ttl_s).campaign(value)))
 
 
-async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) -> int:
+async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock], note_after_s: float | None = None) -> int:
     """Acquire the lock or leadership, print its key, and hold it until a signal arrives. Return the exit code."""
     signals = Signals()  # the future `signals.first_signal` resolves on SIGINT, SIGTERM or SIGHUP
     with signals.handlers_installed():
         async with create_client(settings) as client:
             lock = make_lock(client)
             try:
-                await _acquire(lock, signals)
+                await _acquire(lock, signals, note_after_s)
             except Interrupted as interrupted:
                 return interrupted.exit_code
             lock_lost = asyncio.ensure_future(lock.lost.wait())
@@ -83,10 +95,12 @@ async def _hold(settings: Settings, make_lock: Callable[[AsyncClient], Lock]) ->
     return 0
 
 
-async def _acquire(lock: Lock, signals: Signals) -> None:
+async def _acquire(lock: Lock, signals: Signals, note_after_s: float | None) -> None:
     """Acquire the lock. If a signal arrives first, cancel the attempt and raise Interrupted."""
     acquire_task = asyncio.ensure_future(lock.acquire())
-    await _wait_for_first(acquire_task, signals.first_signal)
+    if not await _wait_for_first(acquire_task, signals.first_signal, timeout_s=note_after_s):
+        click.echo("Note: still waiting for the lock; --timeout limits each request, and --wait the wait", err=True)
+        await _wait_for_first(acquire_task, signals.first_signal)
     if not signals.first_signal.done():
         await acquire_task
         return
@@ -97,8 +111,9 @@ async def _acquire(lock: Lock, signals: Signals) -> None:
     raise Interrupted(signals.first_signal.result())
 
 
-async def _wait_for_first(*futures: asyncio.Future[Any]) -> None:
-    await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+async def _wait_for_first(*futures: asyncio.Future[Any], timeout_s: float | None = None) -> bool:
+    done, _ = await asyncio.wait(futures, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+    return bool(done)
 
 
 async def _release(lock: Lock) -> None:
@@ -133,6 +148,7 @@ def run_while_held(
     Args:
         grace_s: if the lock is lost, the child gets SIGTERM, and then SIGKILL after this many seconds.
     """
+    note_after_s = _note_delay_s(settings, wait_s)
 
     async def acquire_and_run() -> int:
         signals = Signals()
@@ -142,7 +158,7 @@ def run_while_held(
                     lock = client.lock(name, ttl_s, timeout=wait_s)
                     # These variables let the child connect to the same cluster.
                     environment = settings.child_environment(client.endpoints)
-                    return await _run_while_held(lock, command, grace_s, signals, environment)
+                    return await _run_while_held(lock, command, grace_s, signals, environment, note_after_s)
                 except Interrupted as interrupted:
                     return interrupted.exit_code
                 except LockTimeout as error:
@@ -156,10 +172,15 @@ def run_while_held(
 
 
 async def _run_while_held(
-    lock: Lock, command: Sequence[str], grace_s: float, signals: Signals, environment: Mapping[str, str]
+    lock: Lock,
+    command: Sequence[str],
+    grace_s: float,
+    signals: Signals,
+    environment: Mapping[str, str],
+    note_after_s: float | None,
 ) -> int:
     """Acquire the lock, run `command` as a child, and release the lock. Return the child's exit code."""
-    await _acquire(lock, signals)
+    await _acquire(lock, signals, note_after_s)
     try:
         child = await Child.start(command, {**environment, **lock_variables(lock.key, lock.fence)})
         exit_code = await _wait_for_child(child, lock, grace_s, signals)

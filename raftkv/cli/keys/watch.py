@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from raftkv.cli.common.completers import complete_keys
+from raftkv.cli.common.hints import warn_of_options_after_command
 from raftkv.cli.common.options import ClientCommand, Settings, client_command
 from raftkv.cli.common.ranges import parse_key_range
 
@@ -18,6 +19,7 @@ class WatchCommand(ClientCommand):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Split off the child command, then let click parse the remaining arguments."""
+        warn_of_options_after_command(ctx, args, own_arguments=2)
         watch_args, command = self._split(ctx, args)
         try:
             unparsed = super().parse_args(ctx, watch_args)

@@ -27,7 +27,7 @@ from raftkv.cli.common import completers
 from raftkv.cli.common.options import FORMATS, Duration, SuggestingGroup
 from raftkv.cli.printing import output
 from raftkv.cli.printing.answers import print_answer
-from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines
+from raftkv.cli.printing.down_nodes import down_lines, fetch_down_lines, heal_lines
 from raftkv.cli.signals import run_until_signal
 from raftkv.cluster_size import MEMBERS_MAX
 from raftkv.local.faults.kinds import INJECTED_FAULTS
@@ -293,6 +293,9 @@ def _detach(directory: Path, topology: Topology, config: Path | None, extra_opti
         click.echo(dashboard_message)
     click.echo(f"running in {directory} (supervisor pid {supervisor.pid}); `{down_command}` stops it")
     click.echo("\n".join(_export_lines(layout)))
+    if not layouts.is_default_everywhere(directory):
+        export = f"export RAFTKV_CLUSTER_DIR={shell_word(directory)}"
+        click.echo(f"Note: clients fail over only with the variables above; `{export}` replaces --dir", err=True)
     supervisor.returncode = 0  # suppress Popen's "still running" warning; the supervisor is meant to outlive us
 
 
@@ -331,6 +334,9 @@ def status(directory: Path | None, output_format: str, watch: bool) -> None:
     )
     if output_format == "table":
         for line in _trouble_lines(directory, rows):
+            click.echo(line, err=True)
+    if output_format != "json":
+        for line in heal_lines(directory, _fetch_faults(directory)):
             click.echo(line, err=True)
 
 

@@ -539,11 +539,12 @@ class Client(BlockingCoordination, twin=AsyncClient):
         *,
         ttl: Duration | None = None,
         max_retries: int | None = None,
+        guards: Guards = (),
         timeout: TimeoutArg = DEFAULT,
     ) -> KeyValue:
         """See `AsyncClient.update`. `change` is called in the loop thread, so it must not use a blocking client."""
         return self._loop_thread.run(
-            self._wrapped.update(key, change, ttl=ttl, max_retries=max_retries, timeout=timeout)
+            self._wrapped.update(key, change, ttl=ttl, max_retries=max_retries, guards=guards, timeout=timeout)
         )
 
     def compact(self, revision: int, *, physical: bool = False, timeout: TimeoutArg = DEFAULT) -> CompactResult:

@@ -26,6 +26,7 @@ async def call_once(
     purpose: RoutingPurpose,
     *,
     timeout_s: float,
+    is_default: bool = False,
     tls: TLS | None = None,
     user: str | None = None,
     password: str | None = None,
@@ -34,6 +35,7 @@ async def call_once(
     credentials = credentials_from(user, password)
     pool = Pool(
         resolve_endpoints(endpoints, tls=tls is not None),
+        is_default=is_default,
         routing="auto",
         breaker=BreakerConfig(),
         hooks=Hooks(None),

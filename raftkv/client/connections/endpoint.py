@@ -122,6 +122,12 @@ class Endpoint(Node):
         """Return whether the channel is connected. This check takes only 0.1 µs."""
         return self._get_state() is READY
 
+    def is_silent(self) -> bool:
+        """Return whether the node leaves attempts to connect unanswered, rather than refusing them."""
+        error = cast("Channel", self.channel).connect_error if self.uses_builtin_rpc else self.connect_error
+        has_timed_out = " within " in error or "timed out" in error
+        return has_timed_out if error else self._get_state() is ChannelState.CONNECTING
+
     def connectivity(self, *, connect: bool = False) -> ChannelState:
         """Return the channel's state. With `connect`, an idle channel starts to connect."""
         return self._get_state(connect)

@@ -54,6 +54,7 @@ class ClusterMonitor:
         self._pool: Final = pool
         self._discovery_requested = asyncio.Event()
         self._writes_held = asyncio.Event()
+        self._announced = (0, 0)  # the term and the leader
         self._is_status_denied = False  # etcd 3.5.30 shows the status only to root
         self.has_calls: Final = asyncio.Event()  # set this when a unary call starts
         self._probe_requested: dict[Endpoint, asyncio.Event] = defaultdict(asyncio.Event)
@@ -115,6 +116,9 @@ class ClusterMonitor:
         pool, view = self._pool, self._pool.view
         if pool.counters.leader_changes:
             pool.members.check_soon()
+        if self._announced == (view.term, view.leader_id):  # the view forgets its leader when it learns the cluster id
+            return
+        self._announced = (view.term, view.leader_id)
         pool.counters.leader_changes += 1
         leader, name = view.leader(), pool.members.names.get(view.leader_id, "")
         LOG.debug("raftkv client: member %x%s leads term %d", view.leader_id, name and f" ({name})", view.term)

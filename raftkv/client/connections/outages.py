@@ -15,6 +15,8 @@ if TYPE_CHECKING:
 
 NO_QUORUM_TEXT: Final = "no node can serve requests: the cluster has no leader or no quorum"
 START_HINT: Final = "`raftkv cluster start` starts the local nodes that are down"
+DIRECTORY_HINT: Final = "for a cluster that was started with --dir, set RAFTKV_CLUSTER_DIR"
+UP_HINT: Final = f"start a local cluster with `raftkv cluster up`, or set RAFTKV_ENDPOINTS; {DIRECTORY_HINT}"
 LOCAL_NODES_KEPT_S: Final = 0.25  # thousands of calls may fail at once, and must not each read the state file
 
 
@@ -32,14 +34,11 @@ class Outages:
 
     def no_quorum(self) -> str:
         """Describe a cluster whose nodes answer but do not serve."""
-        pool, local = self._pool, self._local()
-        down = [each.address for each in pool.endpoints if not each.is_ready()]
+        pool = self._pool
         parts = [NO_QUORUM_TEXT]
         if missing := [each.address for each in pool.endpoints if each.suspect or not each.is_ready()]:
             parts.append(f"no answer from {self._list(missing)}")
-        if any(map(local.name_at, down)):
-            parts.append(START_HINT)
-        return "; ".join(parts)
+        return "; ".join([*parts, *self._local_remedies()])
 
     def unreachable(self) -> str:
         """Describe the failure to connect. A proxy's address is not shown, because it may contain a password."""
@@ -63,11 +62,27 @@ class Outages:
         if others := others or pool.members.unused_addresses():
             yield f"the cluster also has {self._list(others)}: add them to the endpoints, so that the client fails over"
         if local_names:
-            yield START_HINT
+            yield from self._local_remedies()
+        elif pool.is_default and others:
+            yield DIRECTORY_HINT
         elif pool.is_default and local.names:
             yield f"a local cluster runs at other addresses: to use it, `export {settings}`"
         elif pool.is_default:
-            yield "start a local cluster with `raftkv cluster up`, or set RAFTKV_ENDPOINTS"
+            yield UP_HINT
+
+    def _local_remedies(self) -> Iterable[str]:
+        """A dead node refuses connections, a paused one is silent, and one behind a partition answers."""
+        local = self._local()
+        nodes = {name: each for each in self._pool.endpoints if (name := local.name_at(each.address))}
+        missing = [name for name, each in nodes.items() if each.suspect or not each.is_ready()]
+        silent = [name for name in missing if nodes[name].is_ready() or nodes[name].is_silent()]
+        if silent != missing:
+            yield START_HINT
+        if silent:
+            yield f"`raftkv cluster resume {' '.join(silent)}` resumes the local nodes that are paused"
+        if nodes and not missing:
+            knows_all = len(nodes) == len(local.names)
+            yield "`raftkv cluster heal` removes injected faults" if knows_all else "see `raftkv cluster status`"
 
     def _list(self, addresses: Iterable[str]) -> str:
         pool, local = self._pool, self._local()

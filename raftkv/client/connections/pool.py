@@ -113,7 +113,7 @@ class Pool:
         is_default: bool = False,
     ) -> None:
         self.addresses = tuple(endpoints)  # each as `host:port`
-        self.is_default: Final = is_default  # neither an argument nor a variable has named the endpoints
+        self.is_default = is_default  # neither an argument nor a variable has named the endpoints
         self.hooks: Final = hooks  # the user's event callbacks
         self.loop: asyncio.AbstractEventLoop | None = None  # None until the first call opens the pool
         self.random: Final = random.Random()  # for backoff jitter and for breaking ties between endpoints

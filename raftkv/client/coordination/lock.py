@@ -19,7 +19,6 @@ import os
 import socket
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, NoReturn, Self
 from urllib.parse import quote_from_bytes, unquote_to_bytes
 
@@ -27,7 +26,16 @@ from raftkv.client.coordination.base_lock import BaseLock
 from raftkv.client.coordination.contender import Contender, read_holder
 from raftkv.client.errors import ConfigError
 from raftkv.client.keys import Namespace, Text, to_bytes  # `Text` is str or bytes
-from raftkv.client.options import DEFAULT, Default, Duration, TimeoutArg, timeout_from, to_seconds
+from raftkv.client.options import (
+    DEFAULT,
+    Default,
+    Duration,
+    Timeout,
+    TimeoutArg,
+    check_seconds,
+    timeout_from,
+    to_seconds,
+)
 from raftkv.client.results import KeyValue
 
 if TYPE_CHECKING:
@@ -141,9 +149,9 @@ class Lock(BaseLock[Contender]):
 
     def _timeout_s(self, timeout: TimeoutArg) -> float | None:
         """Convert a `timeout` argument, which may also be a `Timeout` object, to the total seconds to wait."""
-        if timeout in (0, timedelta(0)) and not isinstance(timeout, bool):
-            return 0.0  # `timeout_from` would reject 0
-        return timeout_from(timeout, self._context.timeout).total
+        if timeout is None or timeout is DEFAULT or isinstance(timeout, Timeout):
+            return timeout_from(timeout, self._context.timeout).total
+        return 0.0 if timeout == 0 and timeout is not False else check_seconds("timeout", timeout, allow_zero=True)
 
     def _new_acquisition(self) -> Contender:
         context = self._context

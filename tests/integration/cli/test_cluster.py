@@ -10,11 +10,12 @@ import shlex
 import signal
 import socket
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
-from tests.support.commands import RAFTKV, Terminal, wait_gone
+from tests.support.commands import RAFTKV, Terminal, run_raftkv, wait_gone
 
 # More than twenty commands in a test, each a process: on a busy machine the start of one takes seconds.
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -106,6 +107,25 @@ def test_the_banner_and_the_way_back_are_pasted_into_another_shell(terminal: Ter
     )
     assert "`" not in terminal.call("cluster", "status", *there)
     terminal.call("cluster", "down", *there)
+
+
+@pytest.mark.failover
+def test_every_report_of_a_partition_names_heal(terminal: Terminal) -> None:
+    def printed(*words: str) -> str:
+        done = run_raftkv(*words, env=terminal.environment | {"RAFTKV_TIMEOUT": "2s"})
+        return done.stdout + done.stderr
+
+    assert "`export RAFTKV_CLUSTER_DIR=" in printed("cluster", "up", "-n", "3", "--base-port", "0", "--detach")
+    terminal.call("cluster", "partition", "n1/n2/n3")
+    deadline = time.monotonic() + 60
+    while "`raftkv cluster heal`" not in (text := printed("get", "k")):  # until the leader has stepped down
+        assert time.monotonic() < deadline, text
+    for words in ("status", "cluster status", "cluster start", "doctor"):
+        text = printed(*words.split())
+        assert "`raftkv cluster heal` removes it" in text, text
+        assert "member remove" not in text
+    terminal.call("cluster", "heal")
+    assert "heal" not in printed("cluster", "status")
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGKILL, -9)])

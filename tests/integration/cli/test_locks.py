@@ -91,3 +91,13 @@ def test_lock_list_takes_the_lock_named_list(endpoints, terminal, locks):
     assert [lock["name"] for lock in locks("list", "-o", "json")] == ["list"]
     holder.terminate()
     assert holder.wait(60) == 0
+
+
+def test_a_wait_longer_than_timeout_names_the_option_wait(endpoints, terminal, blocking_client, raftkv_namespace):
+    with blocking_client.lock("report"):
+        name = f"{raftkv_namespace}report"
+        waiter = terminal.start(
+            "lock", name, "--endpoints", ",".join(endpoints), "--timeout", "2s", "--", "echo", "ran"
+        )
+        assert "--wait" in waiter.stderr.readline()
+    assert (waiter.stdout.read(), waiter.wait(60)) == ("ran\n", 0)

@@ -215,3 +215,30 @@ def test_a_subclass_of_a_task_is_not_taken_for_a_slip(sync) -> None:
             super().__init__(sync, "t", print)
 
     assert not Task().leading
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_update_writes_only_while_its_guards_hold(sync: Client, ttl) -> None:
+    with sync.lock("l") as lock:
+        guard = lock.guard()
+        assert sync.update("k", lambda old: "1", ttl=ttl, guards=[lock]).text == "1"
+    with pytest.raises(LockLost):
+        sync.update("k", lambda old: "2", ttl=ttl, guards=guard)
+    assert sync.get("k").text == "1"
+
+
+@pytest.mark.parametrize("options", [{}, {"if_absent": True}])
+def test_a_wrong_lease_argument_is_named(sync: Client, options) -> None:
+    with pytest.raises(LeaseNotFound, match="pass ttl=5") as raised:
+        sync.put("k", "v", lease=5, **options)
+    assert raised.value.message == "etcdserver: requested lease not found"
+    for wrong, text in (("5", "lease must be .* not str"), (sync.lock("l"), "pass it in `guards`")):
+        with pytest.raises(TypeError, match=text):
+            sync.put("k", "v", lease=wrong, **options)
+
+
+def test_wrong_options_name_what_is_valid(sync: Client) -> None:
+    with pytest.raises(ConfigError, match="from 0 on"):
+        sync.lock("l", timeout=-1).acquire()
+    with pytest.raises(ConfigError, match=r"tls: .*raftkv\.TLS"):
+        Client(sync.endpoints, tls=True)

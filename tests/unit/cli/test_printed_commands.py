@@ -23,6 +23,7 @@ from raftkv.local.status import NodeRow
 from raftkv.user_text import shell_word
 from tests.support import ROOT
 from tests.support.commands import cli_runner
+from tests.support.ports import own_port
 from tests.unit.cli.running import run
 
 ODD_NAMES = ["two  spaces", "it's $HOME *", "a`id`b!x\\", "tab\tline\n\x1b[2J", "caf\udce9\xa0"]
@@ -104,6 +105,8 @@ def test_a_remedy_gets_the_connection_flags_but_no_password(monkeypatch: pytest.
         ("set k v", "Did you mean 'put'?"),
         ("server", "Did you mean 'cluster up'?"),
         ("kill leader", "Did you mean 'cluster kill'?"),
+        ("leader", "Did you mean 'cluster status'?"),
+        ("unlock x", "released when its holder ends"),
         ("help statsu", "Did you mean 'status'?"),
         ("cluster list", "Did you mean 'status'?"),
         ("cluster strat", "Did you mean 'start'?"),
@@ -139,3 +142,30 @@ def test_a_supervisor_without_start_restarts_only_what_is_down(monkeypatch: pyte
     assert [control.start_nodes(tmp_path, target) for target in ("all", "n2,n4", "n3")] == [["n1", "n4"], ["n4"], []]
     with pytest.raises(UnknownNode):
         control.start_nodes(tmp_path, "n9")
+
+
+@pytest.mark.parametrize(
+    ("words", "options"),
+    [
+        ("lock x df -h /", "-h"),
+        ("lock x echo -w hi", "-w"),
+        ("lock --ttl 5 x ./missing j.sh --timeout 30 --ttl=60 file", "--timeout, --ttl"),
+        ("cron x @daily df -h", "-h"),
+        ("watch k sh j.sh -h", "-h"),
+        ("lock x --ttl 5 --wait 1 -h", ""),
+        ("lock x --ttl 5 -- ./missing -h", ""),
+        ("watch a b --rev 3 -h", ""),
+    ],
+)
+def test_an_option_after_a_command_without_dashes_is_named(words: str, options: str) -> None:
+    assert re.findall("Warning: raftkv reads (.*) itself", run(*words.split()).stderr) == [options] * bool(options)
+
+
+@pytest.mark.parametrize("words", ["get a", "status", "lock x -- true"])
+def test_only_a_command_without_endpoints_suggests_a_local_cluster(words: str, monkeypatch, tmp_path: Path) -> None:
+    address = f"127.0.0.1:{own_port()}"
+    monkeypatch.setattr("raftkv.cli.common.options.DEFAULT_ENDPOINT", address)
+    monkeypatch.setattr("raftkv.client.connections.local_cluster.DEFAULT_ENDPOINT", address)
+    variables = {"RAFTKV_CLUSTER_DIR": str(tmp_path), "RAFTKV_TIMEOUT": "0.2"}
+    assert "`raftkv cluster up`" in run(*words.split(), **variables).stderr
+    assert "cluster up" not in run("--endpoints", address, *words.split(), **variables).stderr

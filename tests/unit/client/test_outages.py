@@ -228,3 +228,43 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
         with pytest.raises(NoLeaderInTime, match=f"asked {survivor.name} ") as raised:
             await client.get("k")
         assert raised.value.member_name == failures[-1].name == survivor.name
+
+
+# The next step.
+
+
+@pytest.mark.parametrize("timeout", [1, 8])  # before and after the first attempt to connect has timed out
+@pytest.mark.parametrize("count", [2, 3])
+async def test_silent_local_nodes_are_to_be_resumed_not_started(virtual, tmp_path, count, timeout):
+    for member in (await cluster_up(virtual, tmp_path))[:count]:
+        member.loop.stall(30)
+    await asyncio.sleep(3)
+    async with AsyncClient(timeout=timeout) as client:
+        text = await error_of(client.get("k"))
+    assert f"`raftkv cluster resume {' '.join(['n1', 'n2', 'n3'][:count])}`" in text
+    assert "cluster start" not in text
+    await asyncio.sleep(30)
+
+
+async def test_a_cluster_in_another_directory_is_not_to_be_started_again(virtual, tmp_path):
+    (tmp_path / "mine").mkdir()
+    first, *_ = await cluster_up(virtual, tmp_path / "mine")
+    async with AsyncClient() as client:
+        await client.put("k", "1")
+        await first.crash()
+        text = await error_of(client.get("k"))
+    assert "RAFTKV_CLUSTER_DIR" in text
+    assert "cluster up" not in text
+
+
+async def test_a_leader_is_announced_once_per_term(virtual):
+    await virtual.start(3)
+    seen = []
+    async with virtual.client(event_hooks={"leader": seen.append}) as client:
+        await client.put("k", "1")
+        await asyncio.sleep(1)
+        client._context.pool.view.cluster_id = 0  # as if the put had been answered before any status
+        client._context.pool.view._effects.find_leader()
+        await asyncio.sleep(1)
+        assert client._context.pool.view.cluster_id
+        assert len(seen) == client.stats().leader_changes == 1

@@ -221,7 +221,7 @@ async def test_a_kept_directory_is_taken_up_again_with_the_same_ports(tmp_path: 
             await AsyncLocalCluster(directory=tmp_path / "c", command=STANDIN).start()
     async with AsyncLocalCluster(directory=tmp_path / "c", command=STANDIN) as again:
         assert again.endpoints == endpoints
-    with pytest.raises(TopologyMismatch, match="with nodes 2, not 3"):
+    with pytest.raises(TopologyMismatch, match="with 2 nodes, not 3"):
         await AsyncLocalCluster(3, directory=tmp_path / "c", command=STANDIN).start()
     assert (tmp_path / "c" / "n1" / "node.log").exists()
 
