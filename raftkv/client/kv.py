@@ -45,6 +45,7 @@ from raftkv.client.txn import (
     TxnBuilder,
     delete_result,
     guards_of,
+    guards_to_keep,
     put_result,
     range_result,
     txn_result,
@@ -518,10 +519,11 @@ class KV:
         """Begin a transaction: `await client.txn().when(...).then(...).otherwise(...).commit()`.
 
         Args:
-            guards: as in `put`.
+            guards: as in `put`. A lock must be held from this call until the commit.
 
         Same as etcd v3 `Txn`. Nothing is sent before `commit`.
         """
+        guards = guards_to_keep(guards)
 
         def send(branches: Branches, timeout: TimeoutArg) -> Awaitable[TxnResult]:
             return self.commit(branches, guards=guards, timeout=timeout)

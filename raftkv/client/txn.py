@@ -13,9 +13,9 @@ values. Passing messages to constructors would copy them once for each level, wh
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar
+from typing import Any, Final, Generic, NoReturn, Protocol, Self, TypeAlias, TypeVar, cast
 
 from raftkv._pb import kv_pb2
 from raftkv.client.errors import InvalidRequest
@@ -201,6 +201,13 @@ def guards_of(guards: Any) -> tuple[Guard, ...]:
         return ()
     is_several = isinstance(guards, Iterable) and not isinstance(guards, str | bytes)
     return tuple(map(_guard_of, guards if is_several else [guards]))
+
+
+def guards_to_keep(guards: Any) -> Guards:
+    """Like `guards_of`, for use in later calls, by when an iterator is used up and a lock may be held anew."""
+    found = guards_of(guards)
+    is_plain = isinstance(guards, Collection) and tuple(guards) == found
+    return cast("Guards", guards) if is_plain else found  # the caller may still add to a list of guards
 
 
 def _guard_of(given: Any) -> Guard:

@@ -58,6 +58,7 @@ from raftkv.client.txn import (
     Branches,  # a whole transaction: its conditions and its two lists of operations
     Guards,  # make a write fail unless the given locks are still held
     TxnBuilder,
+    guards_to_keep,
 )
 from raftkv.rpc.grpc_library import grpc
 
@@ -522,6 +523,7 @@ class Client(BlockingCoordination, twin=AsyncClient):
 
     def txn(self, *, guards: Guards = ()) -> BlockingTxn:
         """See `AsyncClient.txn`. Here, `commit()` blocks and returns the result."""
+        guards = guards_to_keep(guards)
 
         def send(branches: Branches, timeout: TimeoutArg) -> TxnResult:
             return self.commit(branches, guards=guards, timeout=timeout)

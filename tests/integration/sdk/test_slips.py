@@ -125,6 +125,21 @@ def test_guards_from_an_iterator_survive_a_retry(sync) -> None:
         blocking.Counter(sync, "c").add(guards=iter([guard]))
 
 
+@pytest.mark.parametrize("form", ["lock", "list", "iterator", "guard that is added later"])
+async def test_a_transaction_keeps_the_guards_of_the_hold_in_which_it_began(client, sync, form) -> None:
+    lock, later = await client.lock("l").acquire(), []
+    forms = {"lock": lambda: lock, "list": lambda: [lock], "iterator": lambda: iter([lock.guard()])}
+    ours, theirs = (each.txn(guards=forms.get(form, lambda: later)()).then(Put("k", "v")) for each in (client, sync))
+    later.append(lock.guard())
+    await lock.release()
+    async with lock:
+        for _ in range(2):
+            with pytest.raises(LockLost):
+                await ours.commit()
+            with pytest.raises(LockLost):
+                theirs.commit()
+
+
 def test_an_election_guards_only_while_it_leads(sync) -> None:
     election = sync.election("e")
     for _ in range(2):
