@@ -55,8 +55,8 @@ class RaftkvError(Exception):
             details = [self.endpoint, "1 attempt" if self.attempts == 1 else f"{self.attempts} attempts"]
         if self.limit_s is not None:
             details.append(f"time limit {round(self.limit_s, 2):g} s")
-        text = f"{self.message}; asked {self.member_name}" if self.member_name else self.message
-        return f"{text} ({', '.join(details)})" if details else text
+        text = f"{self.message} ({', '.join(details)})" if details else self.message
+        return f"{text}; asked {self.member_name}" if self.member_name else text
 
 
 class ConfigError(RaftkvError):

@@ -225,7 +225,7 @@ async def test_hooks_logs_and_errors_name_the_member(virtual, caplog):
         await lose_quorum(virtual)
         (survivor,) = [each for each in virtual.members if each.is_up]
         await asyncio.sleep(2)
-        with pytest.raises(NoLeaderInTime, match=f"asked {survivor.name} ") as raised:
+        with pytest.raises(NoLeaderInTime, match=f"asked {survivor.name}$") as raised:
             await client.get("k")
         assert raised.value.member_name == failures[-1].name == survivor.name
 
