@@ -14,7 +14,7 @@ import math
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
@@ -60,6 +60,30 @@ class _Claimed(BaseTrigger):
 
     def __str__(self) -> str:
         return self._text
+
+
+class _RunTimes(list[datetime]):
+    """The times that an executor gets. A pool that cannot start a worker raises, but keeps them in its queue."""
+
+    def __init__(self, times: list[datetime]) -> None:
+        super().__init__(times)
+        self._lock, self._submitter = threading.Lock(), threading.get_ident()
+        self._is_taken = False
+
+    def withdraw(self) -> bool:
+        """Leave nothing to run. Return False if a worker has already taken the times."""
+        with self._lock:
+            if not self._is_taken:
+                self.clear()
+            return not self._is_taken
+
+    def __iter__(self) -> Iterator[datetime]:
+        with self._lock:
+            self._is_taken |= threading.get_ident() != self._submitter
+            return iter(self[:])
+
+    def __reduce__(self) -> tuple[Any, ...]:  # for a pool of processes
+        return list, (list(self),)
 
 
 @dataclass(eq=False)
@@ -161,13 +185,17 @@ class Dispatcher:
             if job.id not in self._claimed:
                 return  # under gevent, a fork has copied this call, and the parent runs the job
             self._started.setdefault(job.id, []).append(firing)
+            times = _RunTimes(run_times)
             try:
-                self._scheduler._lookup_executor(firing.executor).submit_job(job, run_times)
+                self._scheduler._lookup_executor(firing.executor).submit_job(job, times)
             except MaxInstancesReachedError:
                 raise
             except BaseException as error:
-                firing.error = f"{type(error).__name__}: {error}"
                 self._started[job.id].remove(firing)
+                if times.withdraw():
+                    firing.error = f"{type(error).__name__}: {error}"
+                else:
+                    self._end_without_outcome(firing)
                 raise
             finally:
                 if not firing.error:
@@ -231,8 +259,11 @@ class Dispatcher:
                     firing.idle_since = min(firing.idle_since, now)
                 if now - firing.idle_since > self._ttl_s:  # other listeners may delay the event
                     self._started[firing.job.id].remove(firing)
-                    for run in firing.runs.values():
-                        self._group.end(run, "failed", NO_OUTCOME)
+                    self._end_without_outcome(firing)
+
+    def _end_without_outcome(self, firing: _Firing) -> None:
+        for run in firing.runs.values():
+            self._group.end(run, "failed", NO_OUTCOME)
 
     def _obstacle(self) -> str:
         """Return why this process cannot start jobs now, if so."""

@@ -1,6 +1,7 @@
 """The job store with executors that report at awkward moments, or never. A dictionary stands in for the cluster."""
 
 import itertools
+import pickle
 import threading
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -10,6 +11,7 @@ import pytest
 from apscheduler import events
 from apscheduler.executors.base import BaseExecutor
 from apscheduler.executors.debug import DebugExecutor
+from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 
 from raftkv.integrations.apscheduler import JobStore, dispatcher
@@ -61,6 +63,42 @@ def test_a_run_without_an_outcome_does_not_reserve_its_job_forever(scheduler, gr
     executor._run_job_error("job", OSError("killed"))  # as when a process of a pool dies
     until(lambda: group.end.called, timeout_s=10)
     group.end.assert_called_once_with(group.begin.return_value, "failed", "its executor has reported no outcome")
+
+
+@pytest.mark.parametrize("is_taken", [False, True], ids=["stays in the queue", "another worker takes it"])
+def test_a_firing_runs_once_although_its_pool_cannot_start_a_thread(scheduler, group, monkeypatch, is_taken):
+    runs, is_free, start = [], threading.Event(), threading.Thread.start
+
+    def refuse(thread):
+        if not thread.name.startswith("pool"):
+            return start(thread)
+        monkeypatch.setattr(threading.Thread, "start", start)
+        if is_taken:
+            is_free.set()
+            until(lambda: runs)
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setitem(globals(), "work", lambda: runs.append(1))
+    scheduler.jobstore_retry_interval = 0.05
+    scheduler.add_executor(executor := ThreadPoolExecutor(2, {"thread_name_prefix": "pool"}), "pool")
+    executor._pool.submit(is_free.wait)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    try:
+        scheduler.add_job(f"{__name__}:work", id="job", executor="pool", **YEARLY)
+        until(lambda: group.end.call_count >= 2 - is_taken)
+    finally:
+        is_free.set()
+    executor.shutdown()
+    assert runs == [1]
+    errors = [call.args[2] for call in group.end.call_args_list]
+    refusal = "cannot start 'job': RuntimeError: can't start new thread"
+    assert errors == ([dispatcher.NO_OUTCOME] if is_taken else [refusal, ""])
+
+
+def test_a_pool_of_processes_gets_no_times_that_were_withdrawn():
+    sent, withdrawn = (dispatcher._RunTimes([YEARLY["next_run_time"]]) for _ in range(2))
+    assert withdrawn.withdraw()
+    assert pickle.loads(pickle.dumps([sent, withdrawn])) == [[YEARLY["next_run_time"]], []]
 
 
 def test_a_listener_can_remove_a_job_that_ends_while_it_is_submitted(scheduler):
