@@ -17,7 +17,7 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/quota.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"i\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08max_keys\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\x04\x12\x11\n\tused_keys\x18\x04 \x01(\x04\x12\x12\n\nused_bytes\x18\x05 \x01(\x04\"F\n\x0fQuotaSetRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08max_keys\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\x04\"d\n\x10QuotaSetResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12%\n\x05quota\x18\x02 \x01(\x0b\x32\x16.raftkv.v1.PrefixQuota\"$\n\x12QuotaDeleteRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\"Q\n\x13QuotaDeleteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\"\x1f\n\x10QuotaListRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"z\n\x11QuotaListResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06quotas\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.PrefixQuota\x12\x12\n\nlimits_key\x18\x03 \x01(\x08\x32\xe2\x01\n\x05Quota\x12\x43\n\x08QuotaSet\x12\x1a.raftkv.v1.QuotaSetRequest\x1a\x1b.raftkv.v1.QuotaSetResponse\x12L\n\x0bQuotaDelete\x12\x1d.raftkv.v1.QuotaDeleteRequest\x1a\x1e.raftkv.v1.QuotaDeleteResponse\x12\x46\n\tQuotaList\x12\x1b.raftkv.v1.QuotaListRequest\x1a\x1c.raftkv.v1.QuotaListResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/quota.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"i\n\x0bPrefixQuota\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08max_keys\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\x04\x12\x11\n\tused_keys\x18\x04 \x01(\x04\x12\x12\n\nused_bytes\x18\x05 \x01(\x04\"F\n\x0fQuotaSetRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x10\n\x08max_keys\x18\x02 \x01(\x04\x12\x11\n\tmax_bytes\x18\x03 \x01(\x04\"d\n\x10QuotaSetResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12%\n\x05quota\x18\x02 \x01(\x0b\x32\x16.raftkv.v1.PrefixQuota\"$\n\x12QuotaDeleteRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\"Q\n\x13QuotaDeleteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x0f\n\x07\x64\x65leted\x18\x02 \x01(\x08\"\x1f\n\x10QuotaListRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\"\x90\x01\n\x11QuotaListResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06quotas\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.PrefixQuota\x12\x12\n\nlimits_key\x18\x03 \x01(\x08\x12\x14\n\x0ckey_has_room\x18\x04 \x01(\x08\x32\xe2\x01\n\x05Quota\x12\x43\n\x08QuotaSet\x12\x1a.raftkv.v1.QuotaSetRequest\x1a\x1b.raftkv.v1.QuotaSetResponse\x12L\n\x0bQuotaDelete\x12\x1d.raftkv.v1.QuotaDeleteRequest\x1a\x1e.raftkv.v1.QuotaDeleteResponse\x12\x46\n\tQuotaList\x12\x1b.raftkv.v1.QuotaListRequest\x1a\x1c.raftkv.v1.QuotaListResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,8 +36,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_QUOTADELETERESPONSE']._serialized_end=460
   _globals['_QUOTALISTREQUEST']._serialized_start=462
   _globals['_QUOTALISTREQUEST']._serialized_end=493
-  _globals['_QUOTALISTRESPONSE']._serialized_start=495
-  _globals['_QUOTALISTRESPONSE']._serialized_end=617
-  _globals['_QUOTA']._serialized_start=620
-  _globals['_QUOTA']._serialized_end=846
+  _globals['_QUOTALISTRESPONSE']._serialized_start=496
+  _globals['_QUOTALISTRESPONSE']._serialized_end=640
+  _globals['_QUOTA']._serialized_start=643
+  _globals['_QUOTA']._serialized_end=869
 # @@protoc_insertion_point(module_scope)

@@ -177,8 +177,11 @@ class QuotaListResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     QUOTAS_FIELD_NUMBER: _builtins.int
     LIMITS_KEY_FIELD_NUMBER: _builtins.int
+    KEY_HAS_ROOM_FIELD_NUMBER: _builtins.int
     limits_key: _builtins.bool
     """Whether the caller may write the request's key, and a quota applies to it, even one that is not listed."""
+    key_has_room: _builtins.bool
+    """Whether `limits_key` is set, and each quota that applies to the key is less than half full."""
     @_builtins.property
     def header(self) -> _common_pb2.ResponseHeader: ...
     @_builtins.property
@@ -191,10 +194,11 @@ class QuotaListResponse(_message.Message):
         header: _common_pb2.ResponseHeader | None = ...,
         quotas: _abc.Iterable[Global___PrefixQuota] | None = ...,
         limits_key: _builtins.bool = ...,
+        key_has_room: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "limits_key", b"limits_key", "quotas", b"quotas"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "key_has_room", b"key_has_room", "limits_key", b"limits_key", "quotas", b"quotas"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

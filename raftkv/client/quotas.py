@@ -78,10 +78,16 @@ class Quotas:
         namespace = self._context.namespace.prefix
         return tuple(self._quota_from_pb(quota) for quota in response.quotas if quota.prefix.startswith(namespace))
 
-    async def _limits(self, key: Text) -> bool:
-        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only those that the user can list."""
+    async def _limits(self, key: Text, *, unless_roomy: bool = False) -> bool:
+        """Return whether a quota applies to `key`. Nodes before 0.5.0 reveal only those that the user can list.
+
+        Args:
+            unless_roomy: ignore the quotas that are less than half full. Nodes before 0.6.0 cannot tell.
+        """
         request = quota_pb2.QuotaListRequest(key=self._with_namespace(key))
         response = await self._context.call(QUOTA_LIST, request, RoutingPurpose.READ, DEFAULT)
+        if unless_roomy and response.key_has_room:
+            return False
         return response.limits_key or any(request.key.startswith(quota.prefix) for quota in response.quotas)
 
     def _with_namespace(self, prefix: Text) -> bytes:

@@ -24,7 +24,9 @@ _ended: Final = weakref.WeakKeyDictionary[AsyncClient, OrderedDict[bytes, int]](
 
 
 class Retention:
-    """Lets a task's records expire after `keep`. Under a quota it deletes them, as the user's keys need the room.
+    """Lets a task's records expire after `keep`.
+
+    Under a quota it deletes them, as the user's keys need the room. It keeps a failure if over half of that is free.
 
     Attributes:
         fence: the token of this process's last leadership, or 0. Set it when the task leads.
@@ -66,7 +68,9 @@ class Retention:
             for item in items
         )
         unchanged = (Key(keys.prefix, prefix=True).mod_revision <= result.revision,)
-        if not has_standby and await self._is_under_quota():
+        runs = [item for item in own if item.key != keys.record]
+        has_failed = bool(runs) and job_records.decode_run(runs[-1])[0].outcome == "failed"
+        if not has_standby and await self._must_make_room(has_failed=has_failed):
             await client.commit(Branches(unchanged, tuple(Delete(item.key) for item in own)))
             return
 
@@ -78,11 +82,11 @@ class Retention:
         if own and (revision := await self._leases.write(attach)):
             await self._remember(revision)
 
-    async def _is_under_quota(self) -> bool:
+    async def _must_make_room(self, *, has_failed: bool) -> bool:
         if not self._client.is_raftkv:
             return False
         try:
-            return await self._client.quotas._limits(self._keys.record)
+            return await self._client.quotas._limits(self._keys.record, unless_roomy=has_failed)
         except RaftkvError:  # 0.1.0 has no quotas, and a proxy may not pass the call on
             return False
 

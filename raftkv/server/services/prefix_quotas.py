@@ -84,8 +84,15 @@ class PrefixQuotaService:
             for prefix in quotas.prefixes
             if any(ranges.covers(prefix, prefix_end(prefix)) for ranges in (rights.read, rights.write))
         ]
-        limits_key = any(map(key.startswith, quotas.prefixes)) and rights.write.covers(key)
-        return encode_response(self._node, pb.QuotaListResponse(quotas=visible_quotas, limits_key=limits_key))
+        applying = [quotas.by_prefix[prefix].quota for prefix in quotas.prefixes if key.startswith(prefix)]
+        response = pb.QuotaListResponse(quotas=visible_quotas, limits_key=bool(applying) and rights.write.covers(key))
+        response.key_has_room = response.limits_key and all(map(_has_room, applying))
+        return encode_response(self._node, response)
+
+
+def _has_room(quota: pb.PrefixQuota) -> bool:
+    usage = (quota.used_keys, quota.max_keys), (quota.used_bytes, quota.max_bytes)
+    return all(2 * used < limit for used, limit in usage if limit)
 
 
 def _check_prefix(prefix: bytes) -> None:

@@ -57,13 +57,34 @@ async def test_the_history_expires(make, store, ending):
     assert not store.items
 
 
-@pytest.mark.parametrize("ending", ENDINGS)
+@pytest.mark.parametrize("ending", [ending for ending in ENDINGS if ending != "fails"])
 async def test_nothing_stays_under_a_quota(make, store, ending):
     await make().quotas.set("team/", max_keys=20)
     store.cluster.network.delay_s = 0.002
     await run_and_end(make().with_options(namespace="team/app/"), "job", ending)
     await asyncio.sleep(1)
     assert not store.items
+
+
+@pytest.mark.parametrize("limit", [{"max_keys": 20}, {"max_bytes": 4000}])
+async def test_failures_stay_until_one_of_the_quotas_is_half_full(make, store, limit):
+    client = make()
+    await client.quotas.set("team/", **limit)
+    await client.quotas.set("team/app/", max_keys=1000)
+    await client.quotas.set("full/", max_keys=1)
+    await client.put("full/key", "")
+    for number in range(20):
+        await run_and_end(client.with_options(namespace="team/app/"), f"{number:02}", "fails", keep=600)
+    jobs = await Jobs(client).list("team/")
+    assert [job.name_text for job in jobs[:3]] == ["team/app/00", "team/app/01", "team/app/02"]
+    assert all("the last run failed: ValueError" in job.attention for job in jobs)
+    quota = (await client.quotas.list())[1]
+    assert quota.used_keys < 10 if quota.max_keys else quota.used_bytes < 2000
+
+    await run_and_end(client, "team/app/00", "returns")
+    assert await Jobs(client).get("team/app/00") is None
+    await asyncio.sleep(700)
+    assert list(store.items) == [b"full/key"]
 
 
 async def test_the_history_stays_on_request_or_for_a_standby(make, store):
@@ -111,4 +132,5 @@ async def test_a_quota_counts_although_the_user_cannot_list_it(make, store):
         assert not await client.quotas._limits("team/another app/")
         for name in "team/app/job", "free/job":
             await LeaderTask(client, name, succeed).run()
-    assert {key.partition(b".")[0] for key in store.items} == {b"free/job"}
+        await run_and_end(client, "team/app/failed", "fails")
+    assert {key.partition(b".")[0] for key in store.items} == {b"free/job", b"team/app/failed"}
