@@ -1,8 +1,8 @@
 """All that the SDK, the recipes and the adapters do to the process in which they run.
 
 No other module of theirs may handle a signal, hook into a fork or the exit, or change the environment. The manual lists
-the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, signals in `sigterm` and
-`ctrl_c`.
+the effects in `docs/build/frameworks.md`. Forks, the exit and the environment are here, signals in `sigterm`,
+`wakeup` and `ctrl_c`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,15 @@ def register_for_fork(owner: _Forkable) -> None:
     _forkables.add(owner)
 
 
-def on_fork(*, before: Callable[[], object] = lambda: None, in_child: Callable[[], object]) -> None:
+def on_fork(
+    *,
+    before: Callable[[], object] = lambda: None,
+    in_parent: Callable[[], object] = lambda: None,
+    in_child: Callable[[], object],
+) -> None:
     """Call these functions at each fork, for as long as the process lives."""
     if hasattr(os, "register_at_fork"):  # Windows has no fork
-        os.register_at_fork(before=before, after_in_child=in_child)
+        os.register_at_fork(before=before, after_in_parent=in_parent, after_in_child=in_child)
 
 
 def _notify_forkables() -> None:

@@ -1,45 +1,29 @@
 """Lets running work end and resign before SIGTERM ends the process, if the application does not handle the signal.
 
-The process still dies of SIGTERM: when the last work has ended, after `GRACE_S`, or at the second signal. None of this
-needs the main thread, which may be waiting in C code.
+The process still ends: when the last work has ended, after `GRACE_S`, or at the second signal. Python runs the handler
+only in the main thread, and never while that waits in C code. A thread that reads the wake-up descriptor then acts in
+its place. That thread cannot restore the default action, so it exits with 143 instead.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import logging
-import math
 import os
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from raftkv import host_process
-
-if TYPE_CHECKING:
-    from raftkv.host_process.trap import Trap
+from raftkv.host_process import real_time
+from raftkv.host_process.wakeup import WakeupPipe
 
 LOG: Final = logging.getLogger("raftkv")
 GRACE_S: Final = 20.0  # for work that checks nothing; below the 30 s after which Kubernetes kills
 POLL_S: Final = 0.05
-_MACHINES: Final = ("x86_64", "i686", "aarch64", "arm", "ppc", "riscv")
-
-
-@functools.cache
-def _trap() -> Trap | None:
-    """Return None where the layout of `struct sigaction` is not known. SIGTERM then ends the process at once."""
-    if sys.platform not in ("linux", "darwin") or not os.uname().machine.startswith(_MACHINES):
-        return None
-    try:
-        from raftkv.host_process.trap import Trap
-
-        return Trap()
-    except (ImportError, OSError, AttributeError):  # Python was built without ctypes, or is linked statically
-        return None
 
 
 def _is_main_thread() -> bool:
@@ -47,84 +31,152 @@ def _is_main_thread() -> bool:
     return threading.current_thread() is main or threading.get_native_id() == main.native_id  # or a greenlet in it
 
 
+def _has_handler() -> bool:
+    return signal.getsignal(signal.SIGTERM) is _handle
+
+
+def _restore_default() -> None:
+    if _has_handler():
+        with contextlib.suppress(ValueError):  # not the main thread
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
 class _Watch:
-    """The work that SIGTERM waits for, and a thread that looks for the signal while there is any."""
+    """The work that SIGTERM waits for, and the thread that enforces the deadline."""
 
     def __init__(self) -> None:
+        self._pipe = WakeupPipe()
+        self._forking = threading.local()
         self._reset()
-        # Without the poll, the child would take a signal that its parent has not noticed yet for its own.
-        host_process.on_fork(before=self.poll, in_child=self._after_fork)
+        host_process.on_fork(before=self._block_signal, in_parent=self._unblock_signal, in_child=self._after_fork)
 
     def _reset(self) -> None:
-        self.lock = threading.RLock()  # a signal handler of the application may start work
-        self.stops: dict[object, Callable[[], object]] = {}
-        self.users: set[object] = set()  # those that want the signal to be caught
-        self.deadline: float | None = None  # set once the signal has come
+        # Guards the pipe, the users and the thread. `_handle` never takes it, but an application's handler may.
+        self._lock = threading.RLock()
+        self._users: set[object] = set()  # those that want the signal to be caught
         self._has_thread = False
+        self.is_armed = False
+        self.was_handled = False  # whether the main thread has seen the signal
+        self.deadline: float | None = None  # set once any thread has
+        self.work: set[object] = set()
+        self.stops: dict[object, Callable[[], object]] = {}  # of the work that has not been told to end
+
+    def _block_signal(self) -> None:
+        # Until `_after_fork`, a child would lose its signal, and report it to its parent's pipe.
+        blocks = self.is_armed and signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        self._forking.blocks = blocks
+
+    def _unblock_signal(self) -> None:
+        if getattr(self._forking, "blocks", False):
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
     def _after_fork(self) -> None:
-        was_in_use = self._has_thread
-        self._reset()
-        if was_in_use and (trap := _trap()) and trap.update(armed=False):
-            _die()
+        try:
+            self._reset()
+            _restore_default()
+            self._pipe.close_in_child()
+        finally:
+            self._unblock_signal()
 
     def add_user(self, user: object) -> None:
-        with self.lock:
-            if not _is_main_thread() or _trap() is None:
+        if sys.platform.startswith("win") or not _is_main_thread():
+            return
+        with self._lock:
+            self._users.add(user)
+            if self.deadline is not None or signal.getsignal(signal.SIGTERM) not in (signal.SIG_DFL, _handle):
                 return
-            if not self._has_thread:
-                try:
-                    threading.Thread(target=self._watch, name="raftkv-sigterm", daemon=True).start()
-                except RuntimeError:  # Python 3.12 starts no thread in an `atexit` function
-                    return
-                self._has_thread = True
-            self.users.add(user)
-            self.poll()
+            # Python 3.12 starts no thread in an `atexit` function, and a subinterpreter handles no signals.
+            with contextlib.suppress(RuntimeError, ValueError):
+                if not self._has_thread:
+                    threading.Thread(
+                        target=self._watch, args=(os.getpid(),), name="raftkv-sigterm", daemon=True
+                    ).start()
+                    self._has_thread = True
+                self._pipe.attach()
+                self.is_armed = True
+                if not _has_handler():  # or it would displace a handler that `faulthandler` has put in front
+                    signal.signal(signal.SIGTERM, _handle)
 
-    def poll(self) -> None:
-        """Arm the trap if it has users, and act on a signal that it has caught."""
-        with self.lock:
-            if not self._has_thread or (trap := _trap()) is None:
-                return
-            if self.deadline is None and trap.update(armed=bool(self.users)):
-                self.deadline = time.monotonic() + GRACE_S
-                if trap.owns_alarm:
-                    signal.alarm(math.ceil(GRACE_S) + 2)  # in case C code keeps the GIL from now on
-                for stop in tuple(self.stops.values()):
-                    with contextlib.suppress(RuntimeError):  # its event loop has been closed
-                        stop()
-            if self.deadline is not None and (not self.stops or time.monotonic() >= self.deadline):
-                _die()
+    def remove_user(self, user: object) -> None:
+        with self._lock:
+            self._users.discard(user)
+            if self.is_armed and not self._users and self.deadline is None and _is_main_thread():
+                _restore_default()
+                self._pipe.detach()
+                self.is_armed = False
 
-    def _watch(self) -> None:
+    def stop_work(self) -> None:
+        """Start the grace period, and tell all work to end that has not been told. Callable from any thread."""
+        if self.deadline is None:
+            self.deadline = real_time.monotonic() + GRACE_S
+        for key in tuple(self.stops):
+            if stop := self.stops.pop(key, None):
+                with contextlib.suppress(RuntimeError):  # its event loop has been closed
+                    stop()
+        self.die_if_due()
+
+    def die_if_due(self) -> None:
+        if self.deadline is not None and (not self.work or real_time.monotonic() >= self.deadline):
+            _die()
+
+    def _watch(self, pid: int) -> None:
+        # The pipe also reports signals that were for another handler, which may have put ours back since. So a signal
+        # counts only if ours was in place at the polls before and after it, and has not run by the next one.
+        had_handler, was_handled, unhandled = True, False, 0
         while True:
             time.sleep(POLL_S)
-            with self.lock:
-                self.poll()
-                if not self.users and self.deadline is None:
+            if os.getpid() != pid:  # under gevent, threads survive a fork
+                return
+            with self._lock:
+                if not self.is_armed and self.deadline is None:
                     self._has_thread = False
                     return
+                has_handler, is_handled = _has_handler(), self.was_handled
+                arrived = self._pipe.read().count(signal.SIGTERM)
+            if not (had_handler and has_handler) or is_handled != was_handled:
+                arrived = unhandled = 0
+            if unhandled + is_handled > 1:
+                _die()
+            if unhandled:
+                self.stop_work()
+            self.die_if_due()
+            had_handler, was_handled, unhandled = has_handler, is_handled, unhandled + arrived
 
 
 _watch: Final = _Watch()
 
 
+def _handle(*_: object) -> None:
+    if not _has_handler():
+        return  # the application's handler has called its predecessor, and stays in charge
+    if _watch.was_handled or not _watch.is_armed:  # somebody may put this handler back after the work has ended
+        _die()
+    _watch.was_handled = True
+    if os.getpid() != 1:  # the default action does nothing to the first process of a container
+        _restore_default()  # the second signal needs no Python
+    _watch.stop_work()
+
+
+def _die() -> None:
+    _restore_default()
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signal.raise_signal(signal.SIGTERM)
+    os._exit(128 + signal.SIGTERM)
+
+
 def received() -> bool:
     """Return whether the process will die as soon as its work has ended."""
-    _watch.poll()
     return _watch.deadline is not None
 
 
 def install(user: object) -> None:
-    """Catch SIGTERM while nothing else handles it. Only a call in the main thread has an effect."""
+    """Handle SIGTERM if nothing else does. Only a call in the main thread has an effect."""
     _watch.add_user(user)
 
 
 def uninstall(user: object) -> None:
-    """Undo `install`."""
-    with _watch.lock:
-        _watch.users.discard(user)
-        _watch.poll()
+    """Undo `install`. Only the main thread can remove the handler; one that stays behind acts like the default."""
+    _watch.remove_user(user)
 
 
 @contextlib.contextmanager
@@ -132,11 +184,11 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
     """During the block, SIGTERM calls `stop` in any thread, and waits for the block to end. `stop` must not block."""
     key = object()
     try:
-        with _watch.lock:
-            _watch.stops[key] = stop
-            if _watch.deadline is not None:
-                stop()
-            install(key)
+        _watch.work.add(key)
+        _watch.stops[key] = stop
+        install(key)
+        if received():
+            _watch.stop_work()
         yield
     except Exception:
         if received():  # the process may die before a caller receives it
@@ -144,9 +196,6 @@ def stopping_with(stop: Callable[[], object]) -> Iterator[None]:
         raise
     finally:
         _watch.stops.pop(key, None)
+        _watch.work.discard(key)
+        _watch.die_if_due()
         uninstall(key)
-
-
-def _die() -> None:
-    signal.raise_signal(signal.SIGTERM)
-    os._exit(128 + signal.SIGTERM)  # the first process of a container survives the signal

@@ -329,25 +329,19 @@ def test_sigterm_lets_a_once_function_end(start: Start, blocking_client: Client,
     assert blocking.once(blocking_client, key="id", name="pay", timeout=0)(lambda id: "successor")("a") == result
 
 
-MAIN_THREAD_WAITS = {
-    "without the GIL": "ctypes.CDLL(None).pthread_mutex_lock(mutex)",
-    "with the GIL": "ctypes.PyDLL(None).pthread_mutex_lock(mutex)",
-}
+EXITED = 128 + signal.SIGTERM  # only the main thread can let the signal itself end the process
 
 
-def stuck_worker(start: Start, kind: str, wait: str, grace_s: float) -> subprocess.Popen[str]:
+def stuck_worker(start: Start, kind: str, grace_s: float) -> subprocess.Popen[str]:
     """Start a process whose main thread waits in C code that no signal interrupts, like a database driver."""
     worker = start(f"""
         import ctypes
         from raftkv.host_process import sigterm
         sigterm.GRACE_S = {grace_s}
-        mutex = ctypes.create_string_buffer(64)
-        ctypes.CDLL(None).pthread_mutex_init(mutex, None)
-        ctypes.CDLL(None).pthread_mutex_lock(mutex)
 
         def query(id):
-            print("waiting")
-            {MAIN_THREAD_WAITS[wait]}
+            os.dup2(os.pipe()[0], 0)  # `cat` ends with this process
+            ctypes.CDLL(None).system(b"echo waiting; exec cat")
 
         if {kind == "once"}:
             once(client, key="id", name="pay")(query)(1)
@@ -365,70 +359,172 @@ def stuck_worker(start: Start, kind: str, wait: str, grace_s: float) -> subproce
 
 @pytest.mark.parametrize("kind", ["once", "saga", "run"])
 def test_the_deadline_needs_no_main_thread(start: Start, kind: str) -> None:
-    worker = stuck_worker(start, kind, "without the GIL", grace_s=0.5)
+    worker = stuck_worker(start, kind, grace_s=0.5)
     worker.terminate()
-    assert worker.wait(100) in (-signal.SIGTERM, -signal.SIGALRM)  # the latter if the process stands still for 2 s
+    assert worker.wait(100) == EXITED
 
 
 def test_a_background_task_resigns_while_the_main_thread_waits(start: Start, blocking_client: Client) -> None:
-    worker = stuck_worker(start, "with", "without the GIL", grace_s=600)
+    worker = stuck_worker(start, "with", grace_s=600)
     worker.terminate()
-    assert worker.wait(100) == -signal.SIGTERM
+    assert worker.wait(100) == EXITED
     assert blocking.Jobs(blocking_client).get("t").runner is None
 
 
-@pytest.mark.parametrize("wait", MAIN_THREAD_WAITS)
-def test_the_second_signal_needs_no_python(start: Start, wait: str) -> None:
-    worker = stuck_worker(start, "once", wait, grace_s=600)
-    assert until(lambda: worker.terminate() or worker.poll()) == -signal.SIGTERM
+def test_the_second_signal_needs_no_main_thread(start: Start) -> None:
+    worker = stuck_worker(start, "once", grace_s=600)
+    assert until(lambda: worker.terminate() or worker.poll()) == EXITED
 
 
-@pytest.mark.full
-def test_the_process_ends_although_c_code_keeps_the_gil(start: Start) -> None:
-    worker = stuck_worker(start, "once", "with the GIL", grace_s=20)
-    worker.terminate()
-    assert worker.wait(100) == -signal.SIGALRM
-
-
-def test_the_applications_handlers_and_timer_are_left_alone(start: Start) -> None:
-    worker = start("""
-        def work(leadership):
-            assert signal.getsignal(signal.SIGTERM) == signal.SIG_DFL
-            previous = signal.signal(signal.SIGTERM, lambda *_: print("own handler"))
-            signal.raise_signal(signal.SIGTERM)
-            signal.signal(signal.SIGTERM, previous)
-            signal.signal(signal.SIGALRM, print)
-            signal.alarm(3000)
-            once(client, key="id", name="pay")(lambda id: signal.raise_signal(signal.SIGTERM))(1)
-            leadership.lost.wait()
-            print(signal.alarm(0) > 2000)
-
-        LeaderTask(client, "t", work, ttl=600).run()
-        """)
-    assert worker.communicate(timeout=100) == ("own handler\nTrue\n", "")
-    assert worker.returncode == -signal.SIGTERM
-
-
-@pytest.mark.parametrize("on_alarm", ["signal.SIG_DFL", "print"])
-def test_sigterm_is_noticed_on_a_kernel_that_forgets_the_whole_action(start: Start, on_alarm: str) -> None:
+@pytest.mark.parametrize(
+    "main",
+    [
+        "uvicorn.run(app, host='127.0.0.1', port=0, log_level='error', loop='asyncio')",
+        "uvicorn.run(app, host='127.0.0.1', port=0, log_level='error', loop='uvloop')",
+        "faulthandler.register(signal.SIGTERM, chain=True); once(client, key='id', name='pay')(terminate)(1)",
+        "previous = signal.signal(signal.SIGTERM, pass_on); terminate(1)",
+    ],
+    ids=["uvicorn", "uvloop", "faulthandler", "restored"],
+)
+def test_a_signal_that_is_passed_on_counts_once(start: Start, main: str) -> None:
     worker = start(f"""
-        from raftkv.host_process import sigterm, trap
+        import faulthandler, uvicorn
 
-        def as_on_gvisor(self, number, action, swap=trap.Trap._swap):
-            found = swap(self, number, action)
-            return trap._Action() if not found.handler and found.mask[0] else found
+        def terminate(id):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+        def pass_on(number, frame):
+            signal.signal(number, previous)
+            signal.raise_signal(number)
+
+        async def app(scope, receive, send):
+            for _ in range(2):
+                event = (await receive())["type"]
+                await send(dict(type=event + ".complete"))
+                if event == "lifespan.startup":
+                    terminate(1)
 
         def work(leadership):
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)  # is no signal
-            print(sigterm.received())
-            signal.raise_signal(signal.SIGTERM)
-            print(sigterm.received())
+            leading.set()
+            leadership.lost.wait()
+            time.sleep(0.3)
+            print("ended")
 
-        trap.Trap._swap = as_on_gvisor
-        signal.signal(signal.SIGALRM, {on_alarm})
-        LeaderTask(client, "t", work, ttl=600).run()
+        leading = threading.Event()
+        with LeaderTask(client, "t", work, ttl=600):
+            leading.wait()
+            {main}
+            time.sleep(600)
         """)
-    assert (worker.communicate(timeout=100), worker.returncode) == (("False\nTrue\n", ""), -signal.SIGTERM)
+    printed, complaints = worker.communicate(timeout=100)
+    assert (printed, worker.returncode) == ("ended\n", -signal.SIGTERM)
+    assert ("most recent call first" in complaints) == ("faulthandler" in main)
+
+
+@pytest.mark.parametrize("then", ["previous(number, frame)", "signal.signal(number, previous)"])
+def test_a_later_handler_of_the_application_keeps_its_signal(start: Start, then: str) -> None:
+    worker = start(f"""
+        from raftkv.host_process import sigterm
+
+        def let_the_thread_look():
+            for _ in range(4):
+                looked.clear()
+                looked.wait()
+
+        def handle(number, frame):
+            print("own handler")
+            {then}
+
+        looked, read = threading.Event(), sigterm.WakeupPipe.read
+        sigterm.WakeupPipe.read = lambda pipe: (read(pipe), looked.set())[0]
+        with LeaderTask(client, "t", lambda leadership: leadership.lost.wait(), ttl=600) as task:
+            previous = signal.signal(signal.SIGTERM, handle)
+            let_the_thread_look()
+            signal.raise_signal(signal.SIGTERM)
+            let_the_thread_look()
+            print(task.stopped)
+        """)
+    assert (worker.communicate(timeout=100), worker.returncode) == (("own handler\nFalse\n", ""), 0)
+
+
+def test_the_wakeup_descriptor_is_used_only_while_it_is_free(start: Start) -> None:
+    worker = start("""
+        def descriptor():
+            signal.set_wakeup_fd(found := signal.set_wakeup_fd(-1))
+            return {-1: "none", own: "own"}.get(found, "raftkv")
+
+        def in_child():
+            if not os.fork():
+                print(descriptor(), signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)
+                os._exit(0)
+            os.wait()
+
+        @once(client, key="id", name="pay")
+        def pay(id, then):
+            print(descriptor())
+            then()
+
+        own = os.pipe()[1]
+        os.set_blocking(own, False)
+        for id, then in enumerate([in_child, lambda: signal.set_wakeup_fd(own), in_child]):
+            pay(id, then)
+            print(descriptor())
+        """)
+    printed, complaints = worker.communicate(timeout=100)
+    assert (printed, complaints) == ("raftkv\nnone True\nnone\n" + "raftkv\nown\n" + "own\nown True\nown\n", "")
+
+
+def test_a_signal_during_the_look_at_another_descriptor_reaches_it(start: Start) -> None:
+    worker = start("""
+        def swap(descriptor, swap=signal.set_wakeup_fd, **options):
+            previous = swap(descriptor, **options)
+            if previous == own:
+                signal.raise_signal(signal.SIGUSR1)
+            return previous
+
+        reader, own = os.pipe()
+        os.set_blocking(own, False)
+        signal.set_wakeup_fd(own)
+        signal.signal(signal.SIGUSR1, lambda *_: None)
+        signal.set_wakeup_fd = swap
+        once(client, key="id", name="pay")(lambda id: print(list(os.read(reader, 9))))(1)
+        """)
+    assert worker.communicate(timeout=100) == (f"[{signal.SIGUSR1:d}]\n", "")
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(
+    "wait", ["signal.raise_signal(signal.SIGTERM)", "ctypes.CDLL(None).system(b'while kill $PPID; do sleep 0.1; done')"]
+)
+def test_the_second_signal_ends_the_first_process_of_a_container(start: Start, wait: str) -> None:
+    worker = start(f"""
+        if os.getpid() != 1:
+            os.execvp("unshare", ["unshare", "--map-root-user", "--pid", "--kill-child", *sys.orig_argv])
+        import ctypes
+        from raftkv.host_process import sigterm
+        sigterm.GRACE_S = 600
+
+        @once(client, key="id", name="pay")
+        def pay(id):
+            signal.raise_signal(signal.SIGTERM)
+            print(os.getpid())
+            {wait}
+            time.sleep(600)
+
+        pay(1)
+        """)
+    assert (worker.stdout.readline(), worker.wait(100)) == ("1\n", EXITED)
+
+
+def test_a_handler_that_is_put_back_after_the_work_acts_like_the_default(start: Start) -> None:
+    worker = start("""
+        saved = []
+        once(client, key="id", name="pay")(lambda id: saved.append(signal.signal(signal.SIGTERM, print)))(1)
+        print(signal.signal(signal.SIGTERM, saved[0]) is print)
+        signal.raise_signal(signal.SIGTERM)
+        print("alive")
+        """)
+    assert (worker.communicate(timeout=100)[0], worker.returncode) == ("True\n", -signal.SIGTERM)
 
 
 def test_sigterm_has_its_default_action_after_the_work(start: Start) -> None:

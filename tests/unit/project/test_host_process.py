@@ -17,5 +17,5 @@ def files_with_effects(*packages):
 
 
 def test_effects_on_the_process_have_one_owner():
-    assert files_with_effects("host_process") == ["__init__.py", "ctrl_c.py", "sigterm.py", "trap.py"]
+    assert files_with_effects("host_process") == ["__init__.py", "ctrl_c.py", "sigterm.py", "wakeup.py"]
     assert files_with_effects("client", "recipes", "rpc", "integrations") == []
