@@ -1,31 +1,29 @@
 """A scheduler for several instances of Celery beat: `celery beat -S raftkv`. See docs/build/celery.md.
 
 The leader of a `JobGroup` claims each due entry by writing its new last run time, and only then sends it. An instance
-campaigns only while its broker answers. docs/reference/job-keys.md describes an entry's state.
+campaigns only while its broker answers.
 """
 
 from __future__ import annotations
 
 import contextlib
-import hashlib
-import json
 import logging
 import math
 import threading
 import time
-import uuid
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 try:
-    from celery import beat, schedules
+    from celery import beat
     from kombu.exceptions import OperationalError
 except ImportError as error:
     raise ImportError("raftkv.integrations.celery needs Celery: install raftkv with the extra `celery`") from error
 
 from raftkv import Client, Closed, ConfigError, KeyValue, RaftkvError, Unavailable
+from raftkv.integrations._beat_state import State
 from raftkv.recipes.blocking import JobGroup, JobPlan
 
 __all__ = ["Scheduler"]
@@ -38,7 +36,6 @@ PROBE_AFTER_S: Final = 2.0  # a broker that has not been heard from for this lon
 ABANDON_AFTER_S: Final = 60.0  # when a call that hangs is left behind for a new connection
 STEP_ASIDE_EVERY_S: Final = 30.0  # at most, after sends that have failed for an unclear reason
 RETIRED_S: Final = 7 * 86400  # how long the state of an entry stays that the leaders lack
-FAILOVER: Final = timedelta(seconds=60)  # a changed crontab begins this much earlier, so that a handover loses no time
 
 
 class _Forecast(NamedTuple):
@@ -79,7 +76,8 @@ class Scheduler(beat.Scheduler):
     """Sends the entries of `beat_schedule` from one of several instances, and keeps last run times in the cluster.
 
     It connects by the `RAFTKV_` variables. The application's settings `raftkv_name` (by default `celery/APP`) and
-    `raftkv_ttl` (10 seconds) are the `name` and `ttl` of its `JobGroup`.
+    `raftkv_ttl` (10 seconds) are the `name` and `ttl` of its `JobGroup`. `raftkv_skip_after_change` is the option
+    `skip_after_change` of `ScheduledTask`, for crontabs.
     """
 
     def __init__(self, app: Any, *args: Any, **kwargs: Any) -> None:
@@ -92,6 +90,8 @@ class Scheduler(beat.Scheduler):
             error.add_note("see the Celery settings raftkv_name and raftkv_ttl")
             raise
         self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else float(ttl)
+        self._skip_after_change = bool(app.conf.get("raftkv_skip_after_change", True))
+        self._started_at = datetime.now(UTC)
         self._campaign: contextlib.ExitStack | None = None
         self._is_active = self._is_closed = False
         self._forecasts: dict[str, _Forecast] = {}
@@ -135,7 +135,7 @@ class Scheduler(beat.Scheduler):
         work = (
             due
             | set(self._group.requested())
-            | {name for name in states.keys() - entries.keys() if not states[name].lease}
+            | {name for name in states.keys() - entries.keys() if self._must_retire(states[name])}
         )
         if names := sorted(name for name in work if self._retry_at.get(name, 0) <= time.monotonic()):
             self._start([_Work(name, entries.get(name), states.get(name), name in due) for name in names])
@@ -208,6 +208,11 @@ class Scheduler(beat.Scheduler):
         sender.start()
         self._sender = sender
 
+    def _must_retire(self, state: KeyValue) -> bool:
+        """Return whether the state of an entry that this instance lacks has yet to say so."""
+        stored = State.decode(state.value)
+        return not state.lease or bool(stored and stored.is_awaited > stored.retired_by(self._started_at).is_awaited)
+
     def _needs_claim(self, name: str, entry: Any, state: KeyValue | None) -> bool:
         """Bring `entry` and its forecast up to date. Return whether it is due, or needs a new state."""
         if state is None or state.lease:
@@ -218,9 +223,10 @@ class Scheduler(beat.Scheduler):
             known = None
         if known is not None and now < known.ask_at:
             return False
-        if _restore(entry, state) != _crontab_id(entry):
-            return True
         try:
+            if (stored := State.decode(state.value)) is None or not stored.describes(entry):
+                return True
+            stored.copy_to(entry)
             is_due, delay_s = self.is_due(entry)
             then = now + timedelta(seconds=0 if is_due else self.max_interval if delay_s is None else delay_s)
         except Exception:
@@ -273,23 +279,31 @@ class Scheduler(beat.Scheduler):
         self, sender: _Sender, producer: Any, name: str, entry: Any, state: KeyValue | None, is_due: bool
     ) -> None:
         group, revision = self._group, state.mod_revision if state else 0
+        stored = State.decode(state.value) if state else None
         if entry is None:  # another version of the application may have it
             assert state is not None
-            group.claim(name, revision, state.value, ttl=RETIRED_S)
-        elif state is None or (crontab_id := _restore(entry, state)) is None:
+            value = stored.retired_by(self._started_at).encode() if stored else state.value
+            group.claim(name, revision, value, ttl=RETIRED_S)
+        elif state is None or stored is None:
             if state is not None:
                 LOG.warning("beat: The key %r is damaged, so %s begins as a new entry", state.key, name)
-            group.claim(name, revision, _state(entry, 0))
-        elif crontab_id != _crontab_id(entry) or state.lease:
-            is_changed = crontab_id != _crontab_id(entry)
-            last_run_at = max(entry.last_run_at, datetime.now(UTC) - FAILOVER) if is_changed else entry.last_run_at
-            group.claim(name, revision, _state(entry, entry.total_run_count, last_run_at))
+            group.claim(name, revision, State.of_new(entry).encode())
+        elif state.lease or not stored.describes(entry):
+            adapted, not_run = stored.adapted_to(
+                entry, self._started_at, is_retired=bool(state.lease), skip_after_change=self._skip_after_change
+            )
+            is_paused = bool(not_run) and group.is_paused(name)
+            if group.claim(name, revision, adapted.encode()):
+                for each in (each for each in not_run if each.by_change or not is_paused):
+                    LOG.warning("beat: %s is not sent for %s: %s", name, each.scheduled, each.error)
+                    group.note(name, each)
         else:
+            stored.copy_to(entry)
             if name in group.requested() and group.claim_request(name):
                 self._send(sender, producer, name, entry, None, lambda: group.request(name))
             if is_due and not sender.trouble:
                 is_paused = group.is_paused(name)
-                claimed = _state(entry, entry.total_run_count + (not is_paused))
+                claimed = stored.after_time(entry, is_sent=not is_paused).encode()
                 if group.claim(name, revision, claimed) and not is_paused:
                     give_back = partial(self._give_back, name, claimed, state.value)
                     self._send(sender, producer, name, entry, self._forecasts[name].time, give_back)
@@ -328,35 +342,6 @@ class Scheduler(beat.Scheduler):
     def _give_back(self, name: str, claimed: str, before: bytes) -> None:
         if (state := self._client.get(self._group.key(name), serializable=False)) and state.value == claimed.encode():
             self._group.claim(name, state.mod_revision, before)
-
-
-def _state(entry: Any, count: int, last_run_at: datetime | None = None) -> str:
-    """Return the state of an entry whose last run is `last_run_at`, or now."""
-    last_run_at = (last_run_at or entry.schedule.maybe_make_aware(entry.default_now())).astimezone(UTC)
-    members = {"last_run_at": last_run_at.isoformat(), "total_run_count": count, "crontab": _crontab_id(entry)}
-    return json.dumps(members | {"claim": uuid.uuid4().hex})
-
-
-def _restore(entry: Any, state: KeyValue) -> str | None:
-    """Copy a stored state into `entry`. Return the `_crontab_id` that it belongs to, or None if it is damaged."""
-    try:
-        members = json.loads(state.value)
-        # A crontab compares hours and days, so the time must be in the schedule's zone.
-        zone = entry.default_now().tzinfo or entry.app.timezone
-        entry.last_run_at = datetime.fromisoformat(members["last_run_at"]).astimezone(zone)
-        entry.total_run_count = int(members["total_run_count"])
-    except (ValueError, TypeError, KeyError, OverflowError, RecursionError):
-        return None
-    own = _crontab_id(entry)
-    return own and str(members.get("crontab", own))  # an interval counts from the last run of any schedule
-
-
-def _crontab_id(entry: Any) -> str:
-    """Return a digest of the entry's crontab, or "" for another kind of schedule."""
-    if not isinstance(crontab := entry.schedule, schedules.crontab):
-        return ""
-    fields = crontab.minute, crontab.hour, crontab.day_of_week, crontab.day_of_month, crontab.month_of_year
-    return hashlib.sha256(repr([*map(sorted, fields), str(crontab.tz)]).encode()).hexdigest()[:16]
 
 
 def _text(schedule: object) -> str:

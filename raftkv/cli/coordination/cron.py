@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Any
 
 import click
@@ -54,6 +53,12 @@ class CronCommand(ClientCommand):
     "--max-runtime",
     type=Duration(),
     help="Stop COMMAND after this time, and record the run as failed.  [default: no limit]",
+)
+@click.option(
+    "--skip-after-change/--no-skip-after-change",
+    default=True,
+    show_default=True,
+    help="After a change of SCHEDULE, skip its first time if the last run was at most half a period earlier.",
 )
 @click.option(
     "--drain",
@@ -110,14 +115,12 @@ def cron(
 
     times = _times(schedule, timezone)
     try:
-        checked = Schedule(argument_bytes(name), offset=0.0, **times)
+        Schedule(argument_bytes(name), offset=0.0, **times)
     except ConfigError as error:
         problem = str(error).removeprefix(f"{error.field}: ")
         raise click.BadParameter(problem, param_hint=_PARAMETER_OF_FIELD.get(error.field)) from None
     if exit_code := check_command(command[0]):
         return exit_code
-    next_time = checked.times_around(datetime.now(UTC)).next
-    say(f"{name}: {checked.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
     if max_runtime is None and _has_command_timeout(click.get_current_context()):
         say("Warning: --command-timeout limits the calls to the cluster; to limit COMMAND, use --max-runtime")
     limits = Limits(max_runtime, drain_s, grace_s)

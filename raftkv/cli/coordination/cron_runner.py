@@ -21,7 +21,7 @@ from raftkv.cli.common.ranges import argument_bytes
 from raftkv.cli.common.stderr_relay import StderrRelay, write_in_background
 from raftkv.cli.signals import Signals
 from raftkv.client import AsyncClient, AuthError, Closed, ConfigError, RaftkvError
-from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed, JobKeys
+from raftkv.recipes.coordination.job_records import ERROR_BYTES_MAX, JobFailed
 from raftkv.recipes.coordination.leader_task import BACKOFF
 from raftkv.recipes.coordination.scheduled_task import ScheduledRun, ScheduledTask
 
@@ -133,9 +133,13 @@ class _Runner:
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
         scheduled._after_run = self._after_run
+        schedule, announced = scheduled._schedule, None
         while not self._is_stopping:
             try:
-                await client.get(JobKeys(name, "scheduled").done)  # the task would not mention a wrong endpoint
+                next_time = await schedule.next_time(client)  # the task would not mention a wrong endpoint
+                if announced is None:
+                    announced = f"the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC"
+                    say(f"{self._environment['RAFTKV_JOB']}: {schedule.settings}; {announced}")
                 await scheduled.run()
             except (AuthError, Closed, ConfigError):
                 raise

@@ -10,7 +10,7 @@ from raftkv.client import Client, Duration, KeyValue, Text
 from raftkv.client.blocking.coordination import as_coroutine
 from raftkv.client.blocking.twins import Wrapper
 from raftkv.recipes.coordination import job_group, jobs
-from raftkv.recipes.coordination.job_records import Job, JobPlan
+from raftkv.recipes.coordination.job_records import Job, JobPlan, JobRun
 from raftkv.recipes.support.sync_async_checks import check_client
 
 
@@ -121,3 +121,7 @@ class JobGroup(Wrapper, twin=job_group.JobGroup):
     def end(self, run: int, outcome: job_group.Ending = "succeeded", error: BaseException | str = "") -> None:
         """See `raftkv.recipes.JobGroup.end`."""
         self._loop_thread.run(as_coroutine(lambda: self._wrapped.end(run, outcome, error)))
+
+    def note(self, job: str, entry: JobRun) -> None:
+        """See `raftkv.recipes.JobGroup.note`."""
+        self._loop_thread.run(as_coroutine(lambda: self._wrapped.note(job, entry)))

@@ -348,6 +348,7 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
         max_runtime: Duration | None = None,
+        skip_after_change: bool = True,
         owner: Text = b"",
         ttl: Duration = 10.0,
     ) -> None:
@@ -361,6 +362,7 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
             at_least_once=at_least_once,
             max_lateness=max_lateness,
             max_runtime=max_runtime,
+            skip_after_change=skip_after_change,
         )
         self._name = name
         check_synchronous("work", work)

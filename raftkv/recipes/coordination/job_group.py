@@ -301,6 +301,13 @@ class JobGroup(Named):
             begun.recorder.amend(begun.position, entry)
             self._recorder(begun.term, begun.job).save_soon()
 
+    def note(self, job: str, entry: JobRun) -> None:
+        """Add a finished entry, such as a `missed` one, to the history of a published job, in the background."""
+        if (term := self._term) is not None and job in (term.plans or ()):
+            recorder = self._recorder(term, job)
+            recorder.add(entry)
+            recorder.save_soon()
+
     def _keys(self, job: str) -> JobKeys:
         segment = to_bytes(job, "job").replace(b"%", b"%25").replace(b"/", b"%2F") or b"%"
         segment = b"%2E" + segment[1:] if segment.startswith(b".") else segment

@@ -31,7 +31,7 @@ from typing import Any, Final, Literal, TypeAlias, TypeVar, get_args
 
 from raftkv.client import ConfigError, KeyValue, Text
 from raftkv.client.keys import to_bytes
-from raftkv.recipes.coordination import timetables
+from raftkv.recipes.coordination import owing, timetables
 from raftkv.recipes.support.names import recipe_key_prefix
 
 T = TypeVar("T")
@@ -41,6 +41,7 @@ INFIXES: Final[dict[Kind, bytes]] = {"scheduled": b"/.schedule/", "leader": b".r
 RUNS_MAX: Final = 50
 ERROR_BYTES_MAX: Final = 600
 OVERDUE_AFTER: Final = timedelta(seconds=60)  # allows for a failover, and for clocks that differ
+ZONES_APART: Final = timedelta(hours=24)  # no time zone differs from UTC by more
 RECOVERED_AFTER: Final = timedelta(seconds=60)  # a leader-only job that has run this long is over its last failure
 DAMAGE: Final = (ValueError, TypeError, KeyError, OverflowError, RecursionError)
 """What the decoders raise."""
@@ -73,6 +74,8 @@ class JobRun:
     """Whether `run_now` requested it."""
     count: int = 1
     """How many consecutive times were missed, up to and including `scheduled`. Counting stops at 1000."""
+    by_change: bool = False
+    """Whether a change of the schedule has cancelled this `missed` time, which may lie ahead. It needs no attention."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +113,7 @@ class Job:
     @property
     def attention(self) -> str | None:
         """Why somebody should look at this job, or None if all is well. It may quote an error text."""
-        last = next((run for run in self.history if run.outcome != "running"), None)
+        last = next((run for run in self.history if run.outcome != "running" and not run.by_change), None)
         reasons = [self.fault] if self.fault else []
         if self.kind == "scheduled":
             went_wrong = last is not None and last.outcome in ("failed", "interrupted", "missed")
@@ -160,6 +163,9 @@ class Record:
     """Only for a job of a `JobGroup`."""
     retired: bool | None = None
     """See `Job.retired`."""
+    skip_until: datetime | None = None
+    kept: datetime | None = None
+    """These two are the `owing.Ledger` that the last change of `schedule` has left."""
 
 
 class JobKeys:
@@ -225,6 +231,8 @@ def runner_text(value: bytes) -> str:
 def encode(what: Record | JobRun, **more: object) -> bytes:
     """Return the value of a `record` key or of an entry in `runs/`."""
     members = {name: value for name, value in asdict(what).items() if value not in (None, "")} | more
+    if not members.get("by_change"):
+        members.pop("by_change", None)
     return json.dumps(members, default=datetime.isoformat, ensure_ascii=False, separators=(",", ":")).encode()
 
 
@@ -233,18 +241,22 @@ def decode_time(text: str | bytes) -> datetime:
     return datetime.fromisoformat(text.decode() if isinstance(text, bytes) else text).astimezone(UTC)
 
 
+def decode_settings(stored: object) -> timetables.Settings:
+    """Convert the JSON object of a timetable."""
+    types = {"every": float, "offset": float, "cron": str, "timezone": str}
+    return timetables.Settings(**_members(_checked(stored, dict), types))
+
+
 def decode_record(value: bytes) -> Record:
     """Parse the value of a `record` key."""
     members = _checked(json.loads(value), dict)
-    schedule = None
-    if (stored := members.get("schedule")) is not None:
-        types = {"every": float, "offset": float, "cron": str, "timezone": str}
-        schedule = timetables.Settings(**_members(_checked(stored, dict), types))
+    schedule = None if (stored := members.get("schedule")) is None else decode_settings(stored)
     plan = None
     if (stored := members.get("plan")) is not None:
         types = {"schedule": str, "next_time": datetime, "paused": bool, "controllable": bool}
         plan = JobPlan(**_members(_checked(stored, dict), types))
-    return Record(schedule=schedule, plan=plan, **_members(members, {"fence": int, "done": datetime, "retired": bool}))
+    types = {"fence": int, "done": datetime, "retired": bool, "skip_until": datetime, "kept": datetime}
+    return Record(schedule=schedule, plan=plan, **_members(members, types))
 
 
 def plan_in(record: KeyValue | None) -> JobPlan | None:
@@ -260,7 +272,7 @@ def decode_run(item: KeyValue) -> tuple[JobRun, int]:
     types = {"outcome": str, "scheduled": datetime, "started": datetime, "runner": str, "duration_s": float}
     try:
         members = _checked(json.loads(item.value), dict)
-        run = JobRun(**_members(members, types | {"error": str, "manual": bool, "count": int}))
+        run = JobRun(**_members(members, types | {"error": str, "manual": bool, "count": int, "by_change": bool}))
         fence = _checked(members["fence"], int)
     except DAMAGE:
         return JobRun("unknown", error=f"the key {item.key!r} is damaged"), 0
@@ -287,9 +299,14 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
     return members
 
 
+def entry_for(not_run: owing.NotRun) -> JobRun:
+    """Return the entry for times that a change has cancelled."""
+    return JobRun("missed", not_run.scheduled, error=not_run.reason, count=not_run.number, by_change=not_run.by_change)
+
+
 def unrecorded_run(done: datetime | None, record: Record | None, runs: Sequence[JobRun]) -> JobRun | None:
     """Return an entry for the time `done`, if the history does not account for it."""
-    known = [record.done if record else None, *(run.scheduled for run in runs if not run.manual)]
+    known = [record.done if record else None, *(run.scheduled for run in runs if not (run.manual or run.by_change))]
     if done is None or any(time is not None and time >= done for time in known):
         return None
     return JobRun("unknown", done)
@@ -361,10 +378,15 @@ def job_from(keys: JobKeys, items: Sequence[KeyValue], candidates: Sequence[KeyV
         if running and running.scheduled and not running.manual:
             done = max(done, running.scheduled)  # `at_least_once` marks it only afterwards
         try:
-            times_around = record.schedule.timetable()
-            next_time = times_around(done).next
-            if recorded < done and now - times_around(recorded).next > OVERDUE_AFTER:
-                faults.append(f"its runs since {recorded:%Y-%m-%d %H:%M:%S} UTC were not recorded")
+            if record.schedule.has_private_zone:
+                in_utc = replace(record.schedule, timezone=None).timetable()
+                if now - in_utc(max(done, record.skip_until or done) + ZONES_APART).next > ZONES_APART:
+                    faults.append(f"it has not run since {done:%Y-%m-%d %H:%M:%S} UTC, so it is overdue")
+            else:
+                times_around = record.schedule.timetable()
+                next_time = owing.Ledger(done, record.skip_until, record.kept).next(times_around)
+                if recorded < done and now - times_around(recorded).next > OVERDUE_AFTER:
+                    faults.append(f"its runs since {recorded:%Y-%m-%d %H:%M:%S} UTC were not recorded")
         except (ConfigError, StopIteration, *DAMAGE) as error:  # such as a time zone that this machine lacks
             faults.append(f"this machine cannot tell whether it is overdue: {error}")
     elif keys.kind == "scheduled" and not (faults or paused or (record and record.schedule)):

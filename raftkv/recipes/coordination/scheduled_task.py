@@ -17,7 +17,8 @@ what happens:
     False: a run is marked as done before it starts, so the next leader skips it
     True:  a run is marked as done after it ends, so the next leader repeats it
 
-The leader also records each run, and obeys requests to pause and to run now; see `job_records`.
+The leader also records each run, and obeys requests to pause and to run now; see `job_records`. `owing` decides
+which times are run.
 """
 
 from __future__ import annotations
@@ -26,8 +27,8 @@ import asyncio
 import contextlib
 import logging
 import threading
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, tzinfo
 from functools import partial
 from typing import Final, NoReturn, Self, TypeVar
@@ -48,6 +49,7 @@ from raftkv.client import (
     LockLost,
     NotLeading,
     OutcomeUnknown,
+    PermissionDenied,
     Put,
     RaftkvError,
     Text,
@@ -57,9 +59,9 @@ from raftkv.client import (
 from raftkv.client.cancelling import being_cancelled
 from raftkv.client.options import check_seconds
 from raftkv.host_process import ctrl_c
-from raftkv.recipes.coordination import job_records, timetables
+from raftkv.recipes.coordination import job_records, owing, timetables
 from raftkv.recipes.coordination.job_recorder import WAIT_MAX_S, Recorder, until_answered, with_room
-from raftkv.recipes.coordination.job_records import DAMAGE, OVERDUE_AFTER, JobFailed, JobKeys, JobRun, Record
+from raftkv.recipes.coordination.job_records import DAMAGE, JobFailed, JobKeys, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value, lease_in, log_failure, record_end
 from raftkv.recipes.support.background import BackgroundTasks, call_in_own_task, wait_until_set
 from raftkv.recipes.support.names import Named
@@ -69,6 +71,7 @@ from raftkv.recipes.support.transactions import overwrite, write_timeout
 T = TypeVar("T")
 LOG: Final = logging.getLogger("raftkv")
 WORK_FAILED_LOG_FORMAT: Final = "raftkv schedule %r: the work for %s failed"
+SKIPPED_LOG_FORMAT: Final = "raftkv schedule %r: the run for %s is skipped: %s"
 RETRY_DELAY_S: Final = 0.5  # delay before retrying a call that got no response
 OVERRUN_GRACE_S: Final = 5.0  # how long work may take to end after `max_runtime`, before its process resigns
 SLEEP_MAX_S: Final = 10.0  # recheck the clock this often, in case it was adjusted or the machine was suspended
@@ -131,6 +134,7 @@ class Schedule:
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
         max_runtime: Duration | None = None,
+        skip_after_change: bool = True,
     ) -> None:
         self.times_around: Final = timetables.timetable(every, offset, cron, timezone)
         self.settings: Final = timetables.Settings.of(every, offset, cron, timezone)
@@ -139,31 +143,50 @@ class Schedule:
         self.at_least_once: Final = at_least_once
         self.max_lateness_s: Final = None if max_lateness is None else check_seconds("max_lateness", max_lateness)
         self.max_runtime_s: Final = None if max_runtime is None else check_seconds("max_runtime", max_runtime)
+        self.skip_after_change: Final = skip_after_change
         self.known_since: Final = now()
 
-    def is_owed(self, done: datetime, earlier: timetables.Settings | None) -> bool:
-        """Return whether a new leader makes up for the latest time. Its predecessor had the schedule `earlier`."""
-        times = self.times_around(moment := now())
-        if earlier is None:
-            return times.latest > self.known_since or timetables.is_far_from(times, done)
-        if earlier == self.settings or times.latest > max(self.known_since, moment - OVERDUE_AFTER):
-            return True
-        try:
-            return earlier.timetable()(times.latest).latest == times.latest
-        except (ConfigError, StopIteration, *DAMAGE):
-            return False
+    def take_over(
+        self, done: datetime, record: Record | None, runs: Sequence[JobRun]
+    ) -> tuple[owing.Ledger, list[JobRun]]:
+        """Return what a new leader owes, given the job's keys, and the entries to add to its history."""
+        ledger = owing.Ledger(done) if record is None else owing.Ledger(done, record.skip_until, record.kept)
+        if record is not None and record.schedule == self.settings:
+            return ledger, []
+        old = None
+        with contextlib.suppress(ConfigError, StopIteration, *DAMAGE):
+            old = record.schedule.timetable() if record and record.schedule else None
+        runs = [*runs, *filter(None, [job_records.unrecorded_run(done, record, runs)])]
+        entries = [(run.scheduled, run.outcome) for run in runs if run.scheduled and not run.manual]
+        ledger, not_run = owing.settle(
+            ledger,
+            old,
+            self.times_around,
+            now(),
+            last_run=max((time for time, outcome in entries if outcome != "missed" and time <= done), default=None),
+            known_since=self.known_since,
+            skip_after_change=self.skip_after_change,
+        )
+        recorded = {time for time, _ in entries}  # in a deployment, two schedules may take turns
+        return ledger, [job_records.entry_for(each) for each in not_run if each.scheduled not in recorded]
 
-    def time_to_run(self, last_done_time: datetime) -> datetime | None:
-        """Return the most recent scheduled time, or None if it is already done. Earlier missed times are skipped."""
-        times = self.times_around(now())
-        return times.latest if times.latest > last_done_time else None
+    async def next_time(self, client: AsyncClient) -> datetime:
+        """Return the first time in the future at which the job runs, if this process leads by then."""
+        settled = now()
+        if (item := await client.get(self.keys.done)) is not None:
+            with contextlib.suppress(PermissionDenied, *DAMAGE):
+                history = await _read_history(client, self.keys)
+                settled = max(settled, self.take_over(job_records.decode_time(item.value), *history)[0].settled)
+        return self.times_around(settled).next
 
-    def seconds_until_next_check(self, last_done_time: datetime) -> float:
-        """Return how long to sleep before the next call of `time_to_run`."""
-        times = self.times_around(moment := now())
-        if times.latest > last_done_time:
-            return 0.0
-        return min(SLEEP_MAX_S, (times.next - moment).total_seconds())
+
+async def _read_history(client: AsyncClient, keys: JobKeys) -> tuple[Record | None, list[JobRun]]:
+    item = await client.get(keys.record, serializable=False)
+    found = await client.range(keys.runs, prefix=True, serializable=False)
+    record = None
+    with contextlib.suppress(*DAMAGE):
+        record = None if item is None else job_records.decode_record(item.value)
+    return record, [job_records.decode_run(each)[0] for each in found.items if keys.number_of(each.key) is not None]
 
 
 class Shift:
@@ -183,7 +206,7 @@ class Shift:
         self._guard = leadership.guard()
         record = Record(self._guard.token, schedule.settings)
         self._recorder = Recorder(client, self._keys, self._guard, candidate_value(owner), record)
-        self._done = timetables.UNIX_EPOCH  # the last time marked as done; `begin` reads it
+        self._ledger = owing.Ledger(timetables.UNIX_EPOCH)  # `begin` reads it
         self._recorded = timetables.UNIX_EPOCH  # the history accounts for the times up to this one
         self._controls: dict[bytes, KeyValue] = {}
         self._request: KeyValue | None = None  # what has caused the current run, unless that is a scheduled one
@@ -211,48 +234,51 @@ class Shift:
             await self._mark_done(self._schedule.times_around(now()).latest)
         else:
             try:
-                self._done = job_records.decode_time(item.value)
+                self._ledger = owing.Ledger(done := job_records.decode_time(item.value))
             except DAMAGE:
                 text = f"schedule {name!r}: {key!r} holds {item.value[:40]!r}, which is not a timestamp"
                 error = ConditionFailed(text, code="NOT_A_TIME")
                 error.key = key
                 error.current = item
                 raise error from None
-            if self._done > self._schedule.times_around(now()).next:
+            if done > self._schedule.times_around(now()).next:
                 LOG.warning(
                     "raftkv schedule %r: nothing will run before %s, because a process whose clock was ahead marked "
-                    "that time as done; delete the key %r to resume immediately", name, self._done, key
+                    "that time as done; delete the key %r to resume immediately", name, done, key
                 )  # fmt: skip
-            earlier = None
-            with contextlib.suppress(RaftkvError):
-                earlier = await self._continue_history()
-            if (time := self._schedule.time_to_run(self._done)) and not self._schedule.is_owed(self._done, earlier):
-                await self._mark_done(time)  # it has passed under another schedule
-        await self._recorder.update(self._done)
+            await self._take_over()
+        await self._recorder.update(self._ledger.done)
         self._background.start(self._watch_controls())
 
-    async def _continue_history(self) -> timetables.Settings | None:
-        """Return the previous leader's schedule, if it is known."""
-        item = await self._until_response(lambda: self._client.get(self._keys.record, serializable=False))
-        found = await self._until_response(lambda: self._client.range(self._keys.runs, prefix=True, serializable=False))
-        record = None
-        with contextlib.suppress(*DAMAGE):
-            record = None if item is None else job_records.decode_record(item.value)
-        runs = [job_records.decode_run(each)[0] for each in found.items if self._keys.number_of(each.key) is not None]
-        times = [run.scheduled for run in runs if run.scheduled and not run.manual]
-        if record is not None and record.schedule != self._schedule.settings:
-            times.append(now())  # a new schedule has missed nothing yet
+    async def _take_over(self) -> None:
+        """Continue the history, and settle what a change of the schedule has left."""
+        record, runs, done = None, list[JobRun](), self._ledger.done
+        with contextlib.suppress(RaftkvError):  # such as a role that covers only the keys of earlier releases
+            record, runs = await self._until_response(lambda: _read_history(self._client, self._keys))
+            if unrecorded := job_records.unrecorded_run(done, record, runs):
+                self._recorder.add(unrecorded)
+        ledger, entries = self._schedule.take_over(done, record, runs)
+        times = [run.scheduled for run in runs if run.scheduled and not (run.manual or run.by_change)]
         self._recorded = min(now(), max(times, default=self._recorded))
-        if unrecorded := job_records.unrecorded_run(self._done, record, runs):
-            self._recorder.add(unrecorded)
-        return None if record is None else record.schedule
+        if entries:
+            await self._read_controls()
+        for entry in entries if self._keys.paused not in self._controls else [e for e in entries if e.by_change]:
+            LOG.warning(SKIPPED_LOG_FORMAT, self._schedule.name, entry.scheduled, entry.error)
+            self._recorder.add(entry)
+        self._recorder.record = replace(self._recorder.record, skip_until=ledger.skip_until, kept=ledger.kept)
+        self._ledger = replace(ledger, done=done)
+        if ledger.done > done:
+            # The record goes first, because it holds the decision. Earlier releases know only the mark.
+            self._recorder.record = replace(self._recorder.record, skip_until=ledger.settled)
+            await self._recorder.update(ledger.done)
+            await self._mark_done(ledger.done)
 
     async def next_run(self, lost: threading.Event | None = None) -> ScheduledRun:
         """Wait until a run is due, and claim it. `lost` becomes the run's event."""
         while True:
             self._woken.clear()
             self._leadership.check()
-            time = self._schedule.time_to_run(self._done)
+            time = self._ledger.due(self._schedule.times_around, now())
             await self._read_controls()
             self._leadership.check()
             request = self._controls.get(self._keys.requested)
@@ -264,12 +290,12 @@ class Shift:
                     time = job_records.decode_time(self._request.value)
                 break
             if time is None:
-                await wait_until_set(self._woken, self._schedule.seconds_until_next_check(self._done))
+                await wait_until_set(self._woken, min(SLEEP_MAX_S, self._seconds_until_next()))
             elif not await self._skip(time):
                 break
         if not self._schedule.at_least_once:
-            request = self._request
-            self._undo = Put(request.key, request.value) if request else Put(self._keys.done, self._done.isoformat())
+            request, done = self._request, self._ledger.done
+            self._undo = Put(request.key, request.value) if request else Put(self._keys.done, done.isoformat())
             await self._claim(time)
         await self._recorder.start(time, manual=self._request is not None)
         if self._schedule.at_least_once:
@@ -278,6 +304,9 @@ class Shift:
         object.__setattr__(run, "_leadership", self._leadership)
         object.__setattr__(run, "_lost", lost or ctrl_c.Event())
         return run
+
+    def _seconds_until_next(self) -> float:
+        return max(0.0, (self._ledger.next(self._schedule.times_around) - now()).total_seconds())
 
     def begin_run(self, run: ScheduledRun, stop: Callable[[], object]) -> None:
         """Note that the work begins, so that the run cannot be given back. `stop` tells the work to end."""
@@ -352,15 +381,16 @@ class Shift:
             await self._mark_done(time)
             await self._recorder.update(time)
             return True
-        if count := timetables.count_missed(schedule.times_around, max(self._done, self._recorded), time):
-            reason = "no process was free to run it"
-            self._recorder.add(JobRun("missed", schedule.times_around(time).previous, error=reason, count=count))
+        ledger, previous = self._ledger, schedule.times_around(time).previous
+        missed = timetables.times_between(schedule.times_around, max(ledger.settled, self._recorded), previous)
+        if missed := missed or [each for each in (ledger.pending,) if each and each < time]:
+            self._recorder.add(JobRun("missed", missed[0], error="no process was free to run it", count=len(missed)))
         lateness_s = (now() - time).total_seconds()
         if schedule.max_lateness_s is None or lateness_s <= schedule.max_lateness_s:
             return False
         await self._mark_done(time)
         reason = f"it would have started {lateness_s:.1f} s late, and the limit is {schedule.max_lateness_s:g} s"
-        LOG.warning("raftkv schedule %r: the run for %s is skipped: %s", schedule.name, time, reason)
+        LOG.warning(SKIPPED_LOG_FORMAT, schedule.name, time, reason)
         self._recorder.add(JobRun("missed", time, error=reason))
         await self._recorder.save()
         return True
@@ -381,7 +411,7 @@ class Shift:
             return overwrite(self._client, [Key(key)], [Put(key, time.isoformat())], self._commit)
 
         await with_room(self._client, self._keys, lambda: self._until_response(put))
-        self._done = time
+        self._ledger = replace(self._ledger, done=time)
 
     async def _commit(self, branches: Branches) -> TxnResult:
         timeout = write_timeout(self._client, self._failure_count)
@@ -438,6 +468,8 @@ class ScheduledTask(Named):
         max_lateness: a run that would start more than this many seconds after its time is recorded as missed instead.
         max_runtime: after this many seconds, the work is cancelled and the run has failed. If the work has not ended 5
             seconds later, this process resigns, so that another runs the next times.
+        skip_after_change: after a change of the schedule, skip its first time if the last run was at most half a period
+            earlier, so that a daily job which moves by a few hours does not run twice that day.
         owner: the name of this process in the election `<name>/.schedule/leader` and in `Jobs`; by default `HOST:PID`.
         ttl: seconds after which another process takes over from an unresponsive leader.
     """
@@ -455,6 +487,7 @@ class ScheduledTask(Named):
         at_least_once: bool = False,
         max_lateness: Duration | None = None,
         max_runtime: Duration | None = None,
+        skip_after_change: bool = True,
         owner: Text = b"",
         ttl: Duration = 10.0,
     ) -> None:
@@ -468,6 +501,7 @@ class ScheduledTask(Named):
             at_least_once=at_least_once,
             max_lateness=max_lateness,
             max_runtime=max_runtime,
+            skip_after_change=skip_after_change,
         )
         self._name = name
         check_runs_when_called("work", work)

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import timezone as fixed_zone
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 from zoneinfo import ZoneInfo
@@ -54,12 +55,25 @@ class Settings:
     def of(cls, every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Settings:
         """Convert arguments that `timetable` has accepted."""
         if cron is not None:
-            return cls(cron=" ".join(cron.split()), timezone=str(timezone) if timezone and timezone != UTC else None)
+            return cls(cron=" ".join(cron.split()), timezone=_zone_text(timezone))
         return cls(check_seconds("every", every), check_seconds("offset", offset, allow_zero=True))
 
-    def timetable(self) -> Timetable:
-        """Raise ConfigError if this machine cannot compute the times."""
+    def timetable(self, *, days_must_both_match: bool = False) -> Timetable:
+        """Raise ConfigError if this machine cannot compute the times.
+
+        Args:
+            days_must_both_match: as in Celery. For cron, the day of the month or the day of the week is enough.
+        """
+        fields = (self.cron or "").split()
+        if days_must_both_match and "*" not in (fields[2], fields[4]):
+            by_date = timetable(None, 0, " ".join([*fields[:4], "*"]), self.timezone)
+            return partial(_weekday_times, by_date, set(map(int, fields[4].split(","))), _zone(self.timezone or UTC))
         return timetable(self.every, self.offset, self.cron, self.timezone)
+
+    @property
+    def has_private_zone(self) -> bool:
+        """Whether the time zone is an object without a name, which only the job's own processes know."""
+        return any(sign in (self.timezone or "") for sign in "(<")
 
     def __str__(self) -> str:
         if self.every is None:
@@ -67,17 +81,13 @@ class Settings:
         return f"every {self.every:.10g} s" + (f", offset {self.offset:.10g} s" if self.offset else "")
 
 
-def is_far_from(times: Times, done: datetime) -> bool:
-    """Return whether `done`, which may belong to an unknown schedule, is too early to stand for `times.latest`."""
-    return times.latest - done > (times.latest - times.previous) / 2
-
-
-def count_missed(times_around: Timetable, done: datetime, time: datetime) -> int:
-    """Count the scheduled times between `done` and `time`, up to `MISSED_COUNT_MAX`."""
-    count, times = 0, times_around(time)
-    while count < MISSED_COUNT_MAX and (times := times_around(times.previous)).latest > done:
-        count += 1
-    return count
+def times_between(times_around: Timetable, after: datetime, until: datetime) -> list[datetime]:
+    """Return the scheduled times in (`after`, `until`], latest first, but at most `MISSED_COUNT_MAX`."""
+    found: list[datetime] = []
+    while len(found) < MISSED_COUNT_MAX and (times := times_around(until)).latest > after:
+        found.append(times.latest)
+        until = times.previous
+    return found
 
 
 def timetable(every: Duration | None, offset: Duration, cron: str | None, timezone: str | tzinfo | None) -> Timetable:
@@ -98,20 +108,41 @@ def timetable(every: Duration | None, offset: Duration, cron: str | None, timezo
         raise ConfigError("every", f"{every!r} is more than {EVERY_MAX_S:.0f} s")
     if offset_s >= every_s:
         raise ConfigError("offset", f"{offset!r} must be at least 0 and less than `every`")
-    return partial(_interval_times, UNIX_EPOCH + timedelta(seconds=offset_s), timedelta(seconds=every_s))
+    return partial(interval_times, UNIX_EPOCH + timedelta(seconds=offset_s), timedelta(seconds=every_s))
 
 
-def _interval_times(first: datetime, interval: timedelta, moment: datetime) -> Times:
+def interval_times(first: datetime, interval: timedelta, moment: datetime) -> Times:
+    """The timetable of a fixed interval, of which `first` is one time."""
     latest = first + (moment - first) // interval * interval
     return Times(latest - interval, latest, latest + interval)
 
 
-def _cron_timetable(expression: str, timezone: str | tzinfo) -> Timetable:
+def _zone_text(timezone: str | tzinfo | None) -> str | None:
+    """Return a text from which `_zone` makes the same time zone, if there is one. None stands for UTC."""
+    if not isinstance(timezone, tzinfo):
+        return timezone or None
+    if path := re.fullmatch(r"tzfile\('.*/zoneinfo/(.+)'\)", str(timezone)):  # from dateutil
+        return path[1]
+    # The name of a fixed offset, such as CET, may also be that of a zone with daylight saving.
+    if not isinstance(timezone, ZoneInfo) and (offset := timezone.utcoffset(None)) is not None:
+        return str(fixed_zone(offset)) if offset else None
+    return re.sub(" at 0x[0-9a-fA-F]+", "", str(timezone))
+
+
+def _zone(timezone: str | tzinfo) -> tzinfo:
     try:
-        zone = timezone if isinstance(timezone, tzinfo) else ZoneInfo(timezone)
+        if isinstance(timezone, tzinfo):
+            return timezone
+        if offset := re.fullmatch(r"UTC([+-][0-9:]+)", timezone):
+            return datetime.strptime(offset[1], "%z").tzinfo or UTC
+        return ZoneInfo(timezone)
     except (KeyError, ValueError, TypeError, OSError):
         text = f"{timezone!r} is not a time zone such as 'Europe/Berlin', or the package tzdata is missing"
         raise ConfigError("timezone", text) from None
+
+
+def _cron_timetable(expression: str, timezone: str | tzinfo) -> Timetable:
+    zone = _zone(timezone)
     try:
         times = partial(_cron_times, _for_cronsim(expression), zone)
         times(datetime.now(UTC))
@@ -142,3 +173,18 @@ def _cron_times(expression: str, zone: tzinfo, moment: datetime) -> Times:
     while (following := next(forwards)).astimezone(UTC) <= moment:
         previous, latest = latest, following
     return Times(previous.astimezone(UTC), latest.astimezone(UTC), following.astimezone(UTC))
+
+
+def _weekday_times(by_date: Timetable, weekdays: set[int], zone: tzinfo, moment: datetime) -> Times:
+    """Keep the times of `by_date` that fall on these days of the week, where 0 is Sunday."""
+
+    def on_weekday(time: datetime, *, forwards: bool) -> datetime:
+        while (local := time.astimezone(zone)).isoweekday() % 7 not in weekdays:
+            midnight = local.replace(hour=0, minute=0, second=0, fold=0) + timedelta(days=forwards)
+            times = by_date(midnight.astimezone(UTC) - timedelta(seconds=1))
+            time = times.next if forwards else times.latest
+        return time
+
+    latest = on_weekday(by_date(moment).latest, forwards=False)
+    previous = on_weekday(by_date(latest).previous, forwards=False)
+    return Times(previous, latest, on_weekday(by_date(moment).next, forwards=True))

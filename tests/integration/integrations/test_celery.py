@@ -114,6 +114,52 @@ def test_a_crontab_that_has_moved_waits_for_its_next_time(beats):
     assert (beats.sent(), beats.state("a")["total_run_count"]) == (["work"], 8)
 
 
+def nightly(hour):
+    return {"a": {"task": "work", "schedule": crontab(0, hour)}}
+
+
+def lead_briefly(beats, entries):
+    """Let an instance lead until it has written the entry's state."""
+    before, scheduler = beats.state("a"), beats.start(entries)
+    beats.until(lambda: beats.state("a") != before)
+    scheduler.close()
+
+
+@pytest.mark.parametrize("skips", [True, False])
+def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, skips):
+    sent_at = hours_ago(2).replace(minute=0, second=0, microsecond=0)
+    beats.set_last_run("a", sent_at)
+    lead_briefly(beats, nightly(sent_at.hour))
+    moved_to = sent_at + timedelta(hours=4)
+    beats.start(nightly(moved_to.hour), raftkv_skip_after_change=skips)
+    beats.until(lambda: (job := beats.jobs.get("app/a")) and job.next_time == moved_to + timedelta(days=skips))
+    if skips:
+        (entry,) = beats.until(lambda: beats.history("a"))
+        assert (entry.outcome, entry.scheduled, beats.jobs.get("app/a").attention) == ("missed", moved_to, None)
+
+
+def test_a_time_on_both_crontabs_is_owed(beats):
+    lead_briefly(beats, nightly(hour := hours_ago(5).hour))
+    beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(8).isoformat()})
+    beats.start(nightly([hour, hours_ago(3).hour]))
+    assert beats.until(beats.sent) == ["work"]
+
+
+@pytest.mark.parametrize("is_older", [True, False])
+def test_an_entry_that_comes_back_is_owed_only_if_an_older_instance_lacked_it(beats, is_older):
+    night = hours_ago(5)
+    lacking = beats.start({}) if is_older else None
+    beats.schedulers.clear()  # it would campaign at its first tick
+    lead_briefly(beats, nightly(night.hour))
+    beats.client.put_json("app/.group/state/a", beats.state("a") | {"last_run_at": hours_ago(8).isoformat()})
+    beats.schedulers.append(lacking := lacking or beats.start({}))
+    beats.until(lambda: beats.client.get("app/.group/state/a").lease)
+    lacking.close()
+    beats.start(nightly(night.hour))
+    (entry,) = beats.until(lambda: [run for run in beats.history("a") if run.outcome != "running"])
+    assert (entry.outcome, beats.sent()) == (("succeeded", ["work"]) if is_older else ("missed", []))
+
+
 def test_a_send_goes_through_the_hook_that_monitoring_uses(beats, monkeypatch):
     apply_entry, seen = Scheduler.apply_entry, []
 

@@ -7,7 +7,7 @@ import contextlib
 import json
 import random
 import time
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, timezone, tzinfo
 
 import pytest
 
@@ -274,6 +274,42 @@ async def test_a_changed_schedule_runs_at_the_announced_times(world, old, stop, 
         world.start("b", **new) if second == start else world.stop("a")
     job = await world.at(33)
     assert (world.ran, history(job)) == (expected, [(second, "succeeded") for second in expected])
+
+
+@pytest.mark.parametrize("skips", [True, False])
+async def test_a_job_that_moves_a_little_later_skips_that_time_and_says_so(world, skips):
+    world.start("a", every=20)
+    await world.at(21)
+    world.stop("a")
+    for owner, second in (("b", 23), ("c", 26)):  # the decision outlives a restart
+        world.start(owner, every=20, offset=8, skip_after_change=skips)
+        job = await world.at(second)
+        assert (job.next_time - START, job.attention) == (timedelta(seconds=48 if skips else 28), None)
+        if owner == "b":
+            world.stop(owner)
+    job = await world.at(50)
+    assert world.ran == ([20, 48] if skips else [20, 28, 48])
+    assert history(job) == [(20, "succeeded"), (28, "missed" if skips else "succeeded"), (48, "succeeded")]
+
+
+class PrivateZone(tzinfo):
+    def utcoffset(self, time):
+        return time and timedelta(hours=2)
+
+    def dst(self, time):
+        return timedelta(0)
+
+
+@pytest.mark.parametrize("zone", [timezone(timedelta(hours=5.5)), timezone(timedelta(hours=-3), "CET"), PrivateZone()])
+async def test_a_time_zone_without_a_name_raises_no_alarm_until_the_job_is_overdue(world, zone):
+    world.start("a", every=None, cron="0 9 * * *", timezone=zone)
+    job = await world.at(2)
+    assert job.attention is None
+    assert job.next_time == (
+        None if isinstance(zone, PrivateZone) else timetable(None, 0, "0 9 * * *", zone)(START).next
+    )
+    await world.client.put(f"{PREFIX}done", (START - timedelta(days=4)).isoformat())
+    assert "overdue" in (await world.at(3)).attention
 
 
 @pytest.mark.parametrize("at_least_once", first_in_gate(True, False))

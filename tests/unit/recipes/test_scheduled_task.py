@@ -13,6 +13,7 @@ import pytest
 from raftkv.client import ConditionFailed, ConfigError, LockLost
 from raftkv.recipes import ScheduledRun, ScheduledTask, Semaphore
 from raftkv.recipes.coordination import scheduled_task
+from raftkv.recipes.coordination.owing import Ledger
 from raftkv.recipes.coordination.timetables import timetable
 from tests.support.waiting import eventually
 from tests.unit.recipes.store import CountingClient, Store, quiet
@@ -194,13 +195,10 @@ async def test_invalid_times_are_refused(settings: dict[str, float], field: str,
 
 def times_run(cron, start, hours, last_done=None):
     """Look at a schedule in Berlin every ten minutes, and return the times for which it runs."""
-    schedule = scheduled_task.Schedule("s", None, 0, cron, "Europe/Berlin")
-    done = [last_done or start]
-    with pytest.MonkeyPatch.context() as patch:
-        for step in range(hours * 6):
-            patch.setattr(scheduled_task, "now", lambda step=step: start + timedelta(minutes=10 * step))
-            done += filter(None, [schedule.time_to_run(done[-1])])
-            assert schedule.seconds_until_next_check(done[-1]) > 0
+    times, done = timetable(None, 0, cron, "Europe/Berlin"), [last_done or start]
+    for now in (start + timedelta(minutes=10 * step) for step in range(hours * 6)):
+        done += filter(None, [Ledger(done[-1]).due(times, now)])
+        assert Ledger(done[-1]).next(times) > now
     return [f"{time:%d %H:%M}" for time in done[1:]]
 
 
