@@ -122,6 +122,9 @@ class Dispatcher:
         self._group = JobGroup(client, name, ttl=ttl)
         self._ttl_s = ttl.total_seconds() if isinstance(ttl, timedelta) else ttl
         self._states: dict[str, tuple[int, State, JobPlan]] = {}  # with their revisions
+        # Each one-off job leaves a state for a day, so no look at the jobs may go through all of `_states`.
+        self._listed: dict[str, tuple[int, State, JobPlan]] = {}  # those with a job or a schedule
+        self._fired: set[str] = set()  # the one-off jobs that have been claimed
         self._executors: dict[tuple[str, int], str] = {}  # of the jobs that wait for one, by job and revision
         self._retry_at: dict[tuple[str, str], float] = {}  # of the jobs that it could not start, by `State.write`
         self._unstartable: set[str] = set()  # those of them for which it has stepped aside
@@ -291,21 +294,18 @@ class Dispatcher:
 
     def _claim_all(self) -> float:
         """Claim what is due. Return the seconds until there may be more."""
-        if (items := self._group.states()) is None:
+        if (changes := self._group.changed_states()) is None:
             return WAIT_MAX_S
-        began, known = time.monotonic(), self._states
-        self._states = {
-            id: known[id] if id in known and known[id][0] == item.mod_revision else _read(item)
-            for id, item in items.items()
-        }
+        began = time.monotonic()
+        for job_id, item in changes.items():
+            self._take_in(job_id, item)
         self._group.publish(self._plans(), complete=True)
         self._retry_at = {job: at for job, at in self._retry_at.items() if at > began}
         self._executors = {
             key: alias for key, alias in self._executors.items() if self._states.get(key[0], (0,))[0] == key[1]
         }
-        self._unstartable &= self._states.keys()
         now = datetime.now(UTC)
-        times = [(state.next, id) for id, (_, state, _) in self._states.items() if state.job and state.next]
+        times = [(state.next, id) for id, (_, state, _) in self._listed.items() if state.job and state.next]
         work = [(id, True) for id in self._group.requested() if id in self._states and self._states[id][1].job]
         work += [(id, False) for _, id in sorted(each for each in times if each[0] <= now)]
         rest_s = min(REST_FACTOR * (time.monotonic() - began), REST_MAX_S)
@@ -314,6 +314,19 @@ class Dispatcher:
         time.sleep(rest_s)
         following = min((moment for moment, _ in times if moment > now), default=None)
         return min(WAIT_MAX_S, (following - datetime.now(UTC)).total_seconds()) if following else WAIT_MAX_S
+
+    def _take_in(self, job_id: str, item: KeyValue | None) -> None:
+        self._listed.pop(job_id, None)
+        self._fired.discard(job_id)
+        if item is None:
+            self._states.pop(job_id, None)
+            self._unstartable.discard(job_id)
+            return
+        _, state, _ = self._states[job_id] = _read(item)
+        if state.job or state.schedule:
+            self._listed[job_id] = self._states[job_id]
+        elif state.claim:
+            self._fired.add(job_id)
 
     def _claim_each(self, work: list[tuple[str, bool]]) -> bool:
         """Return False if it is time for a new look at the jobs, before the end of `work`."""
@@ -386,9 +399,9 @@ class Dispatcher:
                 return False
 
     def _plans(self) -> dict[str, JobPlan]:
-        plans = {id: plan for id, (_, state, plan) in self._states.items() if state.schedule}
-        states = (state for _, state, _ in self._states.values())
-        if one_off := [state for state in states if not state.schedule and (state.job or state.claim)]:
+        plans = {id: plan for id, (_, state, plan) in self._listed.items() if state.schedule}
+        one_off = [state for _, state, _ in self._listed.values() if not state.schedule]
+        if one_off or self._fired:
             first = min((state.next for state in one_off if state.next), default=None)
             plans[ONE_OFF] = JobPlan("jobs with a date trigger", first, controllable=False)
         return plans

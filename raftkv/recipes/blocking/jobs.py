@@ -82,6 +82,10 @@ class JobGroup(Wrapper, twin=job_group.JobGroup):
         """See `raftkv.recipes.JobGroup.states`."""
         return self._loop_thread.run(self._wrapped.states())
 
+    def changed_states(self) -> Mapping[str, KeyValue | None] | None:
+        """See `raftkv.recipes.JobGroup.changed_states`."""
+        return self._loop_thread.run(self._wrapped.changed_states())
+
     def wait(self, seconds: float) -> None:
         """See `raftkv.recipes.JobGroup.wait`."""
         self._loop_thread.run(self._wrapped.wait(seconds))

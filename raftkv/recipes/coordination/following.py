@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Mapping
-from dataclasses import dataclass
+from contextlib import aclosing
+from dataclasses import dataclass, replace
 from itertools import groupby
 from typing import Final, TypeVar
 
@@ -64,16 +65,22 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
         InvalidRequest: the cluster rejects the read or the watch permanently.
     """
     check_client(client, AsyncClient)
+    async with aclosing(follow_in_place(client, key, prefix=prefix)) as states:
+        async for state in states:
+            yield replace(state, items=dict(state.items))
+
+
+async def follow_in_place(client: AsyncClient, key: Text, *, prefix: bool = True) -> AsyncGenerator[FollowedKeys, None]:
+    """Like `follow`, but all states share their `items`, so the cost of a change does not grow with the keys."""
+    items: dict[bytes, KeyValue] = {}
     read_result = await client.range(key, prefix=prefix, serializable=False)
-    state = _state_from_read({}, read_result)
-    yield state
+    yield _state_from_read(items, read_result)
     while True:
         watch = client.watch(key, prefix=prefix, start_revision=read_result.revision + 1)
         try:
             async for batch in watch.batches():
                 for revision, events in groupby(batch, lambda event: event.revision):
-                    state = _state_after(state.items, tuple(events), revision)
-                    yield state
+                    yield _state_after(items, tuple(events), revision)
             return  # the watch has ended, because the client was closed
         except Compacted:
             pass
@@ -83,21 +90,23 @@ async def follow(client: AsyncClient, key: Text, *, prefix: bool = True) -> Asyn
             read_result = await _read_until_success(client, key, prefix)
         except Closed:
             return
-        state = _state_from_read(state.items, read_result)
+        state = _state_from_read(items, read_result)
         if state.changed or state.deleted:
             yield state
 
 
-def _state_from_read(previous_items: Mapping[bytes, KeyValue], read_result: RangeResult) -> FollowedKeys:
-    """Build a state from a full read, computing the differences from `previous_items`."""
-    items = {item.key: item for item in read_result}
-    changed = tuple(item for item in read_result if previous_items.get(item.key) != item)
-    return FollowedKeys(items, changed, tuple(key for key in previous_items if key not in items), read_result.revision)
+def _state_from_read(items: dict[bytes, KeyValue], read_result: RangeResult) -> FollowedKeys:
+    """Replace `items` with a full read, and return the state with the differences."""
+    changed = tuple(item for item in read_result if items.get(item.key) != item)
+    read = {item.key: item for item in read_result}
+    deleted = tuple(key for key in items if key not in read)
+    items.clear()
+    items.update(read)
+    return FollowedKeys(items, changed, deleted, read_result.revision)
 
 
-def _state_after(previous_items: Mapping[bytes, KeyValue], events: tuple[Event, ...], revision: int) -> FollowedKeys:
-    """Build a state by applying `events`, which all belong to `revision`, to `previous_items`."""
-    items = dict(previous_items)
+def _state_after(items: dict[bytes, KeyValue], events: tuple[Event, ...], revision: int) -> FollowedKeys:
+    """Apply `events`, which all belong to `revision`, to `items`, and return the state."""
     for event in events:
         if event.kind == "put":
             items[event.key] = event.item

@@ -40,7 +40,7 @@ from raftkv.client import (
 )
 from raftkv.client.keys import to_bytes
 from raftkv.recipes.coordination import job_records
-from raftkv.recipes.coordination.following import FollowedKeys, follow
+from raftkv.recipes.coordination.following import FollowedKeys, follow_in_place
 from raftkv.recipes.coordination.job_recorder import LOG, WAIT_MAX_S, Recorder, until_answered, with_room
 from raftkv.recipes.coordination.job_records import JobKeys, JobPlan, JobRun, Record
 from raftkv.recipes.coordination.leader_task import LeaderTask, candidate_value
@@ -67,6 +67,7 @@ class _Term:
     states: dict[str, KeyValue] = field(default_factory=dict)
     requests: dict[str, KeyValue] = field(default_factory=dict)
     reservations: dict[str, set[bytes]] = field(default_factory=dict)
+    changed: set[str] | None = None  # the states that `changed_states` has yet to report; None for all
     written_revision: int = 0  # they are out of date until they have reached this
     plans: dict[str, JobPlan] | None = None  # None until `publish`
     retired: set[str] = field(default_factory=set)  # the jobs that have a state and a record, but no plan
@@ -119,6 +120,7 @@ class JobGroup(Named):
         self._reserves = False  # whether the end of a term reserves the jobs that are running
         self._lease: Lease | None = None  # of the reservations
         self._term: _Term | None = None
+        self._reported: dict[str, KeyValue] = {}  # the states as the caller of `changed_states` knows them
         self._runs: dict[int, _Run] = {}
         self._late_ends: set[asyncio.Task[None]] = set()
         self._background = BackgroundTasks("raftkv job group")
@@ -169,14 +171,26 @@ class JobGroup(Named):
 
     async def states(self) -> Mapping[str, KeyValue] | None:
         """Return the states by job, or None unless this process leads. They come from a watch, and may be behind."""
+        return None if (term := await self._caught_up()) is None else dict(term.states)
+
+    async def changed_states(self) -> Mapping[str, KeyValue | None] | None:
+        """Like `states`, but return only what differs from this method's earlier results. A deleted state is None."""
+        if (term := await self._caught_up()) is None:
+            return None
+        jobs = term.states.keys() | self._reported.keys() if term.changed is None else term.changed
+        changes = {job: item for job in jobs if (item := term.states.get(job)) != self._reported.get(job)}
+        for job, item in changes.items():
+            _set(self._reported, job, item)
+        term.changed = set()
+        return changes
+
+    async def _caught_up(self) -> _Term | None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(WAIT_MAX_S):
                 while (term := self._term) and term.revision < term.written_revision:
                     self._advanced.clear()
                     await self._advanced.wait()
-        if (term := self._term) is None or not term.leadership.held:
-            return None
-        return dict(term.states)
+        return term if (term := self._term) and term.leadership.held else None
 
     async def wait(self, seconds: float) -> None:
         """Wait at most this long for `wake`, or for a change of `states` or `requested` since the last wait."""
@@ -322,9 +336,9 @@ class JobGroup(Named):
         term = _Term(leadership, leadership.guard())
         try:
             while True:  # a watch may end as the process exits, while claims still have to be undone
-                async with contextlib.aclosing(follow(self._client, self._prefix)) as changes:
+                async with contextlib.aclosing(follow_in_place(self._client, self._prefix)) as changes:
                     seen = await anext(changes)
-                    term.states, term.requests, term.reservations = {}, {}, {}
+                    term.states, term.requests, term.reservations, term.changed = {}, {}, {}, None
                     self._take_in(term, seen)
                     async for seen in changes:
                         self._take_in(term, seen)
@@ -348,6 +362,8 @@ class JobGroup(Named):
             kind, _, rest = key[len(self._prefix) :].decode(errors="replace").partition("/")
             if kind == "state":
                 _set(term.states, rest, item)
+                if term.changed is not None:
+                    term.changed.add(rest)
                 if item is None and rest in term.retired:
                     term.retired.remove(rest)
                     self._update_soon(term, [rest])

@@ -15,6 +15,7 @@ from apscheduler.executors.pool import ThreadPoolExecutor
 from apscheduler.schedulers.background import BackgroundScheduler
 
 from raftkv.integrations.apscheduler import JobStore, dispatcher
+from raftkv.integrations.apscheduler.states import State
 from raftkv.recipes.blocking import JobGroup
 from tests.support.waiting import until
 
@@ -23,15 +24,20 @@ YEARLY = {"trigger": "cron", "year": "2020,2100", "next_run_time": datetime(2020
 
 @pytest.fixture
 def group(monkeypatch):
-    items, revisions, woken = {}, itertools.count(1), threading.Event()
+    items, changed, revisions, woken = {}, [], itertools.count(1), threading.Event()
 
     def put(job, value, **_):
         items[job] = SimpleNamespace(value=value, mod_revision=next(revisions))
+        changed.append(job)
         return True
+
+    def changed_states():
+        jobs = [changed.pop(0) for _ in range(len(changed))]
+        return {job: items[job] for job in jobs}
 
     group = create_autospec(JobGroup, instance=True)
     group.client = Mock(get=lambda job, **_: items.get(job), put=put, loop_thread=Mock(is_inherited=False))
-    group.key, group.states, group.wait = str, items.copy, lambda _: woken.wait(0.02)
+    group.key, group.changed_states, group.wait = str, changed_states, lambda _: woken.wait(0.02)
     group.claim = lambda job, _, state, **__: put(job, state)
     group.requested.return_value, group.reserved.return_value, group.is_paused.return_value = (), 0, False
     monkeypatch.setattr(dispatcher, "JobGroup", lambda *_, **__: group)
@@ -99,6 +105,22 @@ def test_a_pool_of_processes_gets_no_times_that_were_withdrawn():
     sent, withdrawn = (dispatcher._RunTimes([YEARLY["next_run_time"]]) for _ in range(2))
     assert withdrawn.withdraw()
     assert pickle.loads(pickle.dumps([sent, withdrawn])) == [[YEARLY["next_run_time"]], []]
+
+
+def test_a_one_off_job_needs_no_look_at_those_that_have_finished(scheduler, group, monkeypatch):
+    class Finished:
+        def __getattr__(self, name):
+            looks.append(name)
+            return getattr(State(claim="claim"), name)
+
+    looks, read = [], State.of
+    monkeypatch.setattr(State, "of", lambda item: Finished() if item and item.value == b"finished" else read(item))
+    group.client.put("earlier", b"finished")
+    until(lambda: group.publish.called and dispatcher.ONE_OFF in group.publish.call_args.args[0])
+    looks.clear()
+    scheduler.add_job(int)
+    until(lambda: group.end.called)
+    assert not looks
 
 
 def test_a_listener_can_remove_a_job_that_ends_while_it_is_submitted(scheduler):

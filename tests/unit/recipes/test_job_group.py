@@ -25,6 +25,31 @@ async def job_where(client, name, condition):
     return await Jobs(client).get(name)
 
 
+async def test_each_change_of_a_state_is_reported_once_even_across_terms(virtual):
+    await virtual.start()
+    async with virtual.client() as client, JobGroup(client, "g") as group:
+
+        async def changes():
+            await leading(group)
+            await asyncio.sleep(1)
+            return {job: item and item.text for job, item in (await group.changed_states()).items()}
+
+        for job in "abcd":
+            await client.put(group.key(job), "1")
+        assert await changes() == dict.fromkeys("abcd", "1")
+        assert await changes() == {}
+        await client.put(group.key("a"), "2")
+        await client.delete(group.key("b"))
+        assert await changes() == {"a": "2", "b": None}
+
+        await group.resign("it is paused")
+        assert await group.changed_states() is None
+        await client.put(group.key("a"), "3")
+        await client.delete(group.key("c"))
+        await group.campaign()
+        assert await changes() == {"a": "3", "c": None}
+
+
 async def test_only_running_jobs_stay_reserved(virtual, caplog):
     await virtual.start()
     async with virtual.client() as client, JobGroup(client, "g", owner="old") as old:
