@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import threading
+import time
 import warnings
 from collections.abc import Callable
 from datetime import tzinfo
@@ -21,7 +22,6 @@ from raftkv.client import (
     LockLost,
     LockState,
     NotLeading,
-    QuotaExceeded,
     RaftkvError,
     Text,
 )
@@ -33,7 +33,6 @@ from raftkv.recipes.coordination import leader_task, scheduled_task
 from raftkv.recipes.coordination.job_recorder import Recorder, make_room
 from raftkv.recipes.coordination.job_records import JobKeys
 from raftkv.recipes.coordination.job_retention import KEEP_DEFAULT_S, Retention
-from raftkv.recipes.support.failures import is_outage
 from raftkv.recipes.support.names import Named
 from raftkv.recipes.support.sync_async_checks import call_synchronous, check_client, check_synchronous
 
@@ -119,7 +118,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
     When the task is stopped, the leadership appears lost to `work`: see `stop`. The end of a `with` block stops the
     task, and so does SIGTERM if the application does not handle it.
 
-    After lost leadership or a failed campaign, this process waits `pause_s` seconds before campaigning again.
+    After lost leadership or a failed campaign, it pauses as the asyncio task does, or for `pause_s` seconds if given.
     """
 
     def __init__(
@@ -130,7 +129,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         *,
         value: Text = b"",
         ttl: Duration = 10.0,
-        pause_s: float = 0.5,
+        pause_s: float | None = None,
         record: bool = True,
         keep: Duration | None = KEEP_DEFAULT_S,
     ) -> None:
@@ -265,9 +264,8 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                         client.loop_thread.run(self._retention.task_has_ended())
 
     def _campaign_until_done(self) -> T | None:
-        log = leader_task.CampaignLog(self._name)
+        policy = leader_task.CampaignPolicy(self._name, time.monotonic, self._pause_s)
         while True:
-            was_elected = False
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             candidate = self._election.campaign(leader_task.candidate_value(self._value))
             # This hook runs in the loop thread, just before the campaign starts.
@@ -278,30 +276,25 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
                     if self._is_stopping:
                         return None
                     candidate.when_lost(leadership.end)
-                    was_elected = True
+                    policy.elected()
                     self._times_led += 1
                     self._lead(leadership, results)
             except LockLost as loss:
-                leader_task.log_hidden_failure(loss, self._name)
-                if was_elected and not (results or self._is_stopping):
-                    log.lost(loss)
+                policy.lost(loss, is_ending=bool(results) or self._is_stopping)
             except RaftkvError as error:
-                if not (results or is_outage(error) or (not was_elected and self._made_room(error))):
+                has_room = policy.needs_room(error) and self._make_room()
+                if not (results or has_room or policy.tolerates(error)):
                     raise
-                if not was_elected:
-                    log.failed(error)
-                elif not results:
-                    LOG.warning(leader_task.WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             finally:
                 self._was_aborted = self._leadership is not None and self._leadership.has_aborted
                 self._leadership = None
             if results:
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
-            if self._is_stopping or self._stopped.wait(self._pause_s):
+            if self._is_stopping or self._stopped.wait(policy.next_campaign()):
                 return None
 
-    def _made_room(self, error: RaftkvError) -> bool:
-        if not isinstance(error, QuotaExceeded) or self._expendable is None:
+    def _make_room(self) -> bool:
+        if self._expendable is None:
             return False
         return self._client.loop_thread.run(make_room(self._client.async_client, self._expendable))
 
@@ -370,7 +363,10 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         self._work = work
         self._owner = owner
         election = self._schedule.keys.election
-        self._leader_task = LeaderTask(client, election, self._run_as_leader, value=owner, ttl=ttl, record=False)
+        # A run that exceeds `max_runtime` ends the leadership, so a growing pause would miss the next times.
+        self._leader_task = LeaderTask(
+            client, election, self._run_as_leader, value=owner, ttl=ttl, pause_s=0.5, record=False
+        )
         self._leader_task._expendable = self._schedule.keys
 
     def __enter__(self) -> Self:

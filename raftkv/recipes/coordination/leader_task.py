@@ -21,7 +21,6 @@ import math
 import os
 import socket
 import sys
-import time
 from collections.abc import Awaitable, Callable
 from typing import Final, Generic, Self, TypeVar
 
@@ -61,30 +60,60 @@ WORK_INTERRUPTED_LOG_FORMAT: Final = (
 WORK_FAILED_LOG_FORMAT: Final = "raftkv leader task %r: the work has failed, and this process campaigns again"
 
 
-class CampaignLog:
-    """Says why a process neither leads nor stands by. An outage that lasts is an error once a minute."""
+class CampaignPolicy:
+    """Decides whether and when a task campaigns again, and logs why it neither leads nor stands by. Does not wait.
 
-    def __init__(self, name: Text) -> None:
+    Args:
+        pause_s: a fixed pause in place of `BACKOFF`.
+    """
+
+    def __init__(self, name: Text, clock: Callable[[], float], pause_s: float | None = None) -> None:
         self._name = name
+        self._clock = clock
+        self._pause_s = pause_s
+        self._failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
+        self._leading_since: float | None = None  # None while this process is a candidate
         self._failed_at = self._reported_at = -math.inf
 
-    def failed(self, error: RaftkvError) -> None:
-        """Note that a campaign has failed."""
+    def elected(self) -> None:
+        """Note that the campaign has succeeded."""
+        self._leading_since = self._clock()
+
+    def lost(self, loss: LockLost, *, is_ending: bool) -> None:
+        """Note that the campaign or the leadership is over. `is_ending` says that the task ends anyway."""
+        if isinstance(loss.__cause__, Exception) and not isinstance(loss.__cause__, RaftkvError):
+            log_failure(loss.__cause__, WORK_FAILED_LOG_FORMAT, self._name)  # `loss` has replaced the work's error
+        if self._leading_since is not None and not is_ending:
+            text = "raftkv leader task %r: leadership has ended, and this process campaigns again: %s"
+            LOG.warning(text, self._name, loss)
+
+    def needs_room(self, error: RaftkvError) -> bool:
+        """Return whether a quota has refused the campaign. The task tries again if it can make room."""
+        return self._leading_since is None and isinstance(error, QuotaExceeded)
+
+    def tolerates(self, error: RaftkvError) -> bool:
+        """Return whether the task campaigns again after `error`. An outage that lasts is an error once a minute."""
         if not is_outage(error):
-            return
-        now, text = time.monotonic(), "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
+            return False
+        if self._leading_since is not None:
+            LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
+            return True
+        now, text = self._clock(), "raftkv leader task %r: cannot reach the cluster, and runs nothing meanwhile: %s"
         if now - self._failed_at > REPEAT_AFTER_S:  # it may be only a failover
             LOG.warning(text, self._name, error)
         elif now - self._reported_at > REPEAT_AFTER_S:
             self._reported_at = now
             LOG.error(text, self._name, error)
         self._failed_at = now
+        return True
 
-    def lost(self, loss: LockLost) -> None:
-        """Note that leadership has ended against this process's will."""
-        LOG.warning(
-            "raftkv leader task %r: leadership has ended, and this process campaigns again: %s", self._name, loss
-        )
+    def next_campaign(self) -> float:
+        """Return the seconds to wait before it."""
+        if self._leading_since is not None and self._clock() - self._leading_since > BACKOFF_RESET_S:
+            self._failures = 0
+        self._leading_since = None
+        self._failures += 1
+        return BACKOFF.pause_s(self._failures - 1) if self._pause_s is None else self._pause_s
 
 
 def candidate_value(value: Text) -> bytes:
@@ -98,12 +127,6 @@ def log_failure(error: BaseException, text: str, *arguments: object) -> None:
         LOG.error("%s: %s", text % arguments, JobFailed(error_text(error)))  # `raftkv cron` looks for the class
     else:
         LOG.error(text, *arguments, exc_info=error)
-
-
-def log_hidden_failure(loss: LockLost, name: Text) -> None:
-    """Log an error of the work that the end of the campaign's block has replaced with `loss`."""
-    if isinstance(loss.__cause__, Exception) and not isinstance(loss.__cause__, RaftkvError):
-        log_failure(loss.__cause__, WORK_FAILED_LOG_FORMAT, name)
 
 
 async def record_end(
@@ -196,8 +219,8 @@ class LeaderTask(Named, Generic[T]):
         ttl: the time to live of this process's lease, in seconds. An unresponsive leader loses its leadership when
             the lease expires.
         record: whether the cluster keeps the task's history for `Jobs`.
-        keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once. None keeps it
-            in either case, until the job is removed.
+        keep: seconds to keep the history after the task has ended. Under a quota, it is deleted at once, unless the
+            task has failed and the quota is less than half full. None keeps it until the job is removed.
     """
 
     def __init__(
@@ -295,35 +318,23 @@ class LeaderTask(Named, Generic[T]):
                         await self._retention.task_has_ended()
 
     async def _campaign_until_done(self) -> T:
-        clock = asyncio.get_running_loop().time
-        failures = 0  # failed campaigns and lost leaderships since the backoff was last reset
-        log = CampaignLog(self._name)
+        policy = CampaignPolicy(self._name, asyncio.get_running_loop().time)
         while True:
-            leading_since: float | None = None  # a `clock()` time; None while this process is a candidate
             results: list[T] = []  # empty until `work` has returned; a list, because the result may be None
             try:
                 self._candidate = self._election.campaign(candidate_value(self._value))
                 async with self._candidate as leadership:
-                    leading_since = clock()
+                    policy.elected()
                     self._leadership = leadership
                     self._times_led += 1
                     await self._lead(leadership, results)
             except LockLost as loss:
-                log_hidden_failure(loss, self._name)
-                if leading_since is not None and not results:
-                    log.lost(loss)
-                if not results and leading_since is not None and clock() - leading_since > BACKOFF_RESET_S:
-                    failures = 0
+                policy.lost(loss, is_ending=bool(results))
             except RaftkvError as error:
-                is_refused = leading_since is None and isinstance(error, QuotaExceeded)
-                has_room = is_refused and self._expendable and await make_room(self._client, self._expendable)
+                has_room = policy.needs_room(error) and await self._make_room()
                 # An error in the cleanup of `work` may have replaced a cancellation.
-                if not results and (being_cancelled() or not (has_room or is_outage(error))):
+                if not results and (being_cancelled() or not (has_room or policy.tolerates(error))):
                     raise
-                if leading_since is None:
-                    log.failed(error)
-                elif not results:
-                    LOG.warning(WORK_INTERRUPTED_LOG_FORMAT, self._name, error)
             except asyncio.CancelledError as error:
                 if being_cancelled():
                     raise
@@ -332,8 +343,10 @@ class LeaderTask(Named, Generic[T]):
                 self._leadership = None
             if results:
                 return results[0]  # a failure to resign is ignored, because the lease will expire anyway
-            await asyncio.sleep(BACKOFF.pause_s(failures))
-            failures += 1
+            await asyncio.sleep(policy.next_campaign())
+
+    async def _make_room(self) -> bool:
+        return self._expendable is not None and await make_room(self._client, self._expendable)
 
     async def _lead(self, leadership: Leadership, results: list[T]) -> None:
         async def work() -> None:

@@ -1,0 +1,55 @@
+"""Both `LeaderTask`s pause between campaigns by one policy."""
+
+import asyncio
+from unittest import mock
+
+import pytest
+
+from raftkv import AsyncClient, Client, Closed, LockLost, Unavailable
+from raftkv.backoff import Backoff
+from raftkv.recipes import LeaderTask, blocking
+from raftkv.recipes.coordination import leader_task
+
+
+def client_in_an_outage(kind):
+    """Three campaigns fail, and the fourth finds the client closed."""
+    client, errors = mock.MagicMock(kind), [Unavailable("down")] * 3 + [Closed("closed")]
+    client.election = mock.MagicMock()
+    campaign = client.election().campaign()
+    campaign.__enter__.side_effect = campaign.__aenter__.side_effect = errors
+    return client
+
+
+@pytest.fixture(autouse=True)
+def backoff_without_jitter(monkeypatch):
+    monkeypatch.setattr(leader_task, "BACKOFF", Backoff(1.0, 3.0))
+
+
+async def test_the_asyncio_task_backs_off():
+    task = LeaderTask(client_in_an_outage(AsyncClient), "job", asyncio.sleep, record=False)
+    with mock.patch("asyncio.sleep") as sleep, pytest.raises(Closed):
+        await task.run()
+    assert [call.args[0] for call in sleep.call_args_list] == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("options", "pauses"), [({}, [1, 2, 3]), ({"pause_s": 7}, [7] * 3), ({"pause_s": 0}, [0] * 3)])
+def test_the_blocking_task_backs_off_unless_it_has_a_fixed_pause(options, pauses):
+    task = blocking.LeaderTask(client_in_an_outage(Client), "job", print, record=False, **options)
+    with mock.patch.object(task._stopped, "wait", return_value=False) as wait, pytest.raises(Closed):
+        task.run()
+    assert [call.args[0] for call in wait.call_args_list] == pauses
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+@pytest.mark.parametrize(("led_s", "pause_s"), [(9, 3), (11, 1)])
+def test_only_a_long_leadership_resets_the_backoff(led_s, pause_s, is_outage):
+    clock = mock.Mock(return_value=0)
+    policy = leader_task.CampaignPolicy("job", clock)
+    assert [policy.next_campaign() for _ in range(2)] == [1, 2]
+    policy.elected()
+    clock.return_value = led_s
+    if is_outage:
+        assert policy.tolerates(Unavailable("down"))
+    else:
+        policy.lost(LockLost("lost"), is_ending=False)
+    assert policy.next_campaign() == pause_s
