@@ -7,6 +7,7 @@ its place. That thread cannot restore the default action, so it exits with 143 i
 
 from __future__ import annotations
 
+import _thread
 import contextlib
 import logging
 import os
@@ -88,9 +89,8 @@ class _Watch:
             # Python 3.12 starts no thread in an `atexit` function, and a subinterpreter handles no signals.
             with contextlib.suppress(RuntimeError, ValueError):
                 if not self._has_thread:
-                    threading.Thread(
-                        target=self._watch, args=(os.getpid(),), name="raftkv-sigterm", daemon=True
-                    ).start()
+                    # Under gevent, a `Thread` that ends in a forked child prints a traceback.
+                    _thread.start_new_thread(self._watch, (os.getpid(),))
                     self._has_thread = True
                 self._pipe.attach()
                 self.is_armed = True

@@ -516,6 +516,24 @@ def test_the_second_signal_ends_the_first_process_of_a_container(start: Start, w
     assert (worker.stdout.readline(), worker.wait(100)) == ("1\n", EXITED)
 
 
+def test_the_thread_ends_quietly_in_a_child_of_gevent() -> None:
+    program = textwrap.dedent("""
+        from gevent import monkey
+        monkey.patch_all()
+        import os, time
+        from raftkv.host_process import sigterm
+
+        with sigterm.stopping_with(print):
+            time.sleep(sigterm.POLL_S)
+            if not (child := os.fork()):
+                time.sleep(sigterm.POLL_S * 3)
+                os._exit(0)
+            os.waitpid(child, 0)
+        """)
+    done = subprocess.run([sys.executable, "-W", "ignore", "-c", program], capture_output=True, timeout=100, check=True)
+    assert done.stderr == b""
+
+
 def test_a_handler_that_is_put_back_after_the_work_acts_like_the_default(start: Start) -> None:
     worker = start("""
         saved = []
