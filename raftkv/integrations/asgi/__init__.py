@@ -23,6 +23,7 @@ import re
 import sys
 from collections.abc import Awaitable, Callable, Collection, MutableMapping
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, TypeAlias
@@ -42,6 +43,7 @@ from raftkv import (
     Unavailable,
 )
 from raftkv.integrations.asgi import retries
+from raftkv.integrations.asgi.cancelling import Canceller
 from raftkv.recipes import TimeIsUp, current_attempt, once
 
 __all__ = ["IdempotencyMiddleware", "is_final"]
@@ -82,6 +84,7 @@ class IdempotencyMiddleware:
         store: whether a response with this status is stored. If it is not, a retry runs the handler again.
         keep: seconds to keep a response; None keeps it forever.
         ttl: seconds after which the keys of a dead worker are released.
+        cancel_after: seconds for which a handler may go on after its caller has gone; None is forever.
         request_bytes_max: a request with a key and a longer body gets 413.
         response_bytes_max: a longer response is sent but not kept, and a retry gets 410. At most 1 MiB.
         docs_url: the `type` of error bodies: your API's page about idempotency keys.
@@ -103,6 +106,7 @@ class IdempotencyMiddleware:
         store: Callable[[int], bool] = is_final,
         keep: Duration | None = 86_400.0,
         ttl: Duration = 10.0,
+        cancel_after: Duration | None = 600.0,
         request_bytes_max: int = 10 << 20,
         response_bytes_max: int = 256 << 10,
         docs_url: str = "about:blank",
@@ -119,6 +123,10 @@ class IdempotencyMiddleware:
                 raise ConfigError(field, f"{function!r} is not a function")
         _check_size("request_bytes_max", request_bytes_max, sys.maxsize)
         _check_size("response_bytes_max", response_bytes_max, RESPONSE_BYTES_MAX)
+        seconds = cancel_after.total_seconds() if isinstance(cancel_after, timedelta) else cancel_after
+        if seconds is not None and (type(seconds) not in (int, float) or not seconds > 0):
+            raise ConfigError("cancel_after", f"{cancel_after!r} is neither None nor a number of seconds above 0")
+        self._cancel_after_s = seconds
         self.app = app
         self._client, self._user, self._required, self._store = client, user, required, store
         self._methods = {method.upper() for method in methods}
@@ -176,11 +184,25 @@ class IdempotencyMiddleware:
             LOG.error("raftkv asgi: a request failed after it was cancelled", exc_info=error)
 
     async def _serve(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
+        limit = asyncio.create_task(self._limit(id, exchange))
         try:
             await self._decide(client, id, fingerprint, exchange)
+            limit.cancel()
             await exchange.finish()
         finally:
+            limit.cancel()
             await exchange.cancel()
+
+    async def _limit(self, id: str, exchange: _Exchange) -> None:
+        """Cancel a handler that goes on for too long without a caller. `once` frees the key when it has ended."""
+        if self._cancel_after_s is None:
+            return
+        await exchange.wait_until_caller_has_gone()
+        while True:
+            await asyncio.sleep(self._cancel_after_s)
+            if exchange.cancel_handler():
+                text = "raftkv asgi: cancelling request %r, whose caller has gone; it keeps its key until it has ended"
+                LOG.error(text, id)
 
     async def _decide(self, client: AsyncClient, id: str, fingerprint: str, exchange: _Exchange) -> None:
         send = exchange.send_to_caller
@@ -324,7 +346,8 @@ class _Exchange:
         self._unread_body: bytes | None = body
         self._store, self._bytes_max = store, response_bytes_max
         self.guard: Guard | None = None
-        self._task: asyncio.Future[None] | None = None
+        self._task: asyncio.Task[None] | None = None
+        self._canceller = Canceller()
         self._start: Message = {}
         self._chunks = bytearray()
         self._has_more = True
@@ -334,6 +357,7 @@ class _Exchange:
         self._is_discarded = False
         self._is_rejected = False
         self._is_detached = False
+        self._is_caller_gone = asyncio.Event()  # it has disconnected, or the server has cancelled the request
 
     async def run(self) -> _Response:
         """Start the application, and return what is to be stored."""
@@ -353,7 +377,28 @@ class _Exchange:
     def detach(self) -> bool:
         """Stop talking to the server, which has cancelled the request. Return whether there is a response to store."""
         self._is_detached = True
+        self._is_caller_gone.set()
         return self._task is not None and not self._is_decided.is_set()
+
+    async def wait_until_caller_has_gone(self) -> None:
+        """Most servers do not cancel the request, and report a disconnect only to somebody who calls `receive`."""
+        listener = asyncio.create_task(self._listen())
+        try:
+            await self._is_caller_gone.wait()
+        finally:
+            listener.cancel()
+
+    async def _listen(self) -> None:
+        with contextlib.suppress(Exception):  # the application gets such an error if it calls `receive`
+            if (await self._server_receive())["type"] == "http.disconnect":
+                self._is_caller_gone.set()
+
+    def cancel_handler(self) -> bool:
+        """Cancel the application, unless it has responded. Return whether it was still working on its response."""
+        if self._task is None or self._is_held.is_set():
+            return False
+        self._canceller.cancel(self._task)
+        return True
 
     async def send_to_caller(self, message: Message) -> None:
         if not self._is_detached:
@@ -380,7 +425,8 @@ class _Exchange:
             await asyncio.wait([self._task])
 
     async def _call_app(self) -> None:
-        await self._app(self._scope, self._receive, self._send)
+        with self._canceller.scope():
+            await self._app(self._scope, self._receive, self._send)
 
     async def _receive(self) -> Message:
         if self._unread_body is not None:
@@ -389,7 +435,7 @@ class _Exchange:
         # Frameworks cancel a handler when they see a disconnect. It must finish, as the caller is about to retry.
         await self._is_decided.wait()
         self._raise_if_rejected()
-        return {"type": "http.disconnect"} if self._is_detached else await self._server_receive()
+        return {"type": "http.disconnect"} if self._is_caller_gone.is_set() else await self._server_receive()
 
     async def _send(self, message: Message) -> None:
         if self._is_decided.is_set() or message["type"] not in ("http.response.start", "http.response.body"):

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.full, pytest.mark.integration, pytest.mark.timeout(400
 
 SHOP, SITE = re.findall(r"^```python\n(.*?)^```$", (ROOT / "docs/build/web.md").read_text(), re.MULTILINE | re.DOTALL)
 MORE_ROUTES = """
-import asyncio, os, pathlib
+import asyncio, os, pathlib, time
 from fastapi import Depends
 
 @app.post("/stuck", status_code=201)
@@ -43,6 +43,15 @@ async def stuck(payment: Payment):
 @app.post("/threaded", status_code=201)
 def threaded(payment: Payment, current: Settings = Depends(settings.get)):
     current_attempt().write(raftkv.Put("threaded", str(current.cents_max)))
+
+app.user_middleware[0].kwargs["cancel_after"] = float(os.environ.get("CANCEL_AFTER", 600))
+
+@app.post("/slow", status_code=201)
+def slow():
+    with open("runs", "a") as runs:
+        runs.write("x")
+    while not pathlib.Path("go").exists():
+        time.sleep(0.05)
 """
 
 
@@ -251,3 +260,18 @@ for number in range(3):
     with running_cluster("raftkv", tmp_path / "cluster", 1) as cluster:
         variables = environment(RAFTKV_ENDPOINTS=cluster.endpoints[0])
         subprocess.run([sys.executable, "-c", tests], cwd=tmp_path, env=variables, check=True, timeout=200)
+
+
+def test_a_cancelled_handler_keeps_its_key_until_its_thread_has_ended(raftkv_cluster, tmp_path):
+    log, runs = tmp_path / "uvicorn.log", tmp_path / "runs"
+    with uvicorn(tmp_path, 1, RAFTKV_ENDPOINTS=",".join(raftkv_cluster.endpoints), CANCEL_AFTER="0.5") as post:
+        port = int(re.findall(r"running on http://127.0.0.1:(\d+)", log.read_text())[0])
+        body = json.dumps({"order": "k", "cents": 900})
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port)) as caller:
+            caller.request("POST", "/slow", body, {"Idempotency-Key": "k"})
+            until(runs.exists)
+        until(lambda: log.read_text().count("cancelling request '-/k'") >= 3)
+        assert (post("k", path="/slow")[0], runs.read_text()) == (409, "x")
+        (tmp_path / "go").touch()
+        assert final(post, "k", 900, "/slow")[0] == 201
+    assert "Traceback" not in log.read_text()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import sys
 from dataclasses import dataclass
 
 import pytest
@@ -357,6 +358,61 @@ async def test_a_cancelled_request_keeps_its_key_until_its_response_is_stored(vi
     assert (await shop.orders(), shop.mails, first.sent) == (["orders/1"], 1, [])
 
 
+@pytest.mark.parametrize("has_anyio", [True, False])
+@pytest.mark.parametrize("leave", [Call.disconnect, lambda call: call.task.cancel()], ids=["disconnect", "timeout"])
+async def test_a_hung_handler_is_cancelled_some_time_after_its_caller_has_gone(
+    virtual, shop, caplog, monkeypatch, leave, has_anyio
+):
+    cleanups = []
+
+    async def inner(*arguments):
+        try:
+            await shop.work()
+        finally:
+            await asyncio.sleep(20)
+            cleanups.append(shop.runs)
+        await Response(status_code=201)(*arguments)
+
+    if not has_anyio:
+        monkeypatch.delitem(sys.modules, "anyio")
+    app = IdempotencyMiddleware(inner, shop.client, cancel_after=30)
+    first = await shop.start(app)
+    await asyncio.sleep(40)  # a caller who waits sets no limit
+    leave(first)
+    await asyncio.sleep(25)
+    assert "cancelling" not in caplog.text
+    await asyncio.sleep(10)
+    assert "cancelling request '-/k'" in caplog.text
+    assert (await Call(app)).problem == (409, "IN_PROGRESS")  # it is still cleaning up
+    await asyncio.sleep(20)
+    shop.open.set()
+    assert ((await Call(app)).status, cleanups, first.sent) == (201, [1, 2], [])
+    assert first.task.cancelled() if leave is not Call.disconnect else first.task.result() is None
+
+
+@pytest.mark.parametrize("cancel_after", [None, 30])
+async def test_neither_a_handler_without_a_limit_nor_a_background_task_is_cancelled(virtual, shop, cancel_after):
+    first = await shop.start(shop.app(cancel_after=cancel_after), "/order")
+    first.disconnect()
+    await asyncio.sleep(20)
+    shop.open.set()
+    await first.task
+    assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
+
+
+async def test_a_handler_that_hangs_in_its_cleanup_is_cancelled_again(virtual, shop):
+    async def inner(*_):
+        try:
+            await shop.work()
+        finally:
+            await shop.open.wait()
+
+    first = await shop.start(IdempotencyMiddleware(inner, shop.client, cancel_after=5))
+    first.disconnect()
+    await asyncio.wait_for(first.task, 15)
+    assert not await shop.client.range("", prefix=True)
+
+
 @pytest.mark.parametrize("is_flowing", [False, True])
 async def test_a_cancelled_request_ends_its_endless_stream(virtual, shop, is_flowing):
     call = await shop.start(shop.app(), "/stream?count=-1&kind=text/event-stream")
@@ -559,7 +615,7 @@ async def test_a_key_expires(virtual, shop):
     "option",
     [
         *({"name": "a/"}, {"keep": -1}, {"ttl": 0}, {"methods": "POST"}, {"user": "x-user"}, {"required": ["/pay"]}),
-        *({"store": True}, {"request_bytes_max": "1M"}, {"response_bytes_max": 2 << 20}),
+        *({"cancel_after": 0}, {"store": True}, {"request_bytes_max": "1M"}, {"response_bytes_max": 2 << 20}),
     ],
     ids=str,
 )

@@ -1,0 +1,49 @@
+"""Cancels an application so that its task does not end before the thread of a `def` handler.
+
+Starlette and FastAPI run such handlers through anyio. `Task.cancel` leaves that thread behind, whereas anyio's own
+cancellation waits for it. But anyio cancels every later `await` too, such as the one that returns a connection to its
+pool. So the first cancellation interrupts only the current wait, and the second one all that follow.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from anyio import CancelScope
+
+
+class Canceller:
+    """Cancels the code inside `scope`, which then ends without an exception."""
+
+    def __init__(self) -> None:
+        self._scopes: tuple[CancelScope, CancelScope] | None = None
+        self._is_cancelled = False
+
+    @contextlib.contextmanager
+    def scope(self) -> Iterator[None]:
+        """Enter this in the application's task."""
+        try:
+            if (anyio := sys.modules.get("anyio")) is None:  # the application does not use it
+                yield
+            else:
+                with anyio.CancelScope() as outer, anyio.CancelScope() as inner:
+                    self._scopes = outer, inner
+                    yield
+        except asyncio.CancelledError:
+            if not self._is_cancelled:
+                raise
+
+    def cancel(self, task: asyncio.Task[None]) -> None:
+        """Cancel `task`, which is inside `scope`."""
+        if self._scopes is None:
+            task.cancel()
+        else:
+            outer, inner = self._scopes
+            outer.cancel()
+            inner.shield = not self._is_cancelled
+        self._is_cancelled = True
