@@ -11,6 +11,7 @@ import contextlib
 import contextvars
 import functools
 import os
+import sys
 import threading
 import weakref
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
@@ -135,12 +136,17 @@ class _SharedThread:
         self.clients: Final[weakref.WeakSet[AsyncClient]] = weakref.WeakSet()  # `shut_down` closes them
         self.running_calls: Final[set[_Call[Any]]] = set()
         self.exit_jobs: SimpleQueue[Callable[[], object] | None] | None = None  # for the thread that runs `shut_down`
-        # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
-        # marks the running thread as stopped.
-        self.has_ended = False
+        self._closed_at_exit: list[AsyncClient] | None = None  # by `shut_down`
         self.loop: Final = ctrl_c.new_background_loop()
         real_time.protect(self.loop)
-        self.thread: Final = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
+        self._start()
+        host_process.register_for_fork(self)
+
+    def _start(self) -> None:
+        # Used instead of `Thread.is_alive`. If a signal handler raises an exception inside `is_alive`, Python wrongly
+        # marks the running thread as stopped.
+        self._has_stopped = False
+        self.thread = threading.Thread(target=self._run, name="raftkv-client", daemon=True)
         self.is_threadless = False  # if so, the loop runs in its caller's thread, and only during calls
         try:
             self.thread.start()
@@ -148,7 +154,22 @@ class _SharedThread:
             if "interpreter shutdown" not in str(error):  # Python 3.12 starts no thread in an `atexit` function
                 raise
             self.is_threadless = True
-        host_process.register_for_fork(self)
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether calls are impossible. After the last `atexit` function, Python freezes daemon threads."""
+        return self._has_stopped or sys.is_finalizing()
+
+    def reopen_after_exit(self, client: AsyncClient | None) -> None:
+        """Serve an `atexit` function that is older than the first client, and so runs after `shut_down`."""
+        if self._closed_at_exit is None or threading.current_thread() is not threading.main_thread():
+            return
+        if self._has_stopped and not sys.is_finalizing():
+            self.exit_jobs = None
+            self._start()
+        if client in self._closed_at_exit and client._context.pool.closed:
+            self._closed_at_exit.remove(client)
+            client._context.pool.reopen()
 
     def _after_fork(self) -> None:
         """Under gevent, threads survive a fork. The loop must not touch the parent's sockets, nor its callers wait."""
@@ -172,7 +193,7 @@ class _SharedThread:
                 except (SystemExit, KeyboardInterrupt):  # asyncio lets these through, but all clients need the loop
                     LOG.exception("raftkv client: a callback tried to end the process, which only the main thread can")
         finally:
-            self.has_ended = True
+            self._has_stopped = True
 
     def close_when_idle(self, client: AsyncClient) -> None:
         """Called by the garbage collector, in any thread."""
@@ -183,12 +204,13 @@ class _SharedThread:
         """Close the clients that are still open and stop the thread. Runs at process exit."""
         if self.pid != os.getpid() or self.has_ended:
             return
-        has_work = any(client.root._before_close for client in tuple(self.clients))
+        clients = [client for client in tuple(self.clients) if not client._context.pool.closed]
+        has_work = any(client.root._before_close for client in clients)
         timeout_s = EXIT_WORK_TIMEOUT_S if has_work else EXIT_TIMEOUT_S
         if self.is_threadless:
             with contextlib.suppress(TimeoutError):
                 self.loop.run_until_complete(asyncio.wait_for(self._close_clients(), timeout_s))
-            self.has_ended = True
+            self._has_stopped, self._closed_at_exit = True, clients
             return
         jobs = self.exit_jobs = SimpleQueue()
         future = asyncio.run_coroutine_threadsafe(self._close_clients(), self.loop)
@@ -206,6 +228,7 @@ class _SharedThread:
             future.cancel()
         self.loop.call_soon_threadsafe(self.loop.stop)
         self.thread.join(EXIT_TIMEOUT_S)
+        self._closed_at_exit = clients
 
     async def _close_clients(self) -> None:
         # Give cancelled calls time to clean up. For example, if Ctrl-C interrupts the wait for a distributed lock, the
@@ -342,10 +365,11 @@ class LoopThread:
                 f"this client belongs to process {shared.pid} and this process ({os.getpid()}) was forked from "
                 "it; create a new client here, or one that the parent does not use"
             )
-        if shared.is_current:
-            raise RaftkvError("a blocking client cannot be used in a raftkv callback, because it would deadlock")
+        shared.reopen_after_exit(self._client)
         if shared.has_ended:
             raise Closed("this client was closed because the process is exiting")
+        if shared.is_current:
+            raise RaftkvError("a blocking client cannot be used in a raftkv callback, because it would deadlock")
         return shared
 
     def __reduce__(self) -> NoReturn:
@@ -401,7 +425,7 @@ _shared_thread: _SharedThread | None = None
 
 @functools.cache
 def _register_shutdown() -> None:
-    # Exit handlers that are registered from now on run earlier, so they can still use clients.
+    # Exit handlers that are registered from now on run earlier, while the clients still hold their locks and leases.
     host_process.at_exit(_shut_down)
 
 

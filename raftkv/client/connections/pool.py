@@ -124,6 +124,11 @@ class Pool:
         self._channel_options: Final = tuple(channel_options)
         self._interceptors: Final = tuple(interceptors)
         self._lost_after_s: Final = lost_after_s
+        self._settings_of_parts: dict[str, Any] = {
+            "routing": routing,
+            "authenticate": authenticate,
+            "discover": discover,
+        }
         self.tls: Final = tls
         self.server_names: dict[str, str] = {}
         """Overrides `tls.server_name` for single endpoints, by address. Set this before the pool opens."""
@@ -154,6 +159,13 @@ class Pool:
     def endpoints(self) -> tuple[Endpoint, ...]:
         """One for each address, from the first call on."""
         return self.view.nodes
+
+    def select(self, address: str | None) -> tuple[Endpoint, ...]:
+        """Return the endpoint that a call's `endpoint` argument names, or all for None."""
+        self.ensure_open()
+        if not (found := tuple(each for each in self.endpoints if address in (None, each.address))):
+            raise ConfigError("endpoint", f"{address!r} is not one of {', '.join(self.addresses)}")
+        return found
 
     def shared(self, make: Callable[[Pool], T]) -> T:
         """Return `make(self)`, which is created once for a client and its clones."""
@@ -317,6 +329,21 @@ class Pool:
         if self._awaited_by_close and self._failure is None:
             await asyncio.wait(self._awaited_by_close, timeout=CLOSE_WAIT_S)
         await self._shut_down(grace_s)
+
+    def reopen(self) -> None:
+        """Make a closed pool as good as new, with its settings and addresses. Nothing else carries over."""
+        Pool.__init__(
+            self,
+            self.addresses,
+            breaker=self._breaker_config,
+            hooks=self.hooks,
+            channel_options=self._channel_options,
+            interceptors=self._interceptors,
+            lost_after_s=self._lost_after_s,
+            tls=self.tls,
+            is_default=self.is_default,
+            **self._settings_of_parts,
+        )
 
     async def _shut_down(self, grace_s: float) -> None:
         if self.closed:  # another task closed the pool in the meantime

@@ -247,25 +247,44 @@ def test_a_client_that_was_made_before_a_fork_works_in_both_processes(cluster_in
     assert printed == "2\n"
 
 
-def test_a_client_used_after_the_loop_has_ended_is_closed(cluster_in_thread):
+@pytest.mark.parametrize("has_threads", [True, False])
+@pytest.mark.parametrize("options", ["{}", "{'channel_options': [('grpc.enable_retries', 0)]}"], ids=["own", "grpc"])
+def test_an_atexit_function_can_use_a_younger_client(cluster_in_thread, options, has_threads):
     printed = run(
-        """
-        import atexit, sys
-        from raftkv import Client, Closed
+        f"""
+        import atexit, sys, threading
 
+        def refuse(thread):
+            raise RuntimeError("can't create new thread at interpreter shutdown")
+
+        @atexit.register
         def late():
+            if not {has_threads}:  # as in Python 3.12
+                threading.Thread.start = refuse
+            print(client.with_options(timeout=60).delete("k").deleted, Client(sys.argv[1]).get("k"))
             try:
-                client.get("k")
+                closed.get("k")
             except Closed as error:
                 print(error)
 
-        atexit.register(late)
-        client = Client(sys.argv[1])
-        client.put("k", "v")
+        class Last:
+            def __del__(self):
+                try:
+                    self.client.get("k")
+                except self.error as error:
+                    print(error)
+
+        from raftkv import Client, Closed
+        with Client(sys.argv[1]) as closed:
+            closed.put("k", "v")
+        client = Client(sys.argv[1], **{options})
+        client.get("k")
+        sys.last = Last()
+        sys.last.client, sys.last.error = client, Closed
         """,
         cluster_in_thread,
     )
-    assert printed == "this client was closed because the process is exiting\n"
+    assert printed.splitlines()[:2] == ["1 None", "this client is closed"]
 
 
 def test_a_process_ends_quietly_with_a_client_left_open(cluster_in_thread):
