@@ -33,23 +33,25 @@ class Cluster:
     def __init__(self, context: ClientContext) -> None:
         self._context = context  # the client's settings and connection pool
 
-    async def members(self, *, linearizable: bool = True, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
+    async def members(
+        self, *, linearizable: bool = True, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
+    ) -> tuple[Member, ...]:
         """Return the members of the cluster.
 
         Args:
             linearizable: if False, a single node answers from its local member list, which works even without a quorum.
+            endpoint: the endpoint to ask. By default, the client chooses one and fails over.
             timeout: overrides the client's timeout for this call.
         Raises:
             Unavailable: the member list could not be read in time.
 
         Same as etcd v3 `MemberList`.
         """
-        response = await self._context.call(
-            MEMBER_LIST,
-            cluster_pb2.MemberListRequest(linearizable=linearizable),
-            RoutingPurpose.READ if linearizable else RoutingPurpose.STALE_READ,
-            timeout,
-        )
+        context, request = self._context, cluster_pb2.MemberListRequest(linearizable=linearizable)
+        if endpoint is None:
+            response = await context.call(MEMBER_LIST, request, context.read_purpose(not linearizable), timeout)
+        else:
+            response = await call_endpoint(context, context.pool.select(endpoint)[0], MEMBER_LIST, request, timeout)
         return _members_from_pb(response.members)
 
     async def add(
@@ -123,18 +125,17 @@ class Cluster:
             (await self._context.call(MEMBER_REPLACE, request, RoutingPurpose.WRITE, timeout)).members
         )
 
-    async def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
+    async def status(self, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """Return the status of the node behind each endpoint, in the order of the endpoints. No quorum is needed.
 
         If an endpoint fails or times out, no exception is raised. In that endpoint's result, `.status` is None and
-        `.error` gives the reason.
+        `.error` gives the reason. With `endpoint`, only that one is asked.
 
         Same as etcd v3 `Status` at every endpoint.
         """
-        pool = self._context.pool
-        pool.ensure_open()
+        endpoints = self._context.pool.select(endpoint)
         async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(self._status_of(endpoint, timeout)) for endpoint in pool.endpoints]
+            tasks = [group.create_task(self._status_of(each, timeout)) for each in endpoints]
         return tuple(task.result() for task in tasks)
 
     async def _status_of(self, endpoint: Endpoint, timeout: TimeoutArg) -> EndpointStatus:

@@ -12,9 +12,8 @@ from pathlib import Path
 from raftkv._pb import maintenance_pb2
 from raftkv.client.calls.context import ClientContext
 from raftkv.client.calls.one_node import call_endpoint, prepare_stream
-from raftkv.client.connections.endpoint import Endpoint
 from raftkv.client.connections.routing import RoutingPurpose  # determines how a request is routed and retried
-from raftkv.client.errors import ConfigError, RaftkvError
+from raftkv.client.errors import RaftkvError
 from raftkv.client.keys import encoding_error
 from raftkv.client.methods import ALARM, DEFRAGMENT, HASH_KV, SNAPSHOT
 from raftkv.client.new_file import NewFile
@@ -36,16 +35,6 @@ class Maintenance:
     def __init__(self, context: ClientContext) -> None:
         self._context = context
 
-    def _select_endpoints(self, endpoint: str | None) -> tuple[Endpoint, ...]:
-        pool = self._context.pool
-        pool.ensure_open()
-        if endpoint is None:
-            return pool.endpoints
-        for target in pool.endpoints:
-            if target.address == endpoint:
-                return (target,)
-        raise ConfigError("endpoint", f"{endpoint!r} is not one of {', '.join(pool.addresses)}")
-
     async def hash_kv(
         self, revision: int = 0, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
     ) -> tuple[HashKV, ...]:
@@ -66,7 +55,7 @@ class Maintenance:
         except ValueError as error:  # `revision` does not fit into its protobuf field
             raise encoding_error(error) from None
         results = []
-        for target in self._select_endpoints(endpoint):
+        for target in self._context.pool.select(endpoint):
             response = await call_endpoint(self._context, target, HASH_KV, request, timeout)
             results.append(HashKV(target.address, response.hash, response.hash_revision, response.compact_revision))
         return tuple(results)
@@ -85,7 +74,7 @@ class Maintenance:
         Same as etcd v3 `Defragment`. It is safe to retry.
         """
         finished_addresses = []
-        for target in self._select_endpoints(endpoint):
+        for target in self._context.pool.select(endpoint):
             await call_endpoint(self._context, target, DEFRAGMENT, maintenance_pb2.DefragmentRequest(), timeout)
             finished_addresses.append(target.address)
         return tuple(finished_addresses)
@@ -154,7 +143,7 @@ class Maintenance:
         self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
-        target = None if endpoint is None else self._select_endpoints(endpoint)[0]
+        target = None if endpoint is None else self._context.pool.select(endpoint)[0]
         stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
         check = SnapshotCheck()
         request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm)

@@ -76,9 +76,13 @@ class BlockingCluster(Wrapper, twin=Cluster):
         self._wrapped = twin
         self._loop_thread = call
 
-    def members(self, *, linearizable: bool = True, timeout: TimeoutArg = DEFAULT) -> tuple[Member, ...]:
+    def members(
+        self, *, linearizable: bool = True, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT
+    ) -> tuple[Member, ...]:
         """See `Cluster.members`."""
-        return self._loop_thread.run(self._wrapped.members(linearizable=linearizable, timeout=timeout))
+        return self._loop_thread.run(
+            self._wrapped.members(linearizable=linearizable, endpoint=endpoint, timeout=timeout)
+        )
 
     def add(
         self, peer: str | Sequence[str], *, name: str = "", learner: bool = False, timeout: TimeoutArg = DEFAULT
@@ -104,9 +108,9 @@ class BlockingCluster(Wrapper, twin=Cluster):
         """See `Cluster.replace`."""
         return self._loop_thread.run(self._wrapped.replace(member, timeout=timeout))
 
-    def status(self, *, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
+    def status(self, *, endpoint: str | None = None, timeout: TimeoutArg = DEFAULT) -> tuple[EndpointStatus, ...]:
         """See `Cluster.status`."""
-        return self._loop_thread.run(self._wrapped.status(timeout=timeout))
+        return self._loop_thread.run(self._wrapped.status(endpoint=endpoint, timeout=timeout))
 
     def move_leader(self, target: int | str, *, timeout: TimeoutArg = DEFAULT) -> None:
         """See `Cluster.move_leader`."""

@@ -8,6 +8,7 @@ import math
 import re
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from os import PathLike
 from typing import IO, Any, Final, Self, TypeAlias
 
@@ -31,6 +32,7 @@ Pairs: TypeAlias = Iterator[tuple[bytes, KVMetadata]]
 # Without a timeout, python-etcd3 fails at once if the node is down. The SDK would wait for it forever.
 TIMEOUT_S: Final = 30.0
 CONNECT_TIMEOUT_S: Final = 5.0
+HOST_WAIT_S: Final = 1.0  # how long a call about one node waits for a host before it accepts a later one
 SORT_SIGNS: Final = {None: "", "ascend": "", "descend": "-"}
 SORT_TARGETS: Final = ("key", "version", "create", "mod", "value")
 ALARM_TYPES: Final = {"none": etcdrpc.NONE, "no space": etcdrpc.NOSPACE}
@@ -276,21 +278,31 @@ class Etcd3Client(WatchCalls):
     def _own_node(self) -> tuple[str, raftkv.Status]:
         """Return the first given endpoint that answers. A call about one node must not go to a discovered one."""
         self.sdk.connect()
-        answers = self.sdk.cluster.status(timeout=self.timeout or CONNECT_TIMEOUT_S)
-        own = [answer for answer in answers if answer.endpoint in self._given_endpoints]
-        for answer in own:
-            if answer.status is not None:
-                return answer.endpoint, answer.status
-        raise ConnectionFailedError("; ".join(f"{answer.endpoint}: {answer.error}" for answer in own))
+        return self.sdk.loop_thread.run(self._first_status())
+
+    async def _first_status(self) -> tuple[str, raftkv.Status]:
+        ask = partial(self.sdk.async_client.cluster.status, timeout=self.timeout or CONNECT_TIMEOUT_S)
+        tasks = [asyncio.create_task(ask(endpoint=each)) for each in self._given_endpoints]
+        try:
+            # Prefer the order of the hosts, but do not wait long for one that is frozen.
+            for task in tasks:
+                if (await asyncio.wait([task], timeout=HOST_WAIT_S))[0] and (answer := task.result()[0]).status:
+                    return answer.endpoint, answer.status
+            for next_done in asyncio.as_completed(tasks):
+                if (answer := (await next_done)[0]).status:
+                    return answer.endpoint, answer.status
+        finally:
+            for task in tasks:
+                task.cancel()
+        raise ConnectionFailedError("; ".join(f"{each.endpoint}: {each.error}" for t in tasks for each in t.result()))
 
     @translated()
     def status(self) -> Status:
         """Return the status of the client's own node."""
-        _, status = self._own_node()
-        leaders = [
-            self._member(each) for each in self.sdk.cluster.members(linearizable=False) if each.id == status.leader
-        ]
-        return Status(status.version, status.db_size, next(iter(leaders), None), status.raft_index, status.raft_term)
+        endpoint, status = self._own_node()
+        members = self.sdk.cluster.members(linearizable=False, endpoint=endpoint)
+        leader = next((self._member(each) for each in members if each.id == status.leader), None)
+        return Status(status.version, status.db_size, leader, status.raft_index, status.raft_term)
 
     @translated()
     def defragment(self) -> None:

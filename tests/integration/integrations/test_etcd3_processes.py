@@ -146,3 +146,14 @@ def test_calls_about_one_node_do_not_fail_over_to_a_discovered_one(raftkv_cluste
         for call in (etcd.status, etcd.hash, etcd.defragment):
             with pytest.raises(etcd3.exceptions.ConnectionFailedError, match=raftkv_cluster.endpoint("n1")):
                 call()
+
+
+@pytest.mark.parametrize("hosts", [["n1"], ["n1", "n2"], ["n2", "n1"]], ids=" ".join)
+def test_status_does_not_wait_for_a_frozen_member(raftkv_cluster, hosts):
+    with etcd3.client([raftkv_cluster.endpoint(name) for name in hosts], timeout=60) as etcd:
+        etcd.get("none")
+        until(lambda: len(etcd.sdk.endpoints) == 3)
+        raftkv_cluster.pause("n2")
+        failures = etcd.sdk.stats().failures
+        assert all(etcd.status().raft_term for _ in range(3))
+        assert etcd.sdk.stats().failures == failures  # no call has waited until the connection was given up
