@@ -31,8 +31,6 @@ ACCEPTED = {
     "LockCalls.lock(owner): default b'' is now None",
     "Client.update(max_retries): default 16 is now None",
     "KV.update(max_retries): default 16 is now None",
-    # 0.6.0: the blocking task backs off like the asyncio one.
-    "LeaderTask.__init__(pause_s): default 0.5 is now None",
 }
 # What defines the public names. Leaving out the rest halves griffe's time.
 SOURCES = ("__init__.py", "client", "integrations", "local", "recipes", "testing")

@@ -118,7 +118,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
     When the task is stopped, the leadership appears lost to `work`: see `stop`. The end of a `with` block stops the
     task, and so does SIGTERM if the application does not handle it.
 
-    After lost leadership or a failed campaign, it pauses as the asyncio task does, or for `pause_s` seconds if given.
+    After lost leadership or a failed campaign, it pauses for `pause_s` seconds. None backs off like the asyncio task.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class LeaderTask(Named, Wrapper, Generic[T], twin=leader_task.LeaderTask):
         *,
         value: Text = b"",
         ttl: Duration = 10.0,
-        pause_s: float | None = None,
+        pause_s: float | None = 0.5,
         record: bool = True,
         keep: Duration | None = KEEP_DEFAULT_S,
     ) -> None:
@@ -363,10 +363,7 @@ class ScheduledTask(Named, Wrapper, twin=scheduled_task.ScheduledTask):
         self._work = work
         self._owner = owner
         election = self._schedule.keys.election
-        # A run that exceeds `max_runtime` ends the leadership, so a growing pause would miss the next times.
-        self._leader_task = LeaderTask(
-            client, election, self._run_as_leader, value=owner, ttl=ttl, pause_s=0.5, record=False
-        )
+        self._leader_task = LeaderTask(client, election, self._run_as_leader, value=owner, ttl=ttl, record=False)
         self._leader_task._expendable = self._schedule.keys
 
     def __enter__(self) -> Self:

@@ -32,7 +32,9 @@ async def test_the_asyncio_task_backs_off():
     assert [call.args[0] for call in sleep.call_args_list] == [1, 2, 3]
 
 
-@pytest.mark.parametrize(("options", "pauses"), [({}, [1, 2, 3]), ({"pause_s": 7}, [7] * 3), ({"pause_s": 0}, [0] * 3)])
+@pytest.mark.parametrize(
+    ("options", "pauses"), [({"pause_s": None}, [1, 2, 3]), ({}, [0.5] * 3), ({"pause_s": 0}, [0] * 3)]
+)
 def test_the_blocking_task_backs_off_unless_it_has_a_fixed_pause(options, pauses):
     task = blocking.LeaderTask(client_in_an_outage(Client), "job", print, record=False, **options)
     with mock.patch.object(task._stopped, "wait", return_value=False) as wait, pytest.raises(Closed):
