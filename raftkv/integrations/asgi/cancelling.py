@@ -11,17 +11,14 @@ import asyncio
 import contextlib
 import sys
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from anyio import CancelScope
+from typing import Any
 
 
 class Canceller:
     """Cancels the code inside `scope`, which then ends without an exception."""
 
     def __init__(self) -> None:
-        self._scopes: tuple[CancelScope, CancelScope] | None = None
+        self._scopes: tuple[Any, Any] | None = None  # anyio's, which is not a dependency
         self._is_cancelled = False
 
     @contextlib.contextmanager
@@ -44,6 +41,6 @@ class Canceller:
             task.cancel()
         else:
             outer, inner = self._scopes
-            outer.cancel()
+            outer.cancel()  # delivered at once, except to a wait for a thread
             inner.shield = not self._is_cancelled
         self._is_cancelled = True
