@@ -23,6 +23,7 @@ from raftkv.recipes.coordination.job_records import DAMAGE, JobRun, decode_setti
 from raftkv.recipes.coordination.timetables import Settings, Times, Timetable
 
 _CRON_FIELDS: Final = {"minute": 60, "hour": 24, "day_of_month": 31, "month_of_year": 12, "day_of_week": 7}
+_OPTIONAL_TIMES: Final = ("added_at", "last_run", "skip_until", "kept")
 _INSTANT: Final = timedelta(seconds=1)
 
 
@@ -34,10 +35,12 @@ class State:
     total_run_count: int
     crontab: str | None  # a digest; "" for another kind of schedule, and None if release 0.4.0 has written the state
     times: Settings | None  # of a crontab or an interval
-    added_at: datetime | None
+    added_at: datetime | None = None
     is_moved: bool = False  # whether `last_run_at` was set without a run
-    last_run: datetime | None = None  # if so, the scheduled time of the last real run
+    last_run: datetime | None = None  # the scheduled time of the last real run, if `last_run_at` does not tell
     is_awaited: bool = False  # the entry is retired, but only by an instance that is older than the entry
+    skip_until: datetime | None = None  # these two are as in `owing.Ledger`, until the next claim
+    kept: datetime | None = None
 
     @classmethod
     def of_new(cls, entry: Any) -> State:
@@ -50,15 +53,15 @@ class State:
         try:
             members = json.loads(value)
             count, times = int(members["total_run_count"]), members.get("times")
+            moments = {name: decode_time(members[name]) for name in _OPTIONAL_TIMES if name in members}
             return cls(
                 decode_time(members["last_run_at"]),
                 count,
                 members.get("crontab"),
                 decode_settings(times) if times else None,
-                decode_time(members["added_at"]) if "added_at" in members else None,
                 is_moved=bool(members.get("is_moved")) or not count,
-                last_run=decode_time(members["last_run"]) if "last_run" in members else None,
                 is_awaited=bool(members.get("is_awaited")),
+                **moments,
             )
         except DAMAGE:
             return None
@@ -78,10 +81,20 @@ class State:
         entry.last_run_at = self.last_run_at.astimezone(entry.default_now().tzinfo or entry.app.timezone)
         entry.total_run_count = self.total_run_count
 
-    def after_time(self, entry: Any, *, is_sent: bool) -> State:
+    def owed(self, entry: Any) -> tuple[datetime | None, JobRun | None]:
+        """For a crontab that is due, return its scheduled time, and an entry for the earlier ones that it replaces."""
+        # An interval has no fixed times, and a subclass may leave some out.
+        if type(entry.schedule) is not schedules.crontab or (timetable := self._timetable()) is None:
+            return None, None
+        time = self._ledger().due(timetable, _now(entry))
+        missed = self._ledger().missed(timetable, time) if time else None
+        return time, entry_for(missed) if missed else None
+
+    def after_time(self, entry: Any, scheduled: datetime | None, *, is_sent: bool) -> State:
         """Return the state once the due time is claimed. A paused entry is not sent."""
-        count, last_run = self.total_run_count + is_sent, None if is_sent else self._last_run(self._timetable())
-        return replace(self, last_run_at=_now(entry), total_run_count=count, is_moved=not is_sent, last_run=last_run)
+        count, last_run = self.total_run_count + is_sent, scheduled if is_sent else self._last_run(self._timetable())
+        state = replace(self, last_run_at=_now(entry), total_run_count=count, is_moved=not is_sent, last_run=last_run)
+        return replace(state, skip_until=None, kept=None)
 
     def retired_by(self, started_at: datetime) -> State:
         """Return the state for an instance that lacks the entry, and has started at this time."""
@@ -100,10 +113,10 @@ class State:
 
         now, old = _now(entry), self._timetable() if is_changed else state._timetable()
         known_since = now - (datetime.now(UTC) - started_at)  # the entry may have a clock of its own
-        last_run, ledger = self._last_run(old), owing.Ledger(self.last_run_at)
+        last_run, ledger = self._last_run(old), self._ledger()
         if self.is_moved and self.last_run_at > now:
             ledger = owing.Ledger(now, skip_until=self.last_run_at)
-        state = replace(state, last_run_at=ledger.done, is_moved=True, last_run=last_run)
+        state = replace(state, last_run_at=ledger.done, is_moved=True, last_run=last_run, skip_until=None, kept=None)
         new = state._timetable() if state.crontab or was_removed else None
         if new is None:
             return replace(state, last_run_at=max(ledger.done, known_since)) if was_removed else state, []
@@ -118,11 +131,16 @@ class State:
             skip_after_change=skip_after_change,
             was_removed=was_removed,
         )
-        last_run_at = ledger.kept - _INSTANT if ledger.kept else ledger.settled
-        return replace(state, last_run_at=last_run_at), list(map(entry_for, not_run))
+        state = replace(state, last_run_at=ledger.settled)
+        if ledger.kept:
+            state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)
+        return state, list(map(entry_for, not_run))
+
+    def _ledger(self) -> owing.Ledger:
+        return owing.Ledger(self.last_run_at, self.skip_until, self.kept)
 
     def _last_run(self, timetable: Timetable | None) -> datetime | None:
-        if self.is_moved:
+        if self.is_moved or self.last_run:
             return self.last_run
         return timetable(self.last_run_at).latest if timetable else self.last_run_at
 

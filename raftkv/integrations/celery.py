@@ -12,6 +12,7 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -303,10 +304,14 @@ class Scheduler(beat.Scheduler):
                 self._send(sender, producer, name, entry, None, lambda: group.request(name))
             if is_due and not sender.trouble:
                 is_paused = group.is_paused(name)
-                claimed = stored.after_time(entry, is_sent=not is_paused).encode()
+                scheduled, missed = stored.owed(entry)
+                claimed = stored.after_time(entry, scheduled, is_sent=not is_paused).encode()
                 if group.claim(name, revision, claimed) and not is_paused:
-                    give_back = partial(self._give_back, name, claimed, state.value)
-                    self._send(sender, producer, name, entry, self._forecasts[name].time, give_back)
+                    if missed is not None:
+                        group.note(name, missed)
+                        stored = replace(stored, skip_until=missed.scheduled, kept=None)  # a retry adds no second entry
+                    give_back = partial(self._give_back, name, claimed, stored.encode())
+                    self._send(sender, producer, name, entry, scheduled or self._forecasts[name].time, give_back)
 
     def _send(
         self,
@@ -339,7 +344,7 @@ class Scheduler(beat.Scheduler):
             self._step_aside_at = time.monotonic() + STEP_ASIDE_EVERY_S
             raise _BrokerLost(f"it cannot send {name}: {cause}")
 
-    def _give_back(self, name: str, claimed: str, before: bytes) -> None:
+    def _give_back(self, name: str, claimed: str, before: str) -> None:
         if (state := self._client.get(self._group.key(name), serializable=False)) and state.value == claimed.encode():
             self._group.claim(name, state.mod_revision, before)
 

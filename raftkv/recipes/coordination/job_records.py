@@ -300,7 +300,7 @@ def _members(stored: dict[str, Any], types: dict[str, type]) -> dict[str, Any]:
 
 
 def entry_for(not_run: owing.NotRun) -> JobRun:
-    """Return the entry for times that a change has cancelled."""
+    """Return the entry for times that are not run."""
     return JobRun("missed", not_run.scheduled, error=not_run.reason, count=not_run.number, by_change=not_run.by_change)
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from raftkv.recipes.coordination.timetables import Timetable, times_between
@@ -50,9 +51,16 @@ class Ledger:
         """Return the first time that is owed. It lies in the past if the job is late."""
         return self.pending or timetable(self.settled).next
 
+    def missed(self, timetable: Timetable, time: datetime, recorded: datetime | None = None) -> NotRun | None:
+        """Return the owed times that a run for `time` replaces. The history has those up to `recorded` already."""
+        times = times_between(timetable, max(self.settled, recorded or self.done), timetable(time).previous)
+        if times := times or [each for each in (self.pending,) if each and each < time]:
+            return NotRun(times[0], "no process was free to run it", len(times), by_change=False)
+        return None
+
 
 class NotRun(NamedTuple):
-    """What the history has to say about the times that a change has cancelled. See `JobRun`."""
+    """What the history has to say about consecutive times that are not run. See `JobRun`."""
 
     scheduled: datetime
     reason: str
@@ -90,7 +98,8 @@ def settle(
         if not was_removed and new(now).latest <= began:  # or else a later time is due, and replaces any earlier one
             shared = (time for time in (passed, *unfinished) if _is_on(old, time) and _is_on(new, time))
             kept = next((time for time in shared if time > settled or time == ledger.pending), None)
-        if lost := [time for time in unfinished if time != kept and not (time > began and _is_on(new, time))]:
+        unfinished = [time for time in unfinished if time == kept or not (time > began and _is_on(new, time))]
+        for lost in (list(times) for is_kept, times in groupby(unfinished, lambda time: time == kept) if not is_kept):
             is_outage = not was_removed and now - lost[-1] > HANDOVER
             reason = "no process was free to run it before the schedule changed"
             not_run.append(NotRun(lost[0], "the job was removed" if was_removed else reason, len(lost), not is_outage))

@@ -381,10 +381,8 @@ class Shift:
             await self._mark_done(time)
             await self._recorder.update(time)
             return True
-        ledger, previous = self._ledger, schedule.times_around(time).previous
-        missed = timetables.times_between(schedule.times_around, max(ledger.settled, self._recorded), previous)
-        if missed := missed or [each for each in (ledger.pending,) if each and each < time]:
-            self._recorder.add(JobRun("missed", missed[0], error="no process was free to run it", count=len(missed)))
+        if missed := self._ledger.missed(schedule.times_around, time, self._recorded):
+            self._recorder.add(job_records.entry_for(missed))
         lateness_s = (now() - time).total_seconds()
         if schedule.max_lateness_s is None or lateness_s <= schedule.max_lateness_s:
             return False

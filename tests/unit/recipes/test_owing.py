@@ -31,6 +31,7 @@ def daily(hours, days="*"):
         (daily("9,10"), daily(10), 9, 9.5, {}, 10, []),
         (daily(9, "MON"), daily(9), 9, 40, {}, 57, []),  # Tuesday's time was never scheduled
         (daily(9), daily("9,10"), 9, 34.5, {}, 33, []),  # on both, although a later time has passed
+        (daily("9,13,17"), daily(13), 9, 42, {}, 37, [33, 41]),  # an entry stands for consecutive times
         (daily(9), daily(8), 9, 34, {}, 56, [33]),  # lost in an outage
         (daily(9), daily(8), 9, 32.5, {"known_since": at(31)}, 56, [32]),  # while the old version led
         (daily(9), daily(8), 9, 32.01, {"known_since": at(31)}, 32, []),  # in the handover
