@@ -1,0 +1,187 @@
+"""Plays histories with the real schedulers and a real node in virtual time. The wall clock jumps between the steps."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import sys
+import threading
+from datetime import datetime, timedelta
+from types import SimpleNamespace
+
+from celery import Celery
+from celery.schedules import crontab
+
+from raftkv.client.blocking.loop_thread import LoopThread
+from raftkv.integrations import celery as adapter
+from raftkv.recipes import Jobs, ScheduledTask
+from tests.support.virtual.loop import Loop
+from tests.unit.recipes.schedules.histories import STARTS
+
+NAME = "app/job"
+TTL_S = 3600  # renewals would only cost time
+
+
+class World:
+    """A subclass has `start`, `stop`, and `LEAD_S`: how long its scheduler takes to notice a jump of the clock."""
+
+    def __init__(self, cluster, patch, options):
+        self.cluster, self.options = cluster, options
+        [self.member] = cluster.run(cluster.start(tick_ms=1000, heartbeat_ms=1000, election_ms=5000))  # fewer ticks
+        self.client = cluster.client()
+        self.jobs = Jobs(self.client)
+        self.loops, self._leases = {}, {}  # by process
+        self.step = self.current = None  # the latter is the process whose blocking code runs
+        self._origin, self._ran = STARTS[0], []
+        world = self
+
+        class Clock(datetime):
+            @classmethod
+            def now(cls, tz=None):
+                return world.now().astimezone(tz)
+
+        for name, module in list(sys.modules.items()):
+            # `job_records` reads no clock, and needs the real type.
+            is_wanted = name.startswith(("raftkv.recipes.", "raftkv.integrations.")) and "job_records" not in name
+            if is_wanted and vars(module).get("datetime") is datetime:
+                patch.setattr(module, "datetime", Clock)
+
+    def now(self):
+        """By the clock of the process that asks."""
+        running = asyncio._get_running_loop()
+        process = next((each for each, loop in self.loops.items() if loop is running), self.current)
+        return self._origin + timedelta(seconds=self.cluster.scheduler.now) - (process.slow if process else timedelta())
+
+    def sleep(self, seconds):
+        self.cluster.run(asyncio.sleep(seconds))
+
+    def play(self, step):
+        """Return the runs that the step has caused, and what `Jobs` says afterwards."""
+        self.step, self._ran = step, []
+        lead = timedelta(seconds=self.LEAD_S if step.kind == "due" else 0)
+        assert self.now() < step.at
+        self._origin += max(timedelta(), step.at - lead - self.now())
+        self.sleep((step.at - self.now()).total_seconds())
+        controls = {"pause": "pause", "resume": "resume", "request": "run_now", "remove": "remove"}
+        if step.kind == "start":
+            self.loops[step.process] = Loop(self.cluster.scheduler, step.process.name, self.cluster.network)
+            self.start(step.process)
+        elif step.kind == "stop":
+            self.stop(step.process)
+        elif step.kind == "crash":
+            self.loops[step.process].is_dead = True
+            self.cluster.run(self.client.revoke_lease(self._leases[step.process]))  # as if it had expired
+        elif step.kind != "due":
+            self.cluster.run(getattr(self.jobs, controls[step.kind])(NAME))
+        self.let_run(2)
+        if step.kind == "start":
+            keys = self.cluster.run(self.client.range("app/", prefix=True)).items
+            candidates = [item for item in keys if b"/leader/" in item.key]
+            self._leases[step.process] = max(candidates, key=lambda item: item.create_revision).lease
+        return self._ran, self.cluster.run(self.jobs.get(NAME))
+
+    def let_run(self, seconds):
+        self.sleep(seconds)
+
+    def close(self):
+        for process, loop in self.loops.items():
+            loop.is_dead = False  # so that it can clean up
+            self.cluster.scheduler.at(self.cluster.scheduler.now, loop._iterate)
+            self.stop(process)
+        self.sleep(1)
+        self.cluster.run(self.client.close())
+
+
+class TaskWorld(World):
+    LEAD_S = 10.5
+
+    def __init__(self, *arguments):
+        super().__init__(*arguments)
+        self._tasks = {}
+
+    def start(self, process):
+        table = process.timetable
+        when = {"cron": table.cron, "timezone": table.zone}
+        if table.every_h:
+            when = {"every": table.every_h * 3600, "offset": table.hours[0] * 3600 + table.minute * 60}
+
+        async def work(run):
+            self._ran.append(run.time)
+            if self.step.hangs:
+                await asyncio.Event().wait()
+
+        async def main():
+            async with self.cluster.client() as client:
+                await ScheduledTask(client, NAME, work, owner=process.name, ttl=TTL_S, **when, **self.options).run()
+
+        self._tasks[process] = self.loops[process].spawn(main())
+
+    def stop(self, process):
+        self.loops[process].post(self._tasks[process].cancel)
+
+
+class BeatWorld(World):
+    """A blocking call runs the cluster until it has its result. A message does not tell its time, so a run is None."""
+
+    LEAD_S = 0
+
+    def __init__(self, cluster, patch, options):
+        super().__init__(cluster, patch, options)
+        self.schedulers = {}
+        start_thread = threading.Thread.start
+
+        def call(_, coroutine, undo=None):
+            try:
+                return cluster.scheduler.run(self.loops[self.current].create_task(coroutine), 60)
+            finally:
+                asyncio._set_running_loop(None)
+
+        def start_and_finish(thread):
+            start_thread(thread)
+            if asyncio._get_running_loop() is None:  # it is beat's sender
+                thread.join()
+
+        patch.setenv("RAFTKV_ENDPOINTS", self.member.config.listen_client)
+        patch.setattr(LoopThread, "run", call)
+        patch.setattr(threading.Thread, "start", start_and_finish)
+        patch.setattr(adapter, "time", SimpleNamespace(monotonic=lambda: cluster.scheduler.now, sleep=self.sleep))
+
+    @contextlib.contextmanager
+    def inside(self, process):
+        self.current = process
+        try:
+            yield self.schedulers.get(process)
+        finally:
+            self.current = None
+
+    def application(self, table):
+        app = Celery("app", broker="memory://", set_as_current=False)
+        app.conf.update({f"raftkv_{name}": value for name, value in self.options.items()})
+        app.conf.update(raftkv_name="app", raftkv_ttl=TTL_S, result_expires=None)
+        if table:
+            app.conf.timezone = table.zone
+            app.conf.beat_schedule = {"job": {"task": "work", "schedule": crontab(*table.cron.split(), app=app)}}
+        app.now = lambda: self.now().astimezone(app.timezone)
+        app.send_task = lambda *_, **__: self._ran.append(None)
+        return app
+
+    def start(self, process):
+        with self.inside(process):
+            scheduler = self.schedulers[process] = adapter.Scheduler(self.application(process.timetable))
+            for _ in range(2):  # it tries its broker before it campaigns
+                scheduler.tick()
+
+    def stop(self, process):
+        with self.inside(process) as scheduler:
+            scheduler.close()
+
+    def let_run(self, seconds):
+        """Tick only the leader. The others campaign in the background."""
+        end = self.cluster.scheduler.now + seconds
+        if (leader := self.step.leader) not in self.schedulers:
+            self.sleep(seconds)
+            return
+        with self.inside(leader) as scheduler:
+            while self.cluster.scheduler.now < end:
+                scheduler.tick()
+                self.sleep(0.02)
