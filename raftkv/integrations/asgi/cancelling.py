@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -36,7 +37,9 @@ class Canceller:
                 raise
 
     def cancel(self, task: asyncio.Task[None]) -> None:
-        """Cancel `task`, which is inside `scope`."""
+        """Cancel `task`, which is inside `scope`, unless asyncio would leave its thread behind."""
+        if _is_in_to_thread(task):
+            return
         if self._scopes is None:
             task.cancel()
         else:
@@ -44,3 +47,10 @@ class Canceller:
             outer.cancel()  # delivered at once, except to a wait for a thread
             inner.shield = not self._is_cancelled
         self._is_cancelled = True
+
+
+def _is_in_to_thread(task: asyncio.Task[None]) -> bool:
+    awaited: Any = task.get_coro()
+    while inspect.iscoroutine(awaited) and awaited.cr_code is not asyncio.to_thread.__code__:
+        awaited = awaited.cr_await
+    return inspect.iscoroutine(awaited)

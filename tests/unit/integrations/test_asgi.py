@@ -400,6 +400,23 @@ async def test_neither_a_handler_without_a_limit_nor_a_background_task_is_cancel
     assert (await shop.orders(), shop.mails) == (["orders/1"], 1)
 
 
+async def test_a_handler_keeps_its_key_while_it_waits_in_to_thread(virtual, shop, monkeypatch):
+    async def inner(*_):
+        await asyncio.to_thread(print)
+        await asyncio.Event().wait()
+
+    thread = asyncio.get_running_loop().create_future()  # virtual time has no threads
+    monkeypatch.setattr(asyncio.get_running_loop(), "run_in_executor", lambda *_: thread)
+    first = Call(app := IdempotencyMiddleware(inner, shop.client, cancel_after=5))
+    await asyncio.sleep(1)
+    first.disconnect()
+    await asyncio.sleep(20)
+    assert (await Call(app)).problem == (409, "IN_PROGRESS")
+    thread.set_result(None)
+    await asyncio.wait_for(first.task, 10)
+    assert not await shop.client.range("", prefix=True)
+
+
 async def test_a_handler_that_hangs_in_its_cleanup_is_cancelled_again(virtual, shop):
     async def inner(*_):
         try:
