@@ -80,7 +80,8 @@ class Oracle:
         if job and leader and leader.timetable:
             if not self._is_paused and (job.next_time is None or job.next_time <= step.at - leader.slow):
                 self._fault("what is announced happens", job.next_time)
-            if job.history and getattr(job.history[0], "by_change", False) and "missed" in (job.attention or ""):
+            others = [entry.outcome for entry in job.history if not getattr(entry, "by_change", False)]
+            if "missed" in (job.attention or "") and others[:1] != ["missed"]:
                 self._fault("a change needs no attention", job.attention)
 
     def _come_due(self, time, runs):
