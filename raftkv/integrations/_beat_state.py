@@ -11,7 +11,7 @@ import hashlib
 import json
 import uuid
 from dataclasses import asdict, dataclass, replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 from functools import partial
 from typing import Any, Final
 
@@ -118,8 +118,9 @@ class State:
             ledger = owing.Ledger(now, skip_until=self.last_run_at)
         state = replace(state, last_run_at=ledger.done, is_moved=True, last_run=last_run, skip_until=None, kept=None)
         new = state._timetable() if state.crontab or was_removed else None
+        began = known_since if was_removed else now - owing.HANDOVER
         if new is None:
-            return replace(state, last_run_at=max(ledger.done, known_since)) if was_removed else state, []
+            return replace(state, last_run_at=max(ledger.done, began)) if was_removed or state.crontab else state, []
 
         ledger, not_run = owing.settle(
             ledger,
@@ -131,7 +132,8 @@ class State:
             skip_after_change=skip_after_change,
             was_removed=was_removed,
         )
-        state = replace(state, last_run_at=ledger.settled)
+        # Celery's times may differ from `new`, as in a subclass. None from before the change must become due.
+        state = replace(state, last_run_at=max(ledger.settled, began) if state.crontab else ledger.settled)
         if ledger.kept:
             state = replace(state, last_run_at=ledger.kept - _INSTANT, skip_until=ledger.settled, kept=ledger.kept)
         return state, list(map(entry_for, not_run))
@@ -166,11 +168,20 @@ def _now(entry: Any) -> datetime:
 def _settings(entry: Any) -> Settings | None:
     schedule = entry.schedule
     if not isinstance(schedule, schedules.crontab):
-        every = getattr(schedule, "run_every", None)
+        every = schedule.run_every if type(schedule) is schedules.schedule else None  # a subclass may vary it
         return Settings(every.total_seconds()) if isinstance(every, timedelta) and every >= _INSTANT / 100 else None
     sets = ((getattr(schedule, name), size) for name, size in _CRON_FIELDS.items())
     fields = ("*" if len(values) == size else ",".join(map(str, sorted(values))) for values, size in sets)
-    return Settings.of(None, 0, " ".join(fields), entry.default_now().tzinfo or entry.app.timezone)
+    return Settings.of(None, 0, " ".join(fields), _zone(schedule))
+
+
+def _zone(crontab: Any) -> tzinfo:
+    """Ask Celery in which zone it reads a crontab. Some releases take that of `nowfun`, and others `tz`."""
+    every_minute = schedules.crontab(nowfun=crontab.now, app=crontab.app)  # `crontab` itself may have no next time
+    every_minute.tz = crontab.tz
+    *_, now = every_minute.remaining_delta(crontab.now())
+    zone: tzinfo = now.tzinfo
+    return zone
 
 
 def _digest(entry: Any) -> str:

@@ -73,7 +73,7 @@ class Settings:
     @property
     def has_private_zone(self) -> bool:
         """Whether the time zone is an object without a name, which only the job's own processes know."""
-        return any(sign in (self.timezone or "") for sign in "(<")
+        return any(sign in (self.timezone or "") for sign in "(<")  # earlier releases stored any `repr`
 
     def __str__(self) -> str:
         if self.every is None:
@@ -124,9 +124,24 @@ def _zone_text(timezone: str | tzinfo | None) -> str | None:
     if path := re.fullmatch(r"tzfile\('.*/zoneinfo/(.+)'\)", str(timezone)):  # from dateutil
         return path[1]
     # The name of a fixed offset, such as CET, may also be that of a zone with daylight saving.
-    if not isinstance(timezone, ZoneInfo) and (offset := timezone.utcoffset(None)) is not None:
+    if not isinstance(timezone, ZoneInfo) and (offset := _fixed_offset(timezone)) is not None:
         return str(fixed_zone(offset)) if offset else None
-    return re.sub(" at 0x[0-9a-fA-F]+", "", str(timezone))
+    text = re.sub(" at 0x[0-9a-fA-F]+", "", str(timezone))
+    try:
+        _zone(text)
+    except ConfigError:
+        return f"<{text.strip('<>')}>"
+    return text
+
+
+def _fixed_offset(zone: tzinfo) -> timedelta | None:
+    """A zone with daylight saving should answer None with None, but some give their standard offset, or fail."""
+    try:
+        if (offset := zone.utcoffset(None)) is None:
+            return None
+    except (AttributeError, TypeError):
+        return None
+    return offset if all(datetime(2026, month, 15, tzinfo=zone).utcoffset() == offset for month in (1, 7)) else None
 
 
 def _zone(timezone: str | tzinfo) -> tzinfo:

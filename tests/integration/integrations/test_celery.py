@@ -10,6 +10,7 @@ import pytest
 from celery import Celery
 from celery.beat import BeatLazyFunc, Scheduler, Service
 from celery.schedules import crontab, schedule
+from dateutil.tz import tzstr
 from kombu.exceptions import OperationalError
 
 from raftkv import ConfigError
@@ -118,9 +119,9 @@ def nightly(hour):
     return {"a": {"task": "work", "schedule": crontab(0, hour)}}
 
 
-def lead_briefly(beats, entries):
+def lead_briefly(beats, entries, **settings):
     """Let an instance lead until it has written the entry's state."""
-    before, scheduler = beats.state("a"), beats.start(entries)
+    before, scheduler = beats.state("a"), beats.start(entries, **settings)
     beats.until(lambda: beats.state("a") != before)
     scheduler.close()
 
@@ -136,6 +137,44 @@ def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, s
     if skips:
         (entry,) = beats.until(lambda: beats.history("a"))
         assert (entry.outcome, entry.scheduled, beats.jobs.get("app/a").attention) == ("missed", moved_to, None)
+
+
+class HourLater(crontab):
+    def remaining_estimate(self, last_run_at):
+        return super().remaining_estimate(last_run_at - timedelta(hours=1)) + timedelta(hours=1)
+
+
+@pytest.mark.parametrize(("kind", "settings"), [(crontab, {"timezone": tzstr("AAA0BBB0")}), (HourLater, {})])
+def test_a_moved_crontab_waits_even_if_only_celery_knows_its_times(beats, kind, settings):
+    beats.set_last_run("a", hours_ago(10))
+    lead_briefly(beats, {"a": {"task": "work", "schedule": kind(0, hours_ago(-4).hour)}}, **settings)
+    before = beats.state("a")
+    beats.start({"a": {"task": "work", "schedule": kind(0, hours_ago(4).hour)}}, **settings)
+    beats.until(
+        lambda: beats.state("a") != before and (beats.jobs.get("app/a").next_time or hours_ago(0)) > hours_ago(-12)
+    )
+    assert beats.sent() == []
+
+
+def test_the_history_has_the_times_of_the_zone_that_celery_uses(beats):
+    every_day = crontab(0, 9, nowfun=lambda: datetime.now(ZoneInfo("Asia/Kolkata")), app=Celery(set_as_current=False))
+    last_run_at = hours_ago(24).astimezone(ZoneInfo("Asia/Kolkata"))
+    expected = datetime.now(UTC) + every_day.remaining_estimate(last_run_at)
+    beats.set_last_run("a", last_run_at)
+    beats.start({"a": {"task": "work", "schedule": every_day}})
+    (run,) = beats.until(lambda: beats.history("a"))
+    assert abs(run.scheduled - expected) < timedelta(minutes=10)
+
+
+def test_a_schedule_that_varies_its_interval_is_sent(beats):
+    class Slowing(schedule):
+        def is_due(self, last_run_at):
+            self.run_every += timedelta(milliseconds=1)
+            return super().is_due(last_run_at)
+
+    beats.set_last_run("a", hours_ago(5))
+    beats.start({"a": {"task": "work", "schedule": Slowing(3600)}})
+    assert beats.until(beats.sent) == ["work"]
 
 
 def test_a_time_on_both_crontabs_is_owed(beats):

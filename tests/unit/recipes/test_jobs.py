@@ -300,7 +300,25 @@ class PrivateZone(tzinfo):
         return timedelta(0)
 
 
-@pytest.mark.parametrize("zone", [timezone(timedelta(hours=5.5)), timezone(timedelta(hours=-3), "CET"), PrivateZone()])
+class NamedZone(PrivateZone):
+    """Like the example in Python's manual, it answers None with its standard offset."""
+
+    def utcoffset(self, time):
+        return timedelta(hours=-4 if time and 3 < time.month < 11 else -5)
+
+    def __repr__(self):
+        return "Eastern"
+
+
+class ZoneThatNeedsATime(PrivateZone):
+    def utcoffset(self, time):
+        return timedelta(hours=2 if 3 < time.month < 11 else 1)
+
+
+FIXED_ZONES = timezone(timedelta(hours=5.5)), timezone(timedelta(hours=-3), "CET")
+
+
+@pytest.mark.parametrize("zone", [*FIXED_ZONES, PrivateZone(), NamedZone(), ZoneThatNeedsATime()])
 async def test_a_time_zone_without_a_name_raises_no_alarm_until_the_job_is_overdue(world, zone):
     world.start("a", every=None, cron="0 9 * * *", timezone=zone)
     job = await world.at(2)
