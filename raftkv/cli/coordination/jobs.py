@@ -208,7 +208,7 @@ def _job_row(settings: Settings, job: Job) -> list[str]:
         _state(job),
         _runner(job.runner),
         str(len(job.standby)),
-        job.history[0].outcome if job.history else "-",
+        next((run.outcome for run in job.history if not run.by_change), "-"),
         _time(job.next_time),
         attention if len(attention) <= ATTENTION_WIDTH else attention[: ATTENTION_WIDTH - 3] + "...",
     ]

@@ -127,7 +127,7 @@ def lead_briefly(beats, entries, **settings):
 
 
 @pytest.mark.parametrize("skips", [True, False])
-def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, skips):
+def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, endpoints, skips):
     sent_at = hours_ago(2).replace(minute=0, second=0, microsecond=0)
     beats.set_last_run("a", sent_at)
     lead_briefly(beats, nightly(sent_at.hour))
@@ -137,6 +137,7 @@ def test_a_crontab_that_moves_a_little_later_is_not_sent_twice_that_day(beats, s
     if skips:
         (entry,) = beats.until(lambda: beats.history("a"))
         assert (entry.outcome, entry.scheduled, beats.jobs.get("app/a").attention) == ("missed", moved_to, None)
+        assert "missed" not in ask_raftkv(endpoints[0], "jobs", "list", beats.name)[1]  # it is not the last run
 
 
 class HourLater(crontab):
