@@ -109,7 +109,7 @@ def cron(
     exits with 0. The exit code is 126 or 127 if COMMAND cannot be run at the start.
     """
     from raftkv.cli.common.child import check_command
-    from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule, say
+    from raftkv.cli.coordination.cron_runner import Limits, run_on_schedule
     from raftkv.client import ConfigError
     from raftkv.recipes.coordination.scheduled_task import Schedule
 
@@ -121,10 +121,11 @@ def cron(
         raise click.BadParameter(problem, param_hint=_PARAMETER_OF_FIELD.get(error.field)) from None
     if exit_code := check_command(command[0]):
         return exit_code
+    warning = ""
     if max_runtime is None and _has_command_timeout(click.get_current_context()):
-        say("Warning: --command-timeout limits the calls to the cluster; to limit COMMAND, use --max-runtime")
+        warning = "Warning: --command-timeout limits the calls to the cluster; to limit COMMAND, use --max-runtime"
     limits = Limits(max_runtime, drain_s, grace_s)
-    run_on_schedule(settings, name, command, limits, {**times, **options, "owner": argument_bytes(owner)})
+    run_on_schedule(settings, name, command, limits, {**times, **options, "owner": argument_bytes(owner)}, warning)
     return 0
 
 

@@ -43,12 +43,18 @@ def say(line: str) -> None:
 
 
 def run_on_schedule(
-    settings: Settings, name: str, command: Sequence[str], limits: Limits, task_options: Mapping[str, Any]
+    settings: Settings,
+    name: str,
+    command: Sequence[str],
+    limits: Limits,
+    task_options: Mapping[str, Any],
+    warning: str,
 ) -> None:
     """Take part in the job `name` until a signal arrives.
 
     Args:
         task_options: keyword arguments for `ScheduledTask`.
+        warning: printed after the line that announces the next time, which comes first.
     """
 
     async def run() -> None:
@@ -56,7 +62,7 @@ def run_on_schedule(
         with signals.handlers_installed():
             async with create_client(settings) as client:
                 environment = {**settings.child_environment(client.endpoints), "RAFTKV_JOB": name}
-                runner = _Runner(command, environment, limits)
+                runner = _Runner(command, environment, limits, warning)
                 await runner.run_until_signal(client, argument_bytes(name), task_options, signals)
 
     log, handler = logging.getLogger("raftkv"), _Warnings(logging.WARNING)
@@ -80,7 +86,10 @@ class _Warnings(logging.Handler):
 class _Runner:
     """Runs the command for a `ScheduledTask`, and stops both on a signal."""
 
-    def __init__(self, command: Sequence[str], environment: Mapping[str, str], limits: Limits) -> None:
+    def __init__(
+        self, command: Sequence[str], environment: Mapping[str, str], limits: Limits, warning: str = ""
+    ) -> None:
+        self._warning = warning
         self._command = command
         self._environment = environment
         self._limits = limits
@@ -133,13 +142,15 @@ class _Runner:
         limit_s = self._limits.runtime_s and self._limits.runtime_s + self._limits.grace_s + KILL_WAIT_S
         scheduled = ScheduledTask(client, name, self._work, max_runtime=limit_s, **task_options)
         scheduled._after_run = self._after_run
-        schedule, announced = scheduled._schedule, None
+        schedule, has_announced = scheduled._schedule, False
         while not self._is_stopping:
             try:
                 next_time = await schedule.next_time(client)  # the task would not mention a wrong endpoint
-                if announced is None:
-                    announced = f"the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC"
-                    say(f"{self._environment['RAFTKV_JOB']}: {schedule.settings}; {announced}")
+                if not has_announced:
+                    has_announced = True
+                    say(f"{os.fsdecode(name)}: {schedule.settings}; the next time is {next_time:%Y-%m-%d %H:%M:%S} UTC")
+                    if self._warning:
+                        say(self._warning)
                 await scheduled.run()
             except (AuthError, Closed, ConfigError):
                 raise

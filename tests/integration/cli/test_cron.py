@@ -152,6 +152,15 @@ def test_a_command_that_hangs_is_stopped_at_its_time_limit(cron: Cron) -> None:
     assert "has exceeded its time limit" in stop(process)[1]
 
 
+def test_the_announced_time_leaves_out_one_that_a_change_skips(cron: Cron) -> None:
+    ran_at = datetime.now(UTC).replace(minute=0, second=0, microsecond=0)
+    cron.client.put(f"{cron.name}/.schedule/done", ran_at.isoformat())
+    moved_to = ran_at + timedelta(hours=4)
+    process = cron.start(f"0 {moved_to.hour} * * *", "true")
+    assert f"the next time is {moved_to + timedelta(days=1):%Y-%m-%d %H:%M:%S}" in process.stderr.readline()
+    stop(process)
+
+
 def test_with_drain_a_signal_lets_the_command_finish(cron: Cron) -> None:
     cron.make_due()
     script = "echo > started; until test -e go; do sleep 0.05; done"
