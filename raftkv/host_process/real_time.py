@@ -29,7 +29,7 @@ perf_counter: Final[Callable[[], float]] = _time.perf_counter
 def protect(loop: asyncio.AbstractEventLoop) -> None:
     """Make a loop of our own run in real time."""
     if isinstance(loop, asyncio.BaseEventLoop):  # uvloop does not use the `time` module
-        vars(loop)["time"] = monotonic
+        loop.time = monotonic  # type: ignore[method-assign]  # `vars(loop)` would slow down every attribute lookup
 
 
 def is_frozen(loop: asyncio.AbstractEventLoop) -> bool:
