@@ -205,7 +205,7 @@ class ClusterMonitor:
     # --- tasks of all endpoints -------------------------------------------------------------------------------------
 
     async def _detect_stalled_calls(self) -> None:
-        """Probe a node whose calls have all stalled. A frozen one keeps its connections, and keepalive takes 15 s."""
+        """Probe a node whose calls have all stalled. Keepalive would take up to 25 s to notice a frozen one."""
         previous: dict[Endpoint, int] = {}
         while True:
             if not any(endpoint.unary_calls_in_flight for endpoint in self._pool.endpoints):
