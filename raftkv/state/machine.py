@@ -391,15 +391,17 @@ class StateMachine:
                 yield len(results)
                 return results
             _, kind, payload = command  # the first field matters only to the node that proposed the command
-            revision_before = overlay.revision
+            revision_before, is_simple = overlay.revision, False
             try:
                 result: Result | None = self._apply_simple_txn(overlay, kind, payload)
+                is_simple = result is not None
                 if result is None:
                     result = yield from self._apply_with_rights(overlay, kind, payload)
             except (DecodeError, MalformedCall):
                 result = Refusal(RefusalCode.MALFORMED, overlay.revision, self.compact_revision)
             overlay.close_revision()
-            if self.quotas.prefixes and kind != CommandKind.REVISION_JUMP:  # it would visit each skipped revision
+            # After a jump, this would visit each skipped revision.
+            if self.quotas.prefixes and not is_simple and kind != CommandKind.REVISION_JUMP:
                 yield from self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before)
             if isinstance(result, Refusal):
                 # A refused command has added nothing to the hash, but replicas must agree on the refusal, too.
@@ -411,11 +413,17 @@ class StateMachine:
             yield 4 + len(payload) // BYTES_PER_COST
 
     def _apply_simple_txn(self, overlay: Overlay, kind: int, payload: bytes) -> TxnResponse | None:
-        """Apply a command if it is a simple transaction that nothing restricts; see `simple_txns`.
+        """Apply a command if it is a simple transaction (see `simple_txns`), and update the usage of quotas.
 
         Otherwise return None, after only such steps as `_apply_with_rights` can repeat.
         """
-        if self.auth.enabled or self.alarms or self.quotas.prefixes or len(payload) > simple_txns.COMMAND_BYTES_MAX:
+        if self.alarms or len(payload) > simple_txns.COMMAND_BYTES_MAX:
+            return None
+        rights = None if self.auth.enabled else ALL_RIGHTS
+        if kind == _AS_USER:
+            identity, kind, payload = decode_as_user(payload)
+            rights = self.auth.rights_of(identity)
+        if rights is None:
             return None
         if is_call := kind == _SESSION_CALL:
             session, seq, first_incomplete, kind, payload = decode_session_call(payload)
@@ -425,11 +433,22 @@ class StateMachine:
             request = TxnRequest.FromString(payload)
         except DecodeError:
             return None  # a session must store this refusal
-        if is_call and self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None:
+        if is_call and (
+            (rights.user_id and self._sessions.owners.get(session) != rights.user_id)
+            or self._sessions.check_call(overlay, session, seq, first_incomplete, kind) is not None
+        ):
             return None
-        response = simple_txns.apply(overlay, request, self._lease_exists)
-        if is_call and response is not None:
+        revision_before = overlay.revision
+        if (applied := simple_txns.apply(overlay, request, rights, self._leases, self.quotas)) is None:
+            return None
+        response, usage = applied
+        if is_call:
             self._sessions.store_answer(overlay, session, seq, response, self.compact_revision)
+        if usage is None:
+            overlay.close_revision()
+            finish(self.quotas.update_usage(overlay, overlay.reader(self.compact_revision), revision_before))
+        else:
+            overlay.hash_input += usage
         return response
 
     def _apply_with_rights(self, overlay: Overlay, kind: int, payload: bytes) -> Steps[Result]:

@@ -36,6 +36,7 @@ from raftkv._pb.kv_pb2 import Guard
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE_ID, RECORD_HEAD, history_prefix
+from raftkv.state.known_fields import KnownFields, discard_foreign_fields
 from raftkv.state.overlay import NOT_PENDING, Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.results import PUT_DONE_BYTES, PUT_DONE_TAG, PutDone, Result
@@ -56,6 +57,7 @@ _CALL_BYTES = _CALL.size  # the offset of the key
 _KEY_TAG = 0x0A
 _VALUE_TAG = 0x12
 _GUARD_TAG = b"\xa2\x06"
+_GUARD_FIELDS = KnownFields(Guard, "key", "token")
 NEW_KEY_BYTES = LIVE_KEY_OVERHEAD + RECORD_STORE_KEY_BYTES
 """A put of a new key grows the key space by `NEW_KEY_BYTES + len(key) + len(record)`."""
 OLD_KEY_BYTES = KEY_META_BYTES + RECORD_STORE_KEY_BYTES
@@ -238,6 +240,8 @@ def _is_held_guard(field: bytes, overlay: Overlay, readable_keys: KeyRanges) -> 
     try:
         guard = Guard.FromString(field[3:])
     except DecodeError:
+        return False
+    if not _GUARD_FIELDS.cover(guard) or discard_foreign_fields(guard):
         return False
     key = guard.key
     key_meta = overlay.get(b"c" + key) if readable_keys is ALL_KEYS or readable_keys.covers(key) else None

@@ -6,8 +6,7 @@ The state machine calls three methods:
     after a command           `update_usage` accounts for the records that the command wrote
     after a log entry         `count_step` counts a batch of keys that predate their quota
 
-A small put without a lease or other options takes a fast path, which calls `check_and_count_put` instead of the first
-two methods.
+For a single small put, the fast paths call `check_and_count_put` instead of the first two methods.
 
 The *store* is the state machine's database. All changes go to the `Overlay`, which buffers them in its `pending` dict
 until they are written to the store. A `Reader` reads the keys as they are at one moment.

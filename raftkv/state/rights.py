@@ -77,6 +77,8 @@ class KeyRanges:
 
     def covers(self, key: bytes, range_end: bytes = b"") -> bool:
         """Return whether all keys selected by a request's `key` and `range_end` are in the set."""
+        if key and not range_end:
+            return self.range_containing(key) is not None
         return self.covers_span(*key_interval(key, range_end))
 
 
@@ -107,9 +109,12 @@ class Rights:
         if self.is_root:
             return True
         may_read = self.read.covers
-        if not self._allow_guards(request) or not all(may_read(cmp.key, cmp.range_end) for cmp in request.compare):
+        if request.guards and not self._allow_guards(request):
             return False
-        for op in (*request.success, *request.failure):
+        for compare in request.compare[:]:  # a list is much faster to iterate
+            if not may_read(compare.key, compare.range_end):
+                return False
+        for op in request.success[:] + request.failure[:]:
             kind = op.WhichOneof("request")
             if kind == "request_range":
                 allowed = may_read(op.request_range.key, op.request_range.range_end)
@@ -127,7 +132,7 @@ class Rights:
         return (
             self.write.covers(request.key, range_end)
             and (not request.prev_kv or self.read.covers(request.key, range_end))
-            and self._allow_guards(request)
+            and (not request.guards or self._allow_guards(request))
         )
 
     def _allow_guards(self, request: PutRequest | DeleteRangeRequest | TxnRequest) -> bool:

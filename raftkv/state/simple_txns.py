@@ -1,7 +1,7 @@
 """The state machine's fast path for *simple* transactions, which compare and write a few single keys.
 
 Compare-and-swap and both transactions of `once` are simple. So is taking a free lock, whose compare asks whether the
-lock's directory is empty.
+lock's directory is empty. A transaction with a field that this module does not name is not simple.
 
 Nodes of other versions use `txn.apply_txn`, so the effects must be the same to the byte.
 tests/unit/state/test_simple_txns.py compares the two.
@@ -11,12 +11,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftkv._pb.kv_pb2 import Compare, TxnRequest, TxnResponse
-from raftkv.state.keys import LIVE_KEY_PREFIX
+from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest, TxnResponse
+from raftkv.state.keys import CHANGE_ID_BYTES, LIVE_KEY_PREFIX, NO_CHANGE_ID
+from raftkv.state.known_fields import KnownFields, discard_foreign_fields
+from raftkv.state.leases import Leases
 from raftkv.state.listing_cache import is_directory
 from raftkv.state.overlay import NOT_PENDING, Overlay
-from raftkv.state.steps import BYTES_PER_COST
-from raftkv.state.txn import LeaseExists, compare_meta, compare_value
+from raftkv.state.prefix_quotas import PrefixQuotas
+from raftkv.state.rights import KeyRanges, Rights
+from raftkv.state.steps import BYTES_PER_COST, finish
+from raftkv.state.txn import compare_meta, compare_value
 
 # Anything larger is left to `apply_txn`, which counts the cost, so that the event loop can pause.
 COMMAND_BYTES_MAX: Final = 64 * BYTES_PER_COST
@@ -24,20 +28,33 @@ _COUNT_MAX: Final = 3  # of compares, and of operations
 _COMPARED_BYTES_MAX: Final = 16 * BYTES_PER_COST
 _VALUE: Final = Compare.VALUE
 
+_TXN_FIELDS: Final = KnownFields(TxnRequest, "compare", "success", "failure")
+_COMPARE_FIELDS: Final = KnownFields(
+    Compare, "result", "target", "key", "range_end", "version", "create_revision", "mod_revision", "value", "lease"
+)
+_PUT_FIELDS: Final = KnownFields(PutRequest, "key", "value", "lease")
+_DELETE_FIELDS: Final = KnownFields(DeleteRangeRequest, "key")
+
 _Write = tuple[bytes, bytes | None, int]  # key, value and lease; a value of None deletes the key
 
 
-def apply(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> TxnResponse | None:
+def apply(
+    overlay: Overlay, request: TxnRequest, rights: Rights, leases: Leases, quotas: PrefixQuotas
+) -> tuple[TxnResponse, list[bytes] | None] | None:
     """Apply a simple transaction. For any other, and for one that must be refused, change nothing and return None.
 
-    No quota may be set.
+    Returns:
+        The response, and what the new usage of quotas adds to `overlay.hash_input`, after a session's answer. If the
+        latter is None, the caller has yet to call `quotas.update_usage`.
     """
     compares = request.compare[: _COUNT_MAX + 1]  # a list is much faster to iterate
-    if len(compares) > _COUNT_MAX or request.guards:
+    if len(compares) > _COUNT_MAX or not _TXN_FIELDS.cover(request) or discard_foreign_fields(request):
         return None
     metas: dict[bytes, bytes | None] = {}
     succeeded = True
     for compare in compares:
+        if not _COMPARE_FIELDS.cover(compare):
+            return None
         key = compare.key
         if stop := compare.range_end:
             if not (_asks_if_absent(compare) and is_directory(key, stop)):
@@ -65,17 +82,51 @@ def apply(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> T
         if kind == "request_put":
             put = op.request_put
             lease = put.lease
-            if put.prev_kv or put.ignore_value or put.ignore_lease or (lease and not lease_exists(lease)):
+            if not _PUT_FIELDS.cover(put) or (lease and lease not in leases.records):
                 return None
             writes.append((put.key, put.value, lease))
         elif kind == "request_delete_range":
             delete = op.request_delete_range
-            if delete.prev_kv or delete.range_end:
+            if not _DELETE_FIELDS.cover(delete):
                 return None
             writes.append((delete.key, None, 0))
         else:
             return None
+    if not (rights.is_root or _is_allowed(overlay, request, rights, leases)):
+        return None
 
+    usage: list[bytes] | None = []
+    if quotas.prefixes and (limited := [write for write in writes if write[0].startswith(quotas.prefixes)]):
+        key, value, _ = limited[0]
+        if len(limited) == 1 and value is not None:
+            if (key_meta := metas.get(key, NOT_PENDING)) is NOT_PENDING:
+                key_meta = metas[key] = overlay.get(LIVE_KEY_PREFIX + key)
+            replaced_id = NO_CHANGE_ID if key_meta is None else key_meta[:CHANGE_ID_BYTES]
+            if (usage := quotas.check_and_count_put(overlay, key, len(key) + len(value), replaced_id)) is None:
+                return None
+        else:
+            requests = [getattr(op, op.WhichOneof("request")) for op in ops]
+            if finish(quotas.check_writes(overlay.reader(compact_revision=-1), requests)):
+                return None
+            usage = None
+    overlay.operations.add(len(compares), 0, 0)
+    return _write(overlay, writes, metas, succeeded), usage
+
+
+def _is_allowed(overlay: Overlay, request: TxnRequest, rights: Rights, leases: Leases) -> bool:
+    """Return whether `rights` permit both branches, and these name at most one lease. Each would cost a seek."""
+    checked = 0
+
+    def is_only_lease_and_within(lease: int, ranges: KeyRanges) -> bool:
+        nonlocal checked
+        if not checked and leases.is_within(overlay, lease, ranges):
+            checked = lease
+        return lease == checked
+
+    return rights.allow_txn(request, is_only_lease_and_within)
+
+
+def _write(overlay: Overlay, writes: list[_Write], metas: dict[bytes, bytes | None], succeeded: bool) -> TxnResponse:
     response, put_count = TxnResponse(), 0
     add_response = response.responses.add
     for key, value, lease in writes:
@@ -93,7 +144,6 @@ def apply(overlay: Overlay, request: TxnRequest, lease_exists: LeaseExists) -> T
             deletion.deleted = 1
         deletion.header.revision = overlay.read_revision
     response.header.revision, response.succeeded = overlay.read_revision, succeeded
-    overlay.operations.add(len(compares), 0, 0)
     overlay.operations.add(0, put_count, len(writes) - put_count)
     return response
 

@@ -64,7 +64,7 @@ class Branch(NamedTuple):
 
 def is_read_only(request: TxnRequest) -> bool:
     """Return whether both branches contain only reads, at any depth. Such a transaction needs no log entry."""
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         kind = op.WhichOneof("request")
         if kind in ("request_put", "request_delete_range"):
             return False
@@ -75,7 +75,7 @@ def is_read_only(request: TxnRequest) -> bool:
 
 def needs_space(request: TxnRequest) -> bool:
     """Return whether either branch has a put, at any depth. Only puts are refused when storage is full."""
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         kind = op.WhichOneof("request")
         if kind == "request_put" or (kind == "request_txn" and needs_space(op.request_txn)):
             return True
@@ -200,7 +200,7 @@ def read_txn(reader: Reader, request: TxnRequest, filler: Filler) -> Steps[TxnRe
 def _all_transactions(request: TxnRequest) -> Iterator[TxnRequest]:
     """Yield `request` and the transactions that are nested in either branch, at any depth."""
     yield request
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         if op.HasField("request_txn"):
             yield from _all_transactions(op.request_txn)
 
@@ -217,8 +217,8 @@ def leases_of(request: TxnRequest) -> set[int]:
 def ranges_of(request: TxnRequest) -> list[Compare | RangeRequest | DeleteRangeRequest]:
     """Return the compares, reads and deletes of a transaction that cover a range, whichever branch they are in."""
     ranges: list[Compare | RangeRequest | DeleteRangeRequest]
-    ranges = [compare for compare in request.compare if compare.range_end]
-    for op in (*request.success, *request.failure):
+    ranges = [compare for compare in request.compare[:] if compare.range_end]
+    for op in request.success[:] + request.failure[:]:
         kind = op.WhichOneof("request")
         if kind == "request_txn":
             ranges += ranges_of(op.request_txn)

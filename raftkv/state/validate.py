@@ -166,7 +166,7 @@ def check_txn(request: TxnRequest, limits: RequestLimits = DEFAULT_LIMITS) -> No
             from checking the operations and guards.
     """
     _check_txn(request, limits, limits.txn_ops_max, depth=1, total_left=NESTED_OPS_FACTOR * limits.txn_ops_max)
-    for ops in (request.success, request.failure):
+    for ops in (request.success[:], request.failure[:]):
         writes = [op for op in ops if not op.HasField("request_range")]
         if len(writes) > 1 or (writes and writes[0].HasField("request_txn")):  # the search takes a third of the time
             _check_duplicate_writes(writes)
@@ -264,9 +264,9 @@ def _check_txn(request: TxnRequest, limits: RequestLimits, ops_max: int, depth: 
     total_left -= len(request.compare) + len(request.success) + len(request.failure)
     if total_left < 0:
         raise InvalidRequest(InvalidCode.TOO_MANY_OPS, "txn", limit=NESTED_OPS_FACTOR * limits.txn_ops_max)
-    for compare in request.compare:
+    for compare in request.compare[:]:
         _check_key(compare.key, compare.range_end, limits)
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         kind = op.WhichOneof("request")
         if kind == "request_range":
             check_range(op.request_range, limits)

@@ -273,11 +273,11 @@ class KVService:
 
 def _check_compares(request: TxnRequest) -> None:
     """Refuse comparisons with an unknown operator or target. etcd would evaluate such a comparison as true."""
-    for compare in request.compare:
+    for compare in request.compare[:]:
         if not 0 <= compare.result <= Compare.NOT_EQUAL:
             raise InvalidField("compare.result", f"{compare.result} is not in the range 0 to {Compare.NOT_EQUAL:d}")
         if not 0 <= compare.target <= Compare.LEASE:
             raise InvalidField("compare.target", f"{compare.target} is not in the range 0 to {Compare.LEASE:d}")
-    for op in (*request.success, *request.failure):
+    for op in request.success[:] + request.failure[:]:
         if op.HasField("request_txn"):
             _check_compares(op.request_txn)

@@ -281,6 +281,8 @@ def test_plain_puts_are_taken(left: list[CommandFields], quota_prefixes: tuple[b
 PUT = PutRequest(key=b"k", value=b"v")
 BESIDE = PutRequest(key=b"beside", value=b"v")
 PUT_GUARDED = PutRequest(key=b"k", value=b"v", guards=[Guard(key=b"there", token=1)])
+UNKNOWN_FIELD = b"\xf8\x07\x01"  # number 127
+HELD_GUARD = Guard(key=b"leased", token=2).SerializeToString()
 
 
 @pytest.mark.parametrize(
@@ -291,6 +293,8 @@ PUT_GUARDED = PutRequest(key=b"k", value=b"v", guards=[Guard(key=b"there", token
         PutRequest(key=b"k", value=b"v", lease=LEASE),
         PutRequest(key=b"leased", value=b"v"),
         PUT_GUARDED,
+        PutRequest.FromString(PUT.SerializeToString() + UNKNOWN_FIELD),
+        PutRequest(key=b"k", value=b"v", guards=[Guard.FromString(HELD_GUARD + UNKNOWN_FIELD)]),
         PutRequest(key=b"k" * 128, value=b"v"),
         PutRequest(key=b"k", value=b"v" * 16_384),
         DeleteRangeRequest(key=b"k"),
