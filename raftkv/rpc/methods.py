@@ -131,9 +131,19 @@ class Context:
         Raises:
             ClientGone: the client has cancelled the call or disconnected.
         """
+        self.write_nowait(*responses)
+        await self.drain()
+
+    def write_nowait(self, *responses: Payload) -> bool:
+        """Send responses with the connection's next write, and return whether the call is now blocked."""
         call = self._call
         call.send_response_headers()
         call.send(*responses)
+        return call.blocked
+
+    async def drain(self) -> None:
+        """Wait while the call is blocked. Raise ClientGone if it has ended."""
+        call = self._call
         try:
             if call.blocked:
                 await call.drain()

@@ -56,17 +56,20 @@ class RateLimiter:
         """Count a response of `size` bytes. If that exceeds the byte rate, the caller's next request is rejected."""
         self._bytes.take(caller.rate_limit_key, size)
 
-    async def charge_and_throttle(self, caller: Caller, size: int, requests: int = 0) -> None:
+    def charge_message(self, caller: Caller, size: int, requests: int = 0) -> float:
         """Count a message of a streaming call, such as a watch, as `size` bytes and `requests` requests.
 
-        Sleep while the caller exceeds its rates. The message is delayed instead of rejected, because a rejection would
-        close the stream.
+        Return how long the stream must pause for the caller to keep to its rates. Messages are delayed instead of
+        rejected, because a rejection would close the stream.
         """
         account = caller.rate_limit_key
         self._requests.take(account, requests)
         self._bytes.take(account, size)
-        wait_s = max(self._requests.wait_s(account) if requests else 0.0, self._bytes.wait_s(account))
-        if wait_s:
+        return max(self._requests.wait_s(account) if requests else 0.0, self._bytes.wait_s(account))
+
+    async def charge_and_throttle(self, caller: Caller, size: int, requests: int = 0) -> None:
+        """Call `charge_message`, and sleep for as long as it says."""
+        if wait_s := self.charge_message(caller, size, requests):
             await asyncio.sleep(wait_s)
 
 

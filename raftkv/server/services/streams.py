@@ -110,6 +110,14 @@ class Stream:
         """
         await self.context.write(*responses)
 
+    def write_nowait(self, *responses: Payload) -> bool:
+        """The first half of `write`. Return whether the stream is now blocked; if so, `drain` must follow."""
+        return self.context.write_nowait(*responses)
+
+    async def drain(self) -> None:
+        """The second half of `write`: wait while the stream is blocked."""
+        await self.context.drain()
+
 
 class Streams:
     """The open streams of one node."""

@@ -1,8 +1,8 @@
 """The Watch service, which streams changes to keys, starting now or at a past revision.
 
-The node's `WatchHub` puts each change into the `StreamBuffer` of every stream that watches the key. Each stream has one
-task that reads requests (create, cancel, progress) and one that writes the buffered responses. A stalled client
-therefore costs only a bounded buffer and a waiting task.
+The node's `WatchHub` puts each change into the `StreamBuffer` of every stream that watches the key. Each stream has a
+task that reads requests (create, cancel, progress), and a `WatchWriter` that writes the buffered responses. A stalled
+client therefore costs only a bounded buffer and a waiting task.
 
 The API is etcd's v3 Watch, including the error messages. The one difference is that a lagging watch may receive many
 revisions in a single response. A *progress report* is a response without events, which tells the client up to which
@@ -17,17 +17,17 @@ from collections.abc import Callable, Hashable
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from raftkv.rpc.buffers import Payload
 from raftkv.server.auth.access import Access, Caller, RequiredLogin
 from raftkv.server.grpc_errors import REFUSALS  # the gRPC code and message for each kind of `Refused` error
 from raftkv.server.load.limits import request_limits
 from raftkv.server.load.pools import CallPool
 from raftkv.server.node_api import NodeApi, fill_header
-from raftkv.server.services.admission import Admission, RateLimiter
+from raftkv.server.services.admission import Admission
 from raftkv.server.services.budgets import CALL_COST
 from raftkv.server.services.methods import Service, ServiceMethod, Stream, requires_leader
+from raftkv.server.services.watch_writer import WatchWriter, WriterQueue
 from raftkv.server.settings.config import MIB
-from raftkv.server.watch.buffers import STREAM_BYTES_MAX, StreamBuffer, StreamWaker
+from raftkv.server.watch.buffers import STREAM_BYTES_MAX, StreamBuffer
 from raftkv.server.watch.hub import Watcher, WatchHub
 from raftkv.state.keys import key_interval
 from raftkv.state.results import Refused
@@ -38,12 +38,6 @@ WATCHES_MAX = 200_000
 """A node rejects streams beyond `STREAMS_MAX` and watches beyond `WATCHES_MAX`."""
 KEY_BYTES_MAX = 256 * MIB
 """The node rejects new watches once the total length of all watched keys reaches this limit."""
-
-WRITE_BATCH_BYTES = 4096
-"""Small responses are batched into writes of about this size. One change produces a response per matching watch."""
-
-YIELD_AFTER_BYTES = 64 * 1024
-"""After writing this many bytes, a stream lets other streams write."""
 
 MANY_WATCHES = 1_000
 FILTERS_MAX = 16
@@ -67,7 +61,7 @@ class WatchService:
         self._node = node
         self._access = access  # authentication and permissions
         self._hub = hub
-        self._waker = StreamWaker(asyncio.get_running_loop().call_soon)  # wakes streams that have responses to write
+        self._writers = WriterQueue(asyncio.get_running_loop().call_soon)
         self._limits = request_limits(node.config)
         self._header_cache: dict[tuple[int, int, int], bytes] = {}  # encoded headers, by (revision, term, leader)
         self.streams = CallPool("watch_streams", STREAMS_MAX)
@@ -94,7 +88,7 @@ class WatchService:
 
     async def _serve(self, stream: Stream, caller: Caller) -> None:
         rate_limiter = self._admission.rate_limiter
-        buffer = StreamBuffer(self._hub, self._waker, self._encode_header, STREAM_BYTES_MAX)
+        buffer = StreamBuffer(self._hub, self._writers.call_soon, self._encode_header, STREAM_BYTES_MAX)
         buffer.on_overfull, buffer.response_cost = stream.context.set_queued_bytes, stream.context.response_cost
         watches = _Watches(
             self._hub,
@@ -109,21 +103,25 @@ class WatchService:
             # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
             with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
                 async with asyncio.TaskGroup() as tasks:
-                    tasks.create_task(_write_responses(stream, buffer, caller, rate_limiter))
-                    while (raw := await stream.read()) is not None:
-                        if rate_limiter:
-                            await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
-                        # The node handles only a limited number of watch requests per event-loop iteration.
-                        # Each request uses up `CALL_COST` units of that budget.
-                        await self._admission.watch_budget.wait(CALL_COST)
-                        await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
-                        await buffer.wait_for_capacity()
-                    await stream.wait_end()  # the client has half-closed; keep serving until the call ends
+                    charge = partial(rate_limiter.charge_message, caller) if rate_limiter else None
+                    with contextlib.closing(WatchWriter(stream, buffer, self._writers, tasks.create_task, charge)):
+                        await self._handle_requests(stream, caller, watches, buffer)
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
             watches.close()
             buffer.close()
+
+    async def _handle_requests(self, stream: Stream, caller: Caller, watches: _Watches, buffer: StreamBuffer) -> None:
+        while (raw := await stream.read()) is not None:
+            if rate_limiter := self._admission.rate_limiter:
+                await rate_limiter.charge_and_throttle(caller, len(raw), requests=1)
+            # The node handles only a limited number of watch requests per event-loop iteration.
+            # Each request uses up `CALL_COST` units of that budget.
+            await self._admission.watch_budget.wait(CALL_COST)
+            await watches.authorize_and_handle(caller, WatchRequest.FromString(raw))
+            await buffer.wait_for_capacity()
+        await stream.wait_end()  # the client has half-closed; keep serving until the call ends
 
     def _encode_header(self, revision: int) -> bytes:
         """Return a serialized response that contains only a header."""
@@ -140,30 +138,6 @@ class WatchService:
                 self._header_cache.clear()
             self._header_cache[cache_key] = header_bytes
         return header_bytes
-
-
-async def _write_responses(
-    stream: Stream, buffer: StreamBuffer, caller: Caller, rate_limiter: RateLimiter | None
-) -> None:
-    """Write the responses in `buffer` to the stream, until this task is cancelled."""
-    bytes_since_yield = 0
-    while True:
-        batch: list[Payload] = []
-        batch_bytes = 0
-        # `pop` returns one response. It has several fragments only if the watch has the option `fragment`.
-        while batch_bytes < WRITE_BATCH_BYTES and (fragments := tuple(buffer.pop())):
-            batch += fragments
-            batch_bytes += sum(map(len, fragments))
-        if batch:
-            await stream.write(*batch)
-            if rate_limiter:
-                await rate_limiter.charge_and_throttle(caller, batch_bytes)
-            bytes_since_yield += batch_bytes
-            if bytes_since_yield >= YIELD_AFTER_BYTES:
-                buffer.yield_to_other_streams()
-        if not batch or bytes_since_yield >= YIELD_AFTER_BYTES:
-            bytes_since_yield = 0
-            await buffer.wait()
 
 
 def _key_bytes(watch: Watcher) -> int:

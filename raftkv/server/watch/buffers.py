@@ -12,7 +12,6 @@ The hub holds all watches of the node. A `Watcher` is one watch on a key or rang
 from __future__ import annotations
 
 import asyncio
-import itertools
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from types import TracebackType
@@ -42,43 +41,9 @@ FRAGMENT_BYTES = 2 * 1024 * 1024
 request, plus 512 KiB."""
 
 WATCHES_REMOVED_AT_ONCE = 4096
-STREAMS_AT_ONCE = 4
-"""The number of streams woken per event-loop iteration. Writing one full response to each takes 0.5 ms in total."""
 
 _WATCH_ID_TAG = b"\x10"  # the protobuf tag of `watch_id`; its value follows
 _FRAGMENT_FIELD = b"\x38\x01"  # `fragment: true`, as protobuf encodes it
-
-
-class StreamWaker:
-    """Wakes the *writers*, the tasks that each send one stream's responses, a few per event-loop iteration.
-
-    A change that a thousand clients watch produces a thousand messages. If they were all sent in one iteration, the
-    next put would have to wait for all of them.
-    """
-
-    def __init__(self, call_soon: Callable[[Callable[[], None]], object]) -> None:
-        self.call_soon = call_soon
-        self._pending_wakeups: dict[asyncio.Event, None] = {}  # the events that the writers wait on, in order
-        self._is_scheduled = False  # whether a call to `_wake_next` is scheduled
-
-    def wake(self, event: asyncio.Event) -> None:
-        """Schedule a wake-up for the writer that waits on `event`."""
-        if not event.is_set():
-            self._pending_wakeups[event] = None
-            self._schedule()
-
-    def _schedule(self) -> None:
-        if not self._is_scheduled:
-            self._is_scheduled = True
-            self.call_soon(self._wake_next)
-
-    def _wake_next(self) -> None:
-        self._is_scheduled = False
-        for event in list(itertools.islice(self._pending_wakeups, STREAMS_AT_ONCE)):
-            del self._pending_wakeups[event]
-            event.set()
-        if self._pending_wakeups:
-            self._schedule()
 
 
 class _PendingResponse:
@@ -98,14 +63,19 @@ class _PendingResponse:
 class StreamBuffer:
     """The sink that queues the unsent responses of one client stream."""
 
-    def __init__(self, hub: WatchHub, waker: StreamWaker, header: Callable[[int], bytes], bytes_max: int) -> None:
+    def __init__(
+        self,
+        hub: WatchHub,
+        call_soon: Callable[[Callable[[], None]], object],
+        header: Callable[[int], bytes],
+        bytes_max: int,
+    ) -> None:
         """
         Args:
-            waker: shared by all streams of the node.
             header: takes a revision, and returns a serialized WatchResponse that contains only a header.
         """
         self._hub = hub
-        self._waker = waker
+        self._call_soon = call_soon
         self._encode_header = header
         self._bytes_max = bytes_max
         self.ids: dict[Watcher, tuple[int, bool]] = {}
@@ -117,12 +87,15 @@ class StreamBuffer:
         """Called with the id of each watch that the hub cancels."""
         self.on_overfull: Callable[[int], None] = lambda size: None
         """Called when the bytes change that a large revision has added beyond the buffer's limit."""
+        self.on_events: Callable[[], None] = lambda: None
+        self.on_reply: Callable[[], None] = lambda: None
+        """Called when events have been queued, or a response without events. Neither may call `pop`."""
         self.response_cost = 1
         self.bytes = 0
         """Size of all queued responses."""
-        self._queue: deque[_PendingResponse | bytes] = deque()
+        self.responses: deque[_PendingResponse | bytes] = deque()
+        """The queue. Take from it only with `pop`."""
         self._open_responses: dict[Watcher, _PendingResponse] = {}  # queued responses that are not full yet
-        self._changed = asyncio.Event()  # set when there may be something to send
         self._drained: asyncio.Event | None = None  # `wait_for_capacity` waits on this event
         self._is_closed = False
         self._stopping = False  # whether the node is shutting down
@@ -135,30 +108,37 @@ class StreamBuffer:
             return 0
         shared_free_bytes = BUFFERED_BYTES_MAX - self._hub.buffered_bytes
         # An empty buffer always accepts one response, so that slow clients cannot starve a client that keeps up.
-        if not self.bytes:
-            shared_free_bytes = max(shared_free_bytes, RESPONSE_BYTES_MAX)
+        if shared_free_bytes < RESPONSE_BYTES_MAX and not self.bytes:
+            shared_free_bytes = RESPONSE_BYTES_MAX
         return min(self._bytes_max - self.bytes, shared_free_bytes)
 
     def add_changes(self, watch: Watcher, changes: Sequence[WatchChange], through_revision: int) -> None:
         """Queue `changes`, which bring `watch` up to date through `through_revision`."""
         prev_kv = watch.prev_kv
-        events = [change.encoded(prev_kv) for change in changes]
-        begin = 0
-        for end in self._split_points(watch, changes, events):
-            response = self._open_responses.get(watch)
-            if response is None:
-                response = self._open_responses[watch] = _PendingResponse(watch, *self.ids[watch])
-                self._queue.append(response)
-            new_events = events[begin:end]
-            size = sum(map(len, new_events))
-            response.events += new_events
-            response.size += size
-            response.through_revision = through_revision if end == len(changes) else changes[end].revision - 1
-            self._add_bytes(size)
-            if response.size >= RESPONSE_BYTES_MAX or len(response.events) >= RESPONSE_CHANGES_MAX:
-                del self._open_responses[watch]
-            begin = end
-        self._waker.wake(self._changed)
+        if len(changes) == 1:
+            event = changes[0].encoded(prev_kv)
+            self._add_events(watch, [event], len(event), through_revision)
+        else:
+            events = [change.encoded(prev_kv) for change in changes]
+            begin = 0
+            for end in self._split_points(watch, changes, events):
+                part = events[begin:end]
+                revision = through_revision if end == len(changes) else changes[end].revision - 1
+                self._add_events(watch, part, sum(map(len, part)), revision)
+                begin = end
+        self.on_events()
+
+    def _add_events(self, watch: Watcher, events: list[bytes], size: int, through_revision: int) -> None:
+        response = self._open_responses.get(watch)
+        if response is None:
+            response = self._open_responses[watch] = _PendingResponse(watch, *self.ids[watch])
+            self.responses.append(response)
+        response.events += events
+        response.size += size
+        response.through_revision = through_revision
+        self._add_bytes(size)
+        if response.size >= RESPONSE_BYTES_MAX or len(response.events) >= RESPONSE_CHANGES_MAX:
+            del self._open_responses[watch]
 
     def _split_points(self, watch: Watcher, changes: Sequence[WatchChange], events: Sequence[bytes]) -> Iterator[int]:
         """Split `changes` into responses, and yield the end index of each response. A revision is never split."""
@@ -216,9 +196,9 @@ class StreamBuffer:
             history=history,
         )
         raw = self._encode_header(revision) + response.SerializeToString()
-        self._queue.append(raw)
+        self.responses.append(raw)
         self._add_bytes(len(raw))
-        self._changed.set()
+        self.on_reply()
 
     def close_open_responses(self) -> None:
         """Make later changes go behind everything that is queued now."""
@@ -236,10 +216,9 @@ class StreamBuffer:
 
     def pop(self) -> Iterable[Payload]:
         """Dequeue the next response and return its serialized fragments (usually one), or () if there is none."""
-        if not self._queue:
-            self._changed.clear()
+        if not self.responses:
             return ()
-        item = self._queue.popleft()
+        item = self.responses.popleft()
         if isinstance(item, bytes):
             self._add_bytes(-len(item))
             return (item,)
@@ -247,16 +226,12 @@ class StreamBuffer:
             del self._open_responses[item.watch]
         self._add_bytes(-item.size)
         self.recently_sent.add(item.watch_id)
-        return self._fragments(item)
-
-    async def wait(self) -> None:
-        """Wait until there is something to send."""
-        await self._changed.wait()
-
-    def yield_to_other_streams(self) -> None:
-        """Let other streams write first: `wait` will return after the `StreamWaker` has woken those ahead in line."""
-        self._changed.clear()
-        self._waker.wake(self._changed)
+        prefix = self._encode_header(item.through_revision)
+        if item.watch_id:
+            prefix += _WATCH_ID_TAG + varint(item.watch_id)
+        if item.size < FRAGMENT_BYTES // 8:  # far too small for fragments or pieces
+            return (prefix + b"".join(item.events),)
+        return self._fragments(prefix, item)
 
     async def wait_for_capacity(self) -> None:
         """Wait until the buffer is within its limit. Call it before adding responses with `respond`."""
@@ -270,7 +245,7 @@ class StreamBuffer:
         self.on_cancelled = lambda watch_id: None
         self._remove_some_watches()
         self._open_responses.clear()
-        self._queue.clear()
+        self.responses.clear()
         self._hub.buffered_bytes -= self.bytes
         self.bytes = 0
 
@@ -278,13 +253,13 @@ class StreamBuffer:
         for _ in range(min(len(self.ids), WATCHES_REMOVED_AT_ONCE)):
             self._hub.remove(self.ids.popitem()[0])
         if self.ids:
-            self._waker.call_soon(self._remove_some_watches)
+            self._call_soon(self._remove_some_watches)
 
     def _add_bytes(self, size: int) -> None:
         self.bytes += size
         self._hub.buffered_bytes += size
-        if max(self.bytes, self.bytes - size) > 2 * self._bytes_max:
-            self.on_overfull(max(0, self.bytes - 2 * self._bytes_max))
+        if self.bytes > (limit := 2 * self._bytes_max) or self.bytes - size > limit:
+            self.on_overfull(max(0, self.bytes - limit))
         # While a buffer is full, the hub delivers nothing to it. When the hub learns of free capacity, it reads the
         # missed changes from the database. That read is expensive, so tell the hub only when half the buffer is free.
         if size < 0 and self.bytes <= self._bytes_max // 2:
@@ -292,10 +267,8 @@ class StreamBuffer:
                 self._drained.set()
             self._hub.on_sink_drained(self)
 
-    def _fragments(self, response: _PendingResponse) -> Iterator[Payload]:
-        prefix = self._encode_header(response.through_revision)
-        if response.watch_id:
-            prefix += _WATCH_ID_TAG + varint(response.watch_id)
+    @staticmethod
+    def _fragments(prefix: bytes, response: _PendingResponse) -> Iterator[Payload]:
         events = response.events
         if not response.accepts_fragments or len(events) < 2 or len(prefix) + response.size < FRAGMENT_BYTES:
             yield payload_of([prefix, *events])

@@ -301,7 +301,8 @@ class WatchHub:
                     if cost + WATCH_COST * max(len(changes_by_watch), len(watches)) > DELIVERY_COST_MAX:
                         return False
                     for watch in watches:
-                        if change_revision >= watch.next_revision and watch.wants(event):
+                        is_unfiltered = not (watch.no_put or watch.no_delete)
+                        if change_revision >= watch.next_revision and (is_unfiltered or watch.wants(event)):
                             changes_by_watch.setdefault(watch, []).append(change)
         except TooMuchWork:
             return False
@@ -352,10 +353,11 @@ class WatchHub:
 
     def on_sink_drained(self, sink: Sink) -> None:
         """Let the blocked watches of `sink` catch up. A sink calls this when it has free capacity again."""
-        for watch in self._blocked.pop(sink, ()):
-            watch.state = State.UNSYNCED
-            self._unsynced[watch] = None
-        self._schedule_step()
+        if sink in self._blocked:
+            for watch in self._blocked.pop(sink):
+                watch.state = State.UNSYNCED
+                self._unsynced[watch] = None
+            self._schedule_step()
 
     def close(self) -> None:
         """Stop delivering changes and notify all sinks, because the node is shutting down."""
@@ -413,6 +415,9 @@ class WatchHub:
         """
         sink = watch.sink
         free_bytes = sink.free_bytes()
+        if len(changes) == 1 and free_bytes > 0 and (size := len(changes[0].encoded(watch.prev_kv))) <= SMALL_BYTES_MAX:
+            sink.add_changes(watch, changes, through_revision)
+            return size
         deliver_count = len(changes) if free_bytes > 0 else 0
         size, previous_revision = 0, changes[0].revision
         for index in range(deliver_count):

@@ -13,7 +13,7 @@ from raftkv.replica.replica import Replica
 from raftkv.server import assembly, services
 from raftkv.server.disk import log_writer, space
 from raftkv.server.runtime import runtime
-from raftkv.server.services import background_reads, lock_queue, watch
+from raftkv.server.services import background_reads, lock_queue, watch, watch_writer
 from raftkv.server.watch import buffers, history, hub
 from raftkv.state import lease_key_cache, listing_cache, machine, prefix_quotas, range_counts, ranges
 from tests.soak.services.ledger import OwnedPayload
@@ -38,8 +38,8 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
     ((buffers,), "RESPONSE_BYTES_MAX", (1, 100)),
     ((buffers,), "FRAGMENT_BYTES", (100,)),
     ((buffers,), "LISTENER_BYTES_MAX", (1,)),
-    ((buffers,), "STREAMS_AT_ONCE", (1,)),
-    ((watch,), "WRITE_BATCH_BYTES", (1,)),
+    ((watch_writer,), "ITERATION_BYTES", (1,)),
+    ((watch_writer,), "WRITE_BATCH_BYTES", (1,)),
     ((background_reads, lock_queue), "LOOP_COST_MAX", (1, 8)),
     ((background_reads,), "UNRESERVED_BYTES_MAX", (50,)),
     ((background_reads,), "FIRST_CHUNK_KEYS", (1,)),

@@ -15,7 +15,7 @@ from raftkv._pb import kv_pb2
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.watch_pb2 import WatchRequest, WatchResponse
 from raftkv.server.services import watch as watch_service
-from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
+from raftkv.server.watch.buffers import StreamBuffer
 from raftkv.state.commands import CommandKind
 from tests.support.waiting import eventually
 from tests.unit.server.served import Served, lose_leader, serve, trailers
@@ -274,7 +274,7 @@ async def test_progress_reports_do_not_pile_up_for_a_client_that_does_not_read(s
     header = WatchResponse(header={"revision": 1}).SerializeToString()
     buffer = StreamBuffer(
         served.services.watches,
-        StreamWaker(asyncio.get_running_loop().call_soon),
+        asyncio.get_running_loop().call_soon,
         lambda revision: header,
         bytes_max=200,
     )

@@ -1,4 +1,4 @@
-"""The order in which watch streams may write."""
+"""When watch streams write, and in which order."""
 
 from __future__ import annotations
 
@@ -6,82 +6,139 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from raftkv.server.services import watch as service
-from raftkv.server.watch.buffers import STREAMS_AT_ONCE, StreamBuffer, StreamWaker
+import pytest
+
+from raftkv._pb.common_pb2 import Event
+from raftkv._pb.watch_pb2 import WatchResponse
+from raftkv.server.services.watch_writer import ITERATION_BYTES, STREAM_COST_BYTES, TURN_BYTES, WatchWriter, WriterQueue
+from raftkv.server.watch.buffers import StreamBuffer
+from raftkv.server.watch.change import WatchChange
+from raftkv.server.watch.hub import Watcher
+
+STREAMS_AT_ONCE = ITERATION_BYTES // STREAM_COST_BYTES
 
 
-class Rounds:
-    """A fake event loop that runs one round at a time."""
+class Node:
+    """A fake event loop that runs one round at a time, and the part of a hub that a buffer needs."""
+
+    buffered_bytes = 0
 
     def __init__(self) -> None:
-        self.calls: list[Callable[[], None]] = []
-
-    def call_soon(self, call: Callable[[], None]) -> None:
-        self.calls.append(call)
+        self.calls: list[Callable[[], object]] = []
+        self.queue = WriterQueue(lambda call: self.calls.append(call))
 
     def run(self) -> None:
         calls, self.calls = self.calls, []
         for call in calls:
             call()
 
-
-def test_some_wake_in_each_round_in_the_order_in_which_they_asked() -> None:
-    rounds = Rounds()
-    wakes = StreamWaker(rounds.call_soon)
-    sleepers = [asyncio.Event() for _ in range(2 * STREAMS_AT_ONCE + 1)]
-    for sleeper in sleepers * 2:  # a second request changes nothing
-        wakes.wake(sleeper)
-    for round_ in (1, 2, 3):
-        rounds.run()
-        assert [each.is_set() for each in sleepers] == [n < round_ * STREAMS_AT_ONCE for n in range(len(sleepers))]
-    assert not rounds.calls
-
-
-def test_an_event_that_is_set_is_not_queued() -> None:
-    rounds = Rounds()
-    awake = asyncio.Event()
-    awake.set()
-    StreamWaker(rounds.call_soon).wake(awake)
-    assert not rounds.calls
-
-
-class Hub:
-    """The part of a hub that a buffer needs."""
-
-    revision = 1
-    buffered_bytes = 0
-
     def on_sink_drained(self, sink: object) -> None: ...
 
 
-class Writer:
-    """A client that reads everything at once."""
+class Client:
+    """A stream with one watch. It reads everything at once while `is_reading` is set."""
 
-    def __init__(self) -> None:
-        self.written: list[int] = []
+    def __init__(self, node: Any, charge: Callable[[int], float] | None = None) -> None:
+        self.buffer = StreamBuffer(node, node.queue.call_soon, lambda revision: b"", bytes_max=1 << 30)
+        self.watch = Watcher(self.buffer, b"k", None, 0, False, (False, False))
+        self.buffer.ids[self.watch] = (0, False)
+        self.responses: list[WatchResponse] = []
+        self.tasks: list[asyncio.Task[None]] = []
+        self.is_reading = asyncio.Event()
+        self.is_reading.set()
+        stream: Any = self
+        self.writer = WatchWriter(
+            stream, self.buffer, node.queue, lambda wait: self.tasks.append(asyncio.create_task(wait)), charge
+        )
 
-    async def write(self, *responses: bytes) -> None:
-        self.written.append(sum(map(len, responses)))
+    def change(self, revision: int, size: int = 1) -> None:
+        event = Event(kv={"key": b"k", "value": bytes(size), "mod_revision": revision})
+        self.buffer.add_changes(self.watch, [WatchChange(revision, event)], revision)
+
+    def revisions(self) -> list[int]:
+        return [event.kv.mod_revision for response in self.responses for event in response.events]
+
+    def write_nowait(self, *responses: bytes) -> bool:
+        self.responses += map(WatchResponse.FromString, responses)
+        return not self.is_reading.is_set()
+
+    async def drain(self) -> None:
+        await self.is_reading.wait()
 
 
-async def test_a_stream_that_has_much_to_send_lets_others_have_their_turn() -> None:
-    loop = asyncio.get_running_loop()
-    rounds = Rounds()
-    hub: Any = Hub()
-    buffer = StreamBuffer(hub, StreamWaker(rounds.call_soon), lambda revision: b"", bytes_max=1 << 30)
-    for _ in range(10):
-        buffer.respond(1, watch_id=1, cancel_reason="x" * 30_000)
-    writer: Any = Writer()
-    task = loop.create_task(
-        service._write_responses(writer, buffer, writer, None)
-    )  # without rates, the caller is not used
-    written = []
-    for _ in range(6):
-        for _ in range(5):
-            await asyncio.sleep(0)
-        written.append(sum(writer.written))
-        rounds.run()
-    bound = service.YIELD_AFTER_BYTES + 31_000
-    assert all(0 <= b - a <= bound for a, b in zip([0, *written], written, strict=False))
-    assert written[0] < written[1] < 300_000 < written[-1]
-    task.cancel()
+def test_some_write_in_each_round_in_the_order_in_which_they_asked_and_without_a_task() -> None:
+    node = Node()
+    clients = [Client(node) for _ in range(2 * STREAMS_AT_ONCE + 1)]
+    for revision in (2, 3):
+        for client in clients:
+            client.change(revision)
+    for round_ in (1, 2, 3):
+        node.run()
+        done = min(round_ * STREAMS_AT_ONCE, len(clients))
+        assert [client.revisions() for client in clients] == [[2, 3]] * done + [[]] * (len(clients) - done)
+    assert not node.calls
+    assert all(len(client.responses) == 1 and not client.tasks for client in clients)
+
+
+def test_a_reply_passes_other_streams_but_not_its_own_events() -> None:
+    node = Node()
+    clients = [Client(node) for _ in range(2 * STREAMS_AT_ONCE)]
+    for client in clients:
+        client.change(2)
+    clients[-1].buffer.respond(2, watch_id=0, canceled=True)
+    node.run()
+    assert [response.canceled for response in clients[-1].responses] == [False, True]
+    assert not clients[-2].responses
+
+
+def test_a_stream_that_has_much_to_send_lets_others_have_their_turn() -> None:
+    node = Node()
+    busy, other = Client(node), Client(node)
+    for revision in range(10):
+        busy.change(revision, TURN_BYTES // 2)
+    other.change(2)
+    for round_ in range(1, 6):
+        node.run()
+        assert (busy.revisions(), other.revisions()) == (list(range(2 * round_)), [2])
+
+
+@pytest.mark.parametrize("cause", ["slow client", "rate"])
+async def test_a_stream_that_must_wait_keeps_its_responses_in_the_buffer(cause: str) -> None:
+    node, pauses = Node(), [0.0, 0.001 * (cause == "rate")]
+    client = Client(node, lambda size: pauses.pop())
+    if cause == "slow client":
+        client.is_reading.clear()
+    client.change(2)
+    node.run()
+    client.change(3)
+    client.buffer.respond(3, watch_id=0)
+    node.run()
+    assert client.revisions() == [2]
+    assert node.buffered_bytes > 0
+    client.is_reading.set()
+    (task,) = client.tasks
+    await task
+    node.run()
+    assert [len(response.events) for response in client.responses] == [1, 1, 0]
+    assert node.buffered_bytes == 0
+
+
+def test_a_closed_writer_does_not_use_its_turn() -> None:
+    node = Node()
+    client = Client(node)
+    client.change(2)
+    client.buffer.respond(2, watch_id=0)
+    client.writer.close()
+    node.run()
+    assert not client.responses
+
+
+async def test_an_error_ends_only_its_own_stream() -> None:
+    node = Node()
+    broken, other = Client(node, lambda size: size / 0), Client(node)
+    broken.change(2)
+    other.change(2)
+    node.run()
+    assert other.revisions() == [2]
+    with pytest.raises(ZeroDivisionError):
+        await broken.tasks[0]

@@ -9,7 +9,7 @@ from typing import Any
 from raftkv._pb.common_pb2 import Event
 from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, TxnRequest
 from raftkv._pb.watch_pb2 import WatchResponse
-from raftkv.server.watch.buffers import StreamBuffer, StreamWaker
+from raftkv.server.watch.buffers import StreamBuffer
 from raftkv.server.watch.history import (
     HistoryChunk,
 )
@@ -124,7 +124,7 @@ class Client:
         self.node = node
         self.buffer = StreamBuffer(
             node.hub,
-            StreamWaker(node.steps.call_soon),
+            node.steps.call_soon,
             lambda rev: WatchResponse(header={"revision": rev}).SerializeToString(),
             bytes_max,
         )
