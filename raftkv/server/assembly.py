@@ -92,10 +92,7 @@ def raft_config(config: NodeConfig) -> RaftConfig:
 class Node:
     """One run of a node. Its owner binds the two servers, and calls `start` and `stop` inside `tasks.group`."""
 
-    def __init__(
-        self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls, *, rejoins: bool = False
-    ) -> None:
-        """With `rejoins`, the node asks to be readmitted if its votes are ignored, even without `config.rejoin`."""
+    def __init__(self, config: NodeConfig, environment: Environment, storage: NodeStorage, tls: NodeTls) -> None:
         self.on_health: Callable[[frozenset[str]], None] = lambda reasons: None
         """Called with the reasons for not serving, when they change."""
         self.on_published: Callable[[], None] = lambda: None
@@ -107,9 +104,8 @@ class Node:
         self._build_core(config, environment, storage)
         self._build_peer_server(config, environment, storage, tls)
         self._build_client_server(config, tls)
-        if config.rejoin or rejoins:
-            # A node whose disk was replaced has forgotten what it promised, so the cluster ignores its votes.
-            self._gate_host.on_votes_ignored = lambda: self.tasks.spawn(rejoin(self.api, self.gate), "rejoin")
+        # A node with a new store has forgotten what it promised, so the cluster ignores its votes.
+        self._gate_host.on_votes_ignored = lambda: self.tasks.spawn(rejoin(self.api, self.gate, storage), "rejoin")
 
     def _build_core(self, config: NodeConfig, environment: Environment, storage: NodeStorage) -> None:
         loop, clock, tick_s = asyncio.get_running_loop(), environment.clock, config.tick_ms / 1000

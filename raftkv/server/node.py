@@ -189,7 +189,7 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
         )
     if storage.is_copy:
         log.warning("store_copied", detail="this data directory is a copy and lacks any later changes to the original")
-    node = Node(config, environment, storage, tls, rejoins=join_info is not None and join_info.was_preserved)
+    node = Node(config, environment, storage, tls)
     node.on_health, node.on_published = systemd.on_health, systemd.on_published
     # A node that must restart stops without adding to `stop_requests`.
     node.on_must_restart = lambda reason: None if stop.done() else stop.set_result(reason)

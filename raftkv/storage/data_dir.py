@@ -36,7 +36,7 @@ SCRATCH_PATTERNS = ("state-[0-9]*.tmp", "comparing", "snapshots/*.snap", "snapsh
 
 _NODE_FILE_PATTERN = re.compile(
     rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
-    rf"|{BALLAST_NAME}"
+    rf"|{BALLAST_NAME}|rejoining-[0-9a-f]+"
 )
 """The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 

@@ -5,6 +5,7 @@ starts with no data. The data directory DIR gets these entries:
 
     DIR/differs                        a marker file that describes the divergence; it is moved with the data
     DIR/rejoining                      exists from the move until the node has a new log
+    DIR/rejoining-<store id>           exists from then until the cluster has that store on record
     DIR/evidence-<term>-<index>/       the old log and state; only the newest `EVIDENCE_MAX` such directories are kept
     DIR/preserved-<time>-<random>/     the same for data that may hold writes which the cluster lacks; never deleted
     DIR/preserved-.../lost             which writes those are; see `raftkv.server.recovery.preserved`
@@ -18,6 +19,7 @@ The empty node then needs a snapshot. Most of its old state is usually still cor
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import secrets
@@ -28,6 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.file_sync import sync_descriptor, sync_directory
+from raftkv.raft.types import StoreId
 from raftkv.storage.data_dir import BALLAST_NAME, node_files
 from raftkv.storage.errors import StoreUnusable
 from raftkv.storage.leveldb.engine import is_locked
@@ -156,6 +159,33 @@ def set_aside(data_dir: Path) -> tuple[Path, Mapping[str, Any]] | None:
     (data_dir / _MARKER_FILE).rename(target / _MARKER_FILE)
     sync_directory(data_dir)
     return target, facts
+
+
+def claim_successor(data_dir: Path, store: StoreId, *, is_empty: bool) -> StoreId:
+    """Return `store` if it has taken the place of data that was set aside and still awaits readmission, or else 0.
+
+    Call this at each start. The marker names the store, so it means nothing in a copy, which gets another id.
+
+    Args:
+        data_dir: the node's data directory.
+        store: the id that it has now.
+        is_empty: whether its log has no entries. If it has, an operator has put data there since the move.
+    """
+    unnamed, named = data_dir / REJOINING_FILE, _successor_marker(data_dir, store)
+    if is_empty and unnamed.exists():
+        unnamed.rename(named)  # if a power cut undoes this, the next start repeats it
+    unnamed.unlink(missing_ok=True)
+    return store if named.exists() else 0
+
+
+def forget_successor(data_dir: Path, store: StoreId) -> None:
+    """Remove the marker of `claim_successor`. If that fails or does not last, the next start tries again."""
+    with contextlib.suppress(OSError):
+        _successor_marker(data_dir, store).unlink()
+
+
+def _successor_marker(data_dir: Path, store: StoreId) -> Path:
+    return data_dir / f"{REJOINING_FILE}-{store:x}"
 
 
 def unreported(data_dir: Path) -> list[Path]:

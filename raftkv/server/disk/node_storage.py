@@ -57,8 +57,6 @@ class JoinInfo:
     node_id: NodeId
     members: Mapping[NodeId, tuple[str, str]]
     """Id to (name, peer address)."""
-    was_preserved: bool = False
-    """Whether the node has just put its data into a preserved directory. It then asks to be readmitted."""
 
     @classmethod
     def from_facts(cls, facts: Mapping[str, Any]) -> JoinInfo | None:
@@ -66,7 +64,7 @@ class JoinInfo:
         if "members" not in facts:
             return None  # the cluster is not formed yet, so the node takes part in that as at its first start
         members = {int(node, 16): (name, address) for node, (name, address) in facts["members"].items()}
-        return cls(int(facts["cluster"], 16), int(facts["node"], 16), members, "cause" in facts)
+        return cls(int(facts["cluster"], 16), int(facts["node"], 16), members)
 
 
 def interrupted_join(data_dir: Path) -> JoinInfo | None:
@@ -144,7 +142,9 @@ class NodeStorage:
         # This reads or creates the directory's id.
         claim = store_identity.claim(self.directory, watermark, new=is_new, batch=self.log.batch_at_open)
         self.log.start_marking()
-        (self.directory / REJOINING_FILE).unlink(missing_ok=True)
+        self._awaiting_store = set_aside.claim_successor(
+            self.directory, claim.store.id, is_empty=not self.log.last_index()
+        )
         self._identity_repaired = claim.repaired
         self.store = claim.store
         """The id of this node's store, by which the cluster detects a replaced disk."""
@@ -212,6 +212,16 @@ class NodeStorage:
         """Give this directory a new id. Call this if the directory has lost entries that the node had acknowledged."""
         self.store = store_identity.assign_new_id(self.directory, watermark_path(self.directory / "log"), self.store)
         return self.store
+
+    @property
+    def awaits_readmission(self) -> bool:
+        """Whether this very store has taken the place of data that was set aside, and has not been on record yet."""
+        return self._awaiting_store == self.store.id
+
+    def note_readmission(self) -> None:
+        """Call this once the store is on record. If it is ever replaced, only an operator may bring it back."""
+        self._awaiting_store = 0
+        set_aside.forget_successor(self.directory, self.store.id)
 
     def _open_state(self, *, create: bool) -> StateStore:
         # A Bloom filter over the existing keys speeds up lookups of missing keys.

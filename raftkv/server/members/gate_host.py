@@ -72,6 +72,8 @@ class NodeGateHost:
     def update(self) -> Standing:
         """Work out the node's standing, log any change, and return it."""
         self.gate.update()
+        if self._storage.awaits_readmission and self._raft.store_records and self._raft.on_record:
+            self._storage.note_readmission()
         self._log_standing()
         return self.gate.standing
 

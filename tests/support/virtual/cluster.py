@@ -128,7 +128,8 @@ class Member:
         asyncio._set_running_loop(caller)
 
     def set_data_aside(self, facts: Any) -> None:
-        self.disk = replace(self.new_disk(), join_info=JoinInfo.from_facts(facts))
+        disk = self.new_disk()
+        self.disk = replace(disk, join_info=JoinInfo.from_facts(facts), awaiting_store=disk.id.id)
 
     async def _join(self) -> None:
         self._open(await join(self.config, self.environment()))
@@ -137,8 +138,7 @@ class Member:
         config, loop, network = self.config, self.loop, self.cluster.network
         storage = self._storage = self.open_storage(join_info)
         storage.exit_fatal = loop.fail  # instead of ending the test's own process
-        rejoins = join_info is not None and join_info.was_preserved
-        node = self.node = Node(config, self.environment(), storage, NodeTls(config), rejoins=rejoins)
+        node = self.node = Node(config, self.environment(), storage, NodeTls(config))
         node.on_must_restart = self._request_stop
         loop.spawn(self._serve(node))
         network.listen(config.listen_peer, node.peer_server)

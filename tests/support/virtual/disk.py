@@ -92,6 +92,8 @@ class Disk:
     """Set when the node has marked this data to be set aside."""
     join_info: JoinInfo | None = None
     """How to rejoin, if earlier data was set aside."""
+    awaiting_store: int = 0
+    """The id of the store that has taken the place of that data, until it is on record."""
 
     @property
     def has_members(self) -> bool:
@@ -109,6 +111,7 @@ class Storage(NodeStorage):
         if join_info is not None or disk.identity is None:
             disk.identity = identity
         self.identity, self.store, self.log = disk.identity, disk.id, disk.log
+        self._awaiting_store = disk.awaiting_store
         self.states = {self.log.state_name: disk.state}
         self._state_numbers = itertools.count()
         self.state, self._replaced_states = disk.state, []
@@ -136,6 +139,9 @@ class Storage(NodeStorage):
     def renew_store(self) -> Store:
         self.store = self._disk.id = self.store.renewed(self.store.id + 1)
         return self.store
+
+    def note_readmission(self) -> None:
+        self._awaiting_store = self._disk.awaiting_store = 0
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         self._disk.set_aside_facts = facts

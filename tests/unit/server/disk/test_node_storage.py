@@ -99,6 +99,52 @@ def test_a_node_that_is_killed_right_after_setting_its_data_aside_still_joins(tm
     assert interrupted_join(tmp_path) is None
 
 
+def awaits_readmission(data: Path) -> bool:
+    with opened(data) as storage:
+        return storage.awaits_readmission
+
+
+@pytest.fixture
+def emptied(tmp_path: Path) -> Path:
+    """A data directory whose data has just been set aside."""
+    with opened(data := tmp_path / "data") as storage:
+        assert not storage.awaits_readmission
+        fill(storage.log, 1)
+        mark(data, {"term": 1, "index": 1})
+    set_aside(data)
+    return data
+
+
+def test_the_next_store_awaits_readmission_until_it_is_on_record(emptied: Path) -> None:
+    with opened(emptied) as storage:
+        fill(storage.log, 3)
+    with opened(emptied) as storage:
+        assert storage.awaits_readmission
+        storage.note_readmission()
+        assert not storage.awaits_readmission
+    assert not awaits_readmission(emptied)
+
+
+def test_a_start_that_ends_before_the_marker_names_the_store_is_repeated(emptied: Path) -> None:
+    assert awaits_readmission(emptied)
+    (marker,) = emptied.glob("rejoining*")
+    marker.rename(emptied / "rejoining")
+    assert awaits_readmission(emptied)
+
+
+def test_no_other_store_awaits_readmission(emptied: Path, tmp_path: Path) -> None:
+    with opened(emptied) as storage:
+        fill(storage.log, 3)
+        copy = image(emptied, tmp_path / "copy")
+        storage.renew_store()  # as after a rollback
+        assert not storage.awaits_readmission
+    assert not awaits_readmission(emptied)
+    (copy / "store").unlink()  # so that it counts as a copy without birth times, too
+    assert not awaits_readmission(copy)
+    (copy / "rejoining").touch()  # as if it had been copied into the emptied directory
+    assert not awaits_readmission(copy)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the files that a process has mapped")
 @pytest.mark.parametrize(("limit", "all_stay_open"), [(4096, False), (65_536, True)])
 def test_the_tables_of_a_large_state_stay_open_if_descriptors_abound(
