@@ -358,6 +358,10 @@ class StateStore:
         """Return how much of `size_bytes` is tables that were kept for readers, or that a running merge is writing."""
         return self._engine.unused_bytes()
 
+    def due_merge_bytes(self) -> int:
+        """Return the free space that LevelDB may take by itself, to merge what has been written so far."""
+        return self._engine.recent_bytes()
+
     def flush_bytes(self) -> int:
         """Return the free space that `remove_replaced` needs, which turns LevelDB's logs into tables."""
         return self._engine.size_bytes(".log")

@@ -26,6 +26,8 @@ RESERVE_BYTES: Final = 128 << 20
 LevelDB needs the reserve to merge tables, because it deletes the old tables only after writing the new ones."""
 LAST_BYTES: Final = 4 << 20
 """What a defragmentation leaves free on a full disk, for the deletes and the alarms that the node still writes."""
+MERGE_MARGIN_BYTES: Final = 16 << 20
+"""What writes leave free beyond the merge that they have made due, for the Raft log and the writes in flight."""
 RETRY_S: Final = 30.0
 """How long the files of an interrupted transfer wait for the next attempt."""
 RELEASE_S: Final = 5.0
@@ -121,11 +123,12 @@ class DiskBudget:
         """Take back `keep_for_retry`, because the files are in use again."""
         self._kept.pop(delete, None)
 
-    def check(self, now: float, replaced_bytes: Callable[[], int] = int) -> None:
+    def check(self, now: float, replaced_bytes: Callable[[], int] = int, due_bytes: Callable[[], int] = int) -> None:
         """Look at the disk, and take space back if it is short. Call this about ten times a second.
 
         Args:
             replaced_bytes: returns the size of the tables that are kept only for readers.
+            due_bytes: returns the space that LevelDB may take for its next merge.
         """
         self.free_bytes, self.total_bytes = self._disk_space()
         reserve = reserve_bytes(self.total_bytes)
@@ -150,8 +153,12 @@ class DiskBudget:
                 if claim.borrows:
                     self._repaid_at = now + RELEASE_S
         # Space that is about to return must not raise the NOSPACE alarm, which would outlast the shortage.
-        may_return = now < self._released_at and not self.is_full
-        self.is_full = self.free_bytes < reserve // (4 if now < self._repaid_at else 2) if may_return else is_short
+        if is_short and now < self._released_at and not self.is_full:
+            # LevelDB's own merges cannot wait for that space, and one that fails stops the node.
+            needed_bytes = max(reserve // (4 if now < self._repaid_at else 2), due_bytes() + MERGE_MARGIN_BYTES)
+            self.is_full = self.free_bytes < needed_bytes
+        else:
+            self.is_full = is_short
         for delete, due_at in list(self._kept.items()):
             if is_short or (due_at is not None and now >= due_at):
                 del self._kept[delete]

@@ -66,6 +66,8 @@ NO_ROOM_PAUSE_S: Final = 60.0
 """The pause after an automatic defragmentation has found no room."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
+CHECK_BYTES: Final = 2 << 20
+"""A low disk is also checked after writes of this size, because a tenth of a second is enough to use up the reserve."""
 CHANGES_PER_SWEEP_STEP: Final = 100
 """The number of key changes that one sweep step processes. A step blocks the event loop."""
 MEASURE_PAUSE_S: Final = 0.002
@@ -123,6 +125,7 @@ class SpaceManager:
         self._closing = threading.Event()
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
         self._deleted_keys = 0  # the state machine's count at the last `work`
+        self._unchecked_bytes = 0  # written since the last check of the disk
         self.disk_is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
         self.disk_is_low = False
@@ -180,6 +183,13 @@ class SpaceManager:
                 self._next_table_check_at = now + TABLE_CHECK_INTERVAL_S
                 self._check_tables()
                 self._check_ballast()
+
+    def on_written(self, byte_count: int) -> None:
+        """Record that entries of this size were applied."""
+        self._unchecked_bytes += byte_count
+        if self.disk_is_low and self._unchecked_bytes >= CHECK_BYTES:
+            with contextlib.suppress(OSError):  # as in `work`
+                self._check_disk(self._clock())
 
     async def make_room(self, limit: int, keep: int = 1) -> None:
         """Compact old revisions until the state is smaller than `limit`, or there are none left to compact.
@@ -295,7 +305,8 @@ class SpaceManager:
     def _check_disk(self, now: float) -> None:
         budget, state = self._storage.budget, self._storage.state
         budget.long_reads.check(now, state.memtable_number)
-        budget.check(now, state.replaced_bytes)
+        budget.check(now, state.replaced_bytes, state.due_merge_bytes)
+        self._unchecked_bytes = 0
         is_full, free_bytes, total_bytes = budget.is_full, budget.free_bytes, budget.total_bytes
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(
@@ -414,9 +425,10 @@ class SpaceManager:
             raise failures[0]
 
     async def _rewrite_in_parts(self, is_urgent: bool) -> None:
-        storage, start, may_wait = self._storage, b"", False
+        storage, start = self._storage, b""
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
+        may_wait = storage.state.has_readers  # most end soon, or are about to give way
         while start != AFTER_EVERY_KEY:
             if is_urgent:
                 storage.budget.long_reads.end_scrub()
@@ -436,7 +448,7 @@ class SpaceManager:
 
     def _reserve_for_merge(self, merge_bytes: int) -> contextlib.AbstractAsyncContextManager[None]:
         storage = self._storage
+        merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
         if storage.state.has_readers and storage.budget.is_full:
             merge_bytes *= 2  # the input of one level stays while the next is merged, and no reserve is left for that
-        merge_bytes = min(merge_bytes, storage.snapshot_bytes() + LIVE_MARGIN_BYTES)
         return storage.budget.reserve("defragmenting", merge_bytes, makes_room=True)

@@ -383,7 +383,8 @@ class Runtime:
             self._conf_changed(conf, applies)
         self._compaction.applied(applies)
         if not self._tasks.stopping:  # `on_written` may start a task, which would delay a shutdown
-            self._file_pins.on_written(sum([len(apply.entry.data) for apply in applies]))
+            self._file_pins.on_written(byte_count := sum([len(apply.entry.data) for apply in applies]))
+            self._node.space.on_written(byte_count)
         return results
 
     def _conf_changed(self, conf: ConfState, applies: Sequence[Apply]) -> None:

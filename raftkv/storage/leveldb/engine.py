@@ -254,11 +254,14 @@ class Engine:
 
     def merge_bytes(self, start: bytes, stop: bytes) -> int:
         """Return the most that compacting a range adds to the disk before LevelDB deletes the old tables."""
-        # Recent writes span all keys, so their merge may take in the logs, and all of levels 0 and 1.
-        # LevelDB rounds the sizes, so half a MiB less per level keeps the result an upper bound.
-        deep_bytes = sum(max(0, (mib << 20) - (1 << 19)) for level, _, mib in self._levels() if level >= 2)
         total_bytes = self.size_bytes() - self.unused_bytes()
-        return min(total_bytes, max(total_bytes - deep_bytes, self.size_between(start, stop) + MERGE_EDGES_BYTES))
+        return min(total_bytes, max(self.recent_bytes(), self.size_between(start, stop) + MERGE_EDGES_BYTES))
+
+    def recent_bytes(self) -> int:
+        """Return the size of the logs and of levels 0 and 1. They span all keys, so one merge may take in all."""
+        # LevelDB rounds the sizes, so half a MiB more per level keeps the result an upper bound.
+        table_bytes = sum((mib << 20) + (1 << 19) for level, count, mib in self._levels() if level < 2 and count)
+        return self.size_bytes(".log") + table_bytes
 
     def version(self) -> Version:
         """Return what identifies the current tables in the manifest. The newest records may not be in any table yet."""

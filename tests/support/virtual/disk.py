@@ -63,7 +63,7 @@ class State(MemoryStore):
     def size_bytes(self) -> int:
         return 0
 
-    replaced_bytes = flush_bytes = memtable_number = size_bytes
+    replaced_bytes = due_merge_bytes = flush_bytes = memtable_number = size_bytes
 
     def fill_filter(self, count: int) -> bool:
         return False

@@ -1,0 +1,47 @@
+"""When a node stops taking writes, with a real state on a disk whose size is only computed."""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+from unittest import mock
+
+from raftkv.server.disk.budget import DiskBudget
+from raftkv.server.disk.long_reads import SCRUBBING
+from raftkv.server.disk.space import SpaceManager
+from raftkv.server.settings.config import NodeConfig
+from raftkv.storage.state_store import StateStore
+
+MIB = 1 << 20
+DISK_BYTES = 256 * MIB  # so the reserve is 64 MiB
+
+
+def merges(state):
+    """The bytes that each of LevelDB's merges has written, according to its own log."""
+    return [int(size) for size in re.findall(r"Compacted .* => (\d+) bytes", (state.path / "LOG").read_text())]
+
+
+def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
+    """The clock stands still, so the space of a scrub that has given way is about to return all the time."""
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        free_bytes = 63 * MIB
+        budget = DiskBudget(lambda: (free_bytes, DISK_BYTES))
+        storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int)
+        config = mock.Mock(NodeConfig, tick_ms=10, quota_backend_bytes=1 << 30, auto_compaction_retention="")
+        config.auto_compaction_mode = "periodic"
+        space = SpaceManager(config, storage, *[mock.Mock()] * 4, float, mock.Mock())
+        scrub = budget.long_reads.add(SCRUBBING, mock.Mock())
+        budget.check(0, lambda: 8 * MIB)
+        assert scrub.give_way.called
+        assert not budget.is_full
+        space.disk_is_low = True
+
+        for number in range(63):
+            state.write([(b"a", b"head"), (b"r%02d" % number, bytes(MIB))], ())
+            free_bytes -= MIB
+            space.on_written(MIB)
+            if space.disk_is_full:
+                break
+        assert 8 <= number < 30  # half of the reserve would last until 32
+        state.compact()
+        assert 8 * MIB < max(merges(state)) < free_bytes
