@@ -1,12 +1,16 @@
-"""raftkv beside etcd: throughput, one caller, etcd's own clients, idle nodes and the command line, in one table.
+"""raftkv beside etcd: throughput, one caller, lists, watchers, TLS, idle nodes and the command line, in one table.
 
 Both clusters run all the time, with their default settings. Their rounds alternate, so other work on the machine
 affects both alike. Each figure is the median of its rounds. The ratio is the median of the ratios of neighboring
-rounds, and the spread is their range.
+rounds, and the spread is their range. CPU time is the sum over the nodes, for one operation.
 
 Values have 256 bytes, reads are linearizable, and a transaction is a compare-and-swap. raftkv's SDK gets all endpoints
 and writes exactly once. etcd's clients connect to the leader, where they are fastest; pyetcd is the blocking client of
 etcd-sdk-python. Building the Go client needs Debian's packages golang-go and golang-etcd-server-dev.
+
+The rows from `list` on are the *shapes* of applications, and `--only shapes` selects them all. Each gets new clusters.
+Its callers are processes with one blocking client: the SDK on both systems, or plain grpcio as in etcd's clients. Each
+watcher has a connection of its own. `secure-*` has TLS on all ports, a user with one role, and on raftkv a quota.
 """
 
 from __future__ import annotations
@@ -25,18 +29,20 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.kit.clusters import cpu_s, leader_first, side_by_side
+from bench.kit.clusters import cpu_s, leader_first, side_by_side, with_cpu
 from bench.kit.driver import Driver
 from bench.kit.load import CALLERS, alternating, turns_until
-from bench.kit.options import Option, Options
-from bench.kit.report import Report, quotient
+from bench.kit.options import Option, Options, nodes
+from bench.kit.report import Report, median_ratio, quotient
+from bench.kit.shape_callers import ShapeDriver
+from bench.kit.shapes import SHAPES, Shape, running
 from raftkv import AsyncClient
 from raftkv.local import AsyncLocalCluster
 
 
 class Row(NamedTuple):
     title: str
-    goal: float | None  # for raftkv ÷ etcd; rows without one run only on request
+    goal: float | None  # for raftkv ÷ etcd
     work: str
     raftkv: str = ""  # the client on each system
     etcd: str = ""
@@ -52,25 +58,24 @@ ROWS = {
     "one-put": Row("puts a second, one blocking caller, SDK and pyetcd", 1.25, "put", "blocking", "pyetcd"),
     "one-read": Row("reads a second, the same", 1.25, "read", "blocking", "pyetcd"),
     "one-lock": Row("locks and unlocks a second, the same", 1.25, "lock", "blocking", "pyetcd"),
-    "async-put": Row("puts a second, one asyncio caller, SDK and aetcd", None, "put", "asyncio", "aetcd"),
-    "async-read": Row("reads a second, one asyncio caller, SDK and aetcd", None, "read", "asyncio", "aetcd"),
-    "async-lock": Row("locks and unlocks a second, one asyncio caller", None, "lock", "asyncio", "aetcd"),
-    "aetcd-puts": Row("puts a second, {} callers, aetcd on both", 1, "put", "aetcd", "aetcd", True),
     "go-puts": Row("puts a second, {} callers, Go client on both", 1, "put", "go", "go", True),
     "go-reads": Row("reads a second, {} callers, Go client on both", None, "read", "go", "go", True),
     "idle": Row("CPU of the idle nodes, % of a core", 0.5, "idle"),
     "command": Row("ms for one `raftkv get` and one `etcdctl get`", 8, "command"),
 }
+ALL_ROWS: dict[str, Row | Shape] = ROWS | SHAPES
 IDLE_AFTER_S = 15.0
 OPTIONS = [
+    nodes(3),
     CALLERS,
-    Option("--only", None, "measure this row; repeatable", action="append", choices=list(ROWS), metavar="ROW"),
-    Option("--rounds", 7, "rounds of each row on each cluster", quick=1),
-    Option("--seconds", 2.0, "length of a round", quick=0.05),
+    Option(
+        "--only", None, "measure this row; repeatable", action="append", choices=[*ALL_ROWS, "shapes"], metavar="ROW"
+    ),
+    Option("--rounds", 5, "rounds of each row on each cluster", quick=1),
+    Option("--seconds", 1.5, "length of a round", quick=0.05),
     Option("--deadlines", False, "give each call of the Go client a deadline, so that headers differ"),
 ]
-__doc__ += "\nThe rows are below. Those with a star run only with --only.\n\n"
-__doc__ += "\n".join(f"  {name + '*' * (not row.goal):12} {row.title.format(100)}" for name, row in ROWS.items())
+__doc__ += "\n" + "\n".join(f"  {name:12} {row.title.format(100)}" for name, row in ALL_ROWS.items())
 Round = Callable[[float], dict[str, float]]
 """Measures for some seconds. The result has at least a `figure`."""
 
@@ -84,7 +89,8 @@ def build_go_client(program: Path) -> Path:
 def go_round(program: Path, endpoint: str, work: str, options: Options, seconds: float) -> dict[str, float]:
     flags = {"endpoint": endpoint, "work": work, "callers": options.callers, "deadlines": options.deadlines}
     command = [program, f"-duration={seconds:f}s", *(f"-{flag}={value}" for flag, value in flags.items())]
-    return {"figure": float(subprocess.check_output(command))}
+    rate, calls = map(float, subprocess.check_output(command).split())
+    return {"figure": rate, "operations": calls}
 
 
 def idle_round(cluster: AsyncLocalCluster, seconds: float) -> dict[str, float]:
@@ -118,24 +124,29 @@ def compare(rounds: dict[str, Round], options: Options) -> dict[str, dict]:
     if "etcd" in figures:
         ratios = [*map(quotient, figures["raftkv"]["rounds"], figures["etcd"]["rounds"])]
         figures["ratio"] = {pick.__name__: round(pick(ratios), 2) for pick in (statistics.median, min, max)}
+        if "cpu_us" in figures["etcd"]:
+            costs = ([result["cpu_us"] for result in results[kind]] for kind in ("raftkv", "etcd"))
+            figures["ratio"]["cpu"] = round(median_ratio(*costs), 2)
     return figures
 
 
-def table_line(row: Row, figures: dict[str, dict], options: Options) -> str:
+def table_line(row: Row | Shape, figures: dict[str, dict], options: Options) -> str:
     cells = [row.title.format(options.callers)]
     for kind in ("raftkv", "etcd"):
         figure = figures.get(kind, {}).get("figure")
         cells.append("" if figure is None else f"{figure:,.{1 if figure < 100 else 0}f}")
-    ratio, is_cost = figures.get("ratio"), not row.raftkv
+    ratio, is_cost = figures.get("ratio"), row.work in ("idle", "command")
     cells += [f"{ratio['median']:.2f}", f"{ratio['min']:.2f} to {ratio['max']:.2f}"] if ratio else ["", ""]
     cells.append(f"{'≤' if is_cost else '≥'} {row.goal:g}" if row.goal else "")
     if ratio and row.goal and (ratio["median"] > row.goal if is_cost else ratio["median"] < row.goal):
         cells[-1] += ", missed"
+    costs_us = [figures.get(kind, {}).get("cpu_us") for kind in ("raftkv", "etcd")]
+    cells += ["" if cost is None else f"{cost:,.0f}" for cost in costs_us]
+    cells.append(f"{ratio['cpu']:.2f}" if ratio and not is_cost else "")
     return f"| {' | '.join(cells)} |"
 
 
-async def run(options: Options, report: Report) -> None:
-    rows = {name: row for name, row in ROWS.items() if (name in options.only if options.only else row.goal)}
+async def measure_rows(rows: dict[str, Row], options: Options, report: Report) -> None:
     if any(row.raftkv == "go" for row in rows.values()) and not shutil.which("go"):
         sys.exit("the rows of the Go client need `go` on the PATH; install it, or choose other rows with --only")
     async with contextlib.AsyncExitStack() as stack:
@@ -164,7 +175,22 @@ async def run(options: Options, report: Report) -> None:
                     each = drivers[kind] = driver(kind, library == "pyetcd")
                     each.call("start", library, row.work, options.callers if row.is_concurrent else 1, endpoints)
                     rounds[kind] = functools.partial(each.call, "measure")
+                if library:
+                    rounds[kind] = functools.partial(with_cpu, cluster, rounds[kind])
             report.add(name, compare(rounds, options) | {"lost": sum(each.call("stop") for each in drivers.values())})
-    report.line("\n| work | raftkv | etcd | raftkv ÷ etcd | spread | goal |\n|---|---|---|---|---|---|")
-    for name, row in rows.items():
-        report.line(table_line(row, report.content[name], options))
+
+
+async def run(options: Options, report: Report) -> None:
+    only = options.only or ALL_ROWS
+    names = [name for name in ALL_ROWS if name in only or (name in SHAPES and "shapes" in only)]
+    if rows := {name: ROWS[name] for name in names if name in ROWS}:
+        await measure_rows(rows, options, report)
+    with contextlib.ExitStack() as stack:
+        driver = functools.cache(lambda number: stack.enter_context(ShapeDriver()))
+        for name in filter(SHAPES.__contains__, names):
+            async with running(SHAPES[name], driver, options) as rounds:
+                report.add(name, compare(rounds, options))
+    report.line("\n| work | raftkv | etcd | raftkv ÷ etcd | spread | goal | CPU of raftkv, µs | of etcd | ratio |")
+    report.line("|---" * 9 + "|")
+    for name in names:
+        report.line(table_line(ALL_ROWS[name], report.content[name], options))

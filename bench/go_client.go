@@ -1,4 +1,4 @@
-// A load of etcd.py: concurrent callers that share one clientv3 client. It prints their calls a second.
+// A load of etcd.py: concurrent callers that share one clientv3 client. It prints their calls a second and in all.
 package main
 
 import (
@@ -63,5 +63,5 @@ func main() {
 		}()
 	}
 	running.Wait()
-	fmt.Println(float64(calls.Load()) / time.Since(began).Seconds())
+	fmt.Println(float64(calls.Load()) / time.Since(began).Seconds(), calls.Load())
 }

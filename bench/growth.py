@@ -28,7 +28,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 
 from bench.kit import growth_results
-from bench.kit.clusters import kinds
+from bench.kit.clusters import kinds, settle
 from bench.kit.growth_client import LOAD_KEYS_MAX
 from bench.kit.growth_stores import Client, Figures, Store, client_process, measure
 from bench.kit.load import CALLERS
@@ -99,7 +99,7 @@ async def by_keys(client: Client, options: Options) -> Points:
                 if store.name == "etcd":
                     await pass_a_snapshot(store, options)
                 grown.append({"load_cpu_us": load_cpu_us, "restart_s": await store.restart_s()})
-                await store.settle()
+                await settle(store.cluster)
                 grown[-1]["disk_mb"] = store.disk_mb()
             for row, more in zip(await point(count, stores, options.callers, options), grown, strict=True):
                 yield row | more

@@ -20,6 +20,7 @@ from tests.support.clusters import ETCD_COMMAND
 
 POLL_S = 0.1  # how often the list of members is read
 NEW_NODE = "n6"
+QUIET_S, QUIET_SHARE = 0.2, 0.1  # a node is quiet if it uses less than this share of a core for this long
 
 
 def kinds(options: Options) -> list[str]:
@@ -30,7 +31,7 @@ def kinds(options: Options) -> list[str]:
 def make_cluster(kind: str, options: Options, arguments: Sequence[str] = (), **more: Any) -> AsyncLocalCluster:
     """A cluster of this `kind`, on free ports and in a temporary directory. It is not started yet."""
     if kind == "etcd":
-        return AsyncLocalCluster(options.nodes, command=ETCD_COMMAND, arguments=arguments)
+        return AsyncLocalCluster(options.nodes, command=ETCD_COMMAND, arguments=arguments, **more)
     return AsyncLocalCluster(options.nodes, arguments=[*options.node_argument, *arguments], **more)
 
 
@@ -56,8 +57,31 @@ def aetcd_client(endpoint: str) -> Any:
 
 def cpu_s(cluster: AsyncLocalCluster, *names: str) -> float:
     """CPU time that these nodes, or all, have used so far, in user mode and in the kernel."""
+    return sum(process_cpu_s(cluster.process(name).pid) for name in names or cluster.names)
+
+
+def process_cpu_s(pid: int) -> float:
     # This is the id that clock_getcpuclockid(3) returns. /proc/PID/stat has only hundredths of a second.
-    return sum(time.clock_gettime(~cluster.process(name).pid << 3 | 2) for name in names or cluster.names)
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def with_cpu(
+    cluster: AsyncLocalCluster, measure: Callable[[float], dict[str, float]], seconds: float
+) -> dict[str, float]:
+    """Run a round that counts its `operations`, and add the nodes' CPU time for one of them."""
+    before_s = cpu_s(cluster)
+    result = measure(seconds)
+    return result | {"cpu_us": (cpu_s(cluster) - before_s) / result["operations"] * 1e6}
+
+
+async def settle(cluster: AsyncLocalCluster, limit_s: float = 60.0) -> None:
+    """Wait for the end of background work, such as merging tables. It would be charged to the next round."""
+    deadline = time.monotonic() + limit_s
+    while time.monotonic() < deadline:
+        before_s = cpu_s(cluster)
+        await asyncio.sleep(QUIET_S)
+        if cpu_s(cluster) - before_s < QUIET_SHARE * QUIET_S * len(cluster.names):
+            return
 
 
 def event_loop_ns(pid: int) -> int:

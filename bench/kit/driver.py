@@ -133,7 +133,8 @@ class Callers:
         rate = await calls.closed_loop(self._operation, self._callers, seconds)
         assert calls.succeeded, calls.first_errors
         self._acknowledged += calls.succeeded
-        return {"figure": rate, "p50_ms": calls.latency.percentile_s(50) * 1000, "errors": calls.failed}
+        p50_ms = calls.latency.percentile_s(50) * 1000
+        return {"figure": rate, "operations": calls.succeeded, "p50_ms": p50_ms, "errors": calls.failed}
 
     async def stop(self) -> int:
         """Disconnect, and return the number of acknowledged puts that are missing."""

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from bench.kit import growth_client
+from bench.kit.clusters import settle
 from bench.kit.growth_client import Turn, nodes_cpu_s
 from bench.kit.load import alternating
 from bench.kit.options import Options
@@ -25,8 +26,6 @@ Figures: TypeAlias = dict[str, Any]
 Client: TypeAlias = Callable[[Turn], Awaitable[Figures]]
 
 LATENCIES_PER_TURN = 8  # in a shorter turn, the first and last requests of the callers would dominate
-QUIET_SHARE = 0.1  # of a core, for each node
-QUIET_S, SETTLE_MAX_S = 0.2, 60.0
 RESTART_MAX_S = 600.0
 
 
@@ -95,17 +94,8 @@ class Store:
         before_s, added = nodes_cpu_s(self.pids), keys - self.keys
         await self.take_turn("load", keys=keys)
         self.keys = keys
-        await self.settle()
+        await settle(self.cluster)
         return (nodes_cpu_s(self.pids) - before_s) / added * 1e6
-
-    async def settle(self) -> None:
-        """Wait for the end of background work, such as merging tables. It would be charged to the next turn."""
-        pids, deadline = self.pids, time.monotonic() + SETTLE_MAX_S
-        while time.monotonic() < deadline:
-            before_s = nodes_cpu_s(pids)
-            await asyncio.sleep(QUIET_S)
-            if nodes_cpu_s(pids) - before_s < QUIET_SHARE * QUIET_S * len(pids):
-                return
 
     async def restart_s(self) -> float:
         """Stop all nodes. Return the time from their start until a linearizable read is answered."""

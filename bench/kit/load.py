@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from bench.kit.options import Option, Options
 from bench.kit.report import summary
-from raftkv import AsyncClient, Put
+from raftkv import AsyncClient, Delete, Put
 from raftkv.bench.callers import Measurement, share_out
 from raftkv.local import AsyncLocalCluster
 from raftkv.local.load import Load
@@ -41,16 +41,17 @@ def child_command(function: Callable[..., Awaitable[None]], *arguments: object) 
     return [sys.executable, "-c", f"import asyncio, {module}; asyncio.run({module}.{name}(*{arguments!r}))"]
 
 
+async def commit_all(client: AsyncClient, operations: Iterable[Put | Delete]) -> None:
+    """Run operations on distinct keys in large and concurrent transactions."""
+    rest = iter(operations)
+    batches = iter(lambda: list(itertools.islice(rest, TXN_OPERATIONS_MAX)), [])
+    await share_out(lambda batch: client.txn().then(*batch).commit(timeout=60), batches, 8)
+
+
 async def fill(client: AsyncClient, options: Options) -> None:
-    """Put `options.keys` keys, with large and concurrent transactions."""
-    values = random.Random(1)
-
-    async def put_from(start: int) -> None:
-        numbers = range(start, min(start + TXN_OPERATIONS_MAX, options.keys))
-        puts = [Put(b"members/%010d" % number, values.randbytes(options.value_bytes)) for number in numbers]
-        await client.txn().then(*puts).commit(timeout=60)
-
-    await share_out(put_from, range(0, options.keys, TXN_OPERATIONS_MAX), 8)
+    """Put `options.keys` keys."""
+    value = random.Random(1).randbytes
+    await commit_all(client, (Put(b"members/%010d" % each, value(options.value_bytes)) for each in range(options.keys)))
 
 
 async def put_rate(client: AsyncClient, prefix: bytes, value_bytes: int, callers: int, seconds: float) -> float:
