@@ -57,6 +57,17 @@ def test_a_benchmark_reports_figures(name: str, tmp_path: Path) -> None:
     assert f"\n{next(iter(figures))}: " in result.stdout
 
 
+def test_age_finds_its_history_whole_in_a_later_run(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    for is_first in (True, False):
+        result = bench("age", "--quick", "--only=scan", f"--keep={tmp_path / 'kept'}", f"--json={file}")
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert ("making the history" in result.stdout) == is_first
+        results = json.loads(file.read_text())
+        assert not results["history"]["is_compacted"]
+        assert results["100 keys"]["live_keys"]["old"] == results["100 keys"]["live_keys"]["new"]
+
+
 @pytest.mark.system
 def test_peers_measures_every_system(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
