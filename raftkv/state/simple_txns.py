@@ -48,7 +48,7 @@ def apply(
         latter is None, the caller has yet to call `quotas.update_usage`.
     """
     compares = request.compare[: _COUNT_MAX + 1]  # a list is much faster to iterate
-    if len(compares) > _COUNT_MAX or not _TXN_FIELDS.cover(request) or discard_foreign_fields(request):
+    if len(compares) > _COUNT_MAX or not _TXN_FIELDS.cover(request):
         return None
     metas: dict[bytes, bytes | None] = {}
     succeeded = True
@@ -92,7 +92,7 @@ def apply(
             writes.append((delete.key, None, 0))
         else:
             return None
-    if not (rights.is_root or _is_allowed(overlay, request, rights, leases)):
+    if discard_foreign_fields(request) or not (rights.is_root or _is_allowed(overlay, request, rights, leases)):
         return None
 
     usage: list[bytes] | None = []

@@ -60,6 +60,7 @@ LEASES_MAX = 1_000_000
 """The limit on the leases of the cluster. Every node keeps all of them in memory."""
 PENDING_KEEP_ALIVES_MAX = 4_096
 """The node stops reading from a stream while that stream has this many keepalives in flight."""
+REQUESTED_LOCKS_MAX = 256
 
 
 class LeaseService:
@@ -73,6 +74,7 @@ class LeaseService:
         self._limits = request_limits(node.config)
         self._ttl_ms_min = max(TTL_MS_MIN, MIN_TTL_IN_ELECTION_TIMEOUTS * node.config.election_ms)
         self.pool = ReplicatedPool("leases_max", LEASES_MAX, lambda: node.machine.leases, node.clock)
+        self._requested_locks: set[bytes] = set()  # the names in grants since the last result of joining a lock
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -243,22 +245,30 @@ class LeaseService:
             return None
         if len(key := contender_key(name, lease)) > self._limits.key_bytes_max:
             return None
+        join = join_txn(name, lease, value, if_free=request.lock_if_free)
+        if name in self._requested_locks:  # hardly free by the time that this is applied
+            return join.SerializeToString()
+        if len(self._requested_locks) >= REQUESTED_LOCKS_MAX:
+            self._requested_locks.clear()
+        self._requested_locks.add(name)
         txn = TxnRequest()
         # A free lock needs no sorted range, and takes the fast path of `simple_txns`.
         txn.compare.add(key=name + b"/", range_end=name + b"0", target=Compare.CREATE, create_revision=0)
         put = txn.success.add().request_put
         put.key, put.value, put.lease = key, value, lease
-        txn.failure.add().request_txn.CopyFrom(join_txn(name, lease, value, if_free=request.lock_if_free))
+        txn.failure.add().request_txn.CopyFrom(join)
         return txn.SerializeToString()
 
-    @staticmethod
-    def encode_lock_result(result: Result) -> bytes:
+    def encode_lock_result(self, result: Result) -> bytes:
         """Return the fields of a grant's response that hold the result of `build_lock_command`.
 
         A refusal gives none. The client then gets the error from its own transaction.
         """
+        self._requested_locks.clear()
         if not isinstance(result, TxnResponse):
             return b""
+        if len(result.responses) > 1:  # `join_txn` alone
+            return LeaseGrantResponse(joined=result.SerializeToString()).SerializeToString()
         if result.succeeded:
             return LeaseGrantResponse(fence=result.header.revision).SerializeToString()
         joined = result.responses[0].response_txn

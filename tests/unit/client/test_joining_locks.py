@@ -52,6 +52,33 @@ async def test_a_lock_that_is_held_is_joined_or_refused_in_one_request(virtual):
         assert (await waiter).held
 
 
+async def test_of_a_burst_only_the_first_asks_whether_the_lock_is_free(virtual, monkeypatch):
+    await virtual.start(3)
+    monkeypatch.setattr(txn, "_evaluate_compare", None)  # the general path's comparison of a range
+    async with virtual.client() as client:
+        await warm_up(client)
+
+        async def take():
+            async with client.lock("a") as lock:
+                assert (await lock.holder()).create_revision == lock.fence
+                return lock.fence
+
+        assert len(set(await asyncio.gather(*(take() for _ in range(5))))) == 5
+
+
+@pytest.mark.parametrize("timeout", [None, 0])
+async def test_a_lock_that_was_expected_to_be_held_is_acquired_if_it_is_free(virtual, monkeypatch, timeout):
+    await virtual.start()
+    build = LeaseService.build_lock_command
+    monkeypatch.setattr(LeaseService, "build_lock_command", lambda self, raw: build(self, raw) and build(self, raw))
+    async with virtual.client() as client:
+        await warm_up(client)
+        before = client.stats().calls
+        async with client.lock("a", timeout=timeout) as lock:
+            assert client.stats().calls == before + 1
+            assert (await lock.holder()).create_revision == lock.fence
+
+
 @pytest.mark.parametrize("is_older", [False, True], ids=["today's node", "a node that ignores the lock"])
 async def test_waiters_keep_their_order(virtual, monkeypatch, is_older):
     await virtual.start(3)
