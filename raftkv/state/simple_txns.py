@@ -105,7 +105,7 @@ def apply(
             if (usage := quotas.check_and_count_put(overlay, key, len(key) + len(value), replaced_id)) is None:
                 return None
         else:
-            requests = [getattr(op, op.WhichOneof("request")) for op in ops]
+            requests = [op.request_put if op.HasField("request_put") else op.request_delete_range for op in ops]
             if finish(quotas.check_writes(overlay.reader(compact_revision=-1), requests)):
                 return None
             usage = None
