@@ -11,11 +11,14 @@ the leader that has asked for it. A member that nobody asks, because it has no l
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Generator
 from dataclasses import dataclass
 
 from raftkv.state.consistency import DIGEST_FORMAT, StateInconsistent, digest_steps
+from raftkv.state.index.check import agrees_with_store
+from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.machine import StateMachine
+from raftkv.state.store import KeyValueView
 
 INTERVAL_S = 3600.0
 """The pause between the end of one pass and the next."""
@@ -57,13 +60,22 @@ def needs_pass(reports: Collection[ScrubReport]) -> bool:
     return any(report.is_due for report in reports) or len({report.index for report in reports}) > 1
 
 
+def _pass_steps(view: KeyValueView, index: LiveIndex) -> Generator[None, None, bytes]:
+    index_agrees = yield from agrees_with_store(index, view, STEP_COST)
+    del index  # the snapshot keeps replaced pages in memory
+    digest = yield from digest_steps(view, STEP_COST)  # a fault of the store explains more, so it is reported first
+    if not index_agrees:
+        raise StateInconsistent("the index in memory differs from the stored keys")
+    return digest
+
+
 class ScrubPass:
     """One pass. Any thread may call `step`."""
 
     def __init__(self, machine: StateMachine, now: float) -> None:
         self.machine, self.index, self.started_at = machine, machine.applied_index, now
         self._view = machine.view()
-        self._steps = digest_steps(self._view, STEP_COST)
+        self._steps = _pass_steps(self._view, machine.reader(self._view).index)
         self.digest = b""
         self.problem = ""
 

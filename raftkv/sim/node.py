@@ -439,6 +439,7 @@ class SimNode:
             self.machine.step_cost = self.machine.spill_changes = 1
         entries = [(apply.entry.index, apply.entry.term, apply.groups) for apply in applies]
         results = yield from self.machine.apply_steps(entries, None, self._must_pause_apply)
+        self.machine.load_index()
         self._state.after_write()
         for apply, results_by_group in zip(applies, results, strict=True):
             self._host.check_results(self, apply, results_by_group)

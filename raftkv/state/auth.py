@@ -24,10 +24,10 @@ from raftkv.state.keys import (
     USER_PREFIX,
     key_interval,
 )
-from raftkv.state.mvcc import ReadableStore
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
+from raftkv.state.store import ReadableStore
 
 ROOT: Final = "root"
 """The role with all rights. While authentication is on, the user "root" must have this role."""

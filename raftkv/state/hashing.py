@@ -80,7 +80,7 @@ def hash_kv_steps(reader: Reader, revision: int, step: int = 1000) -> Generator[
         Refused: FUTURE_REVISION or COMPACTED, before the first yield.
     """
     revision = _resolve_revision(reader, revision)
-    digest = blake2b(digest_size=4)
+    reader, digest = reader.without_index(), blake2b(digest_size=4)
     # `key_meta` packs the id of the key's latest change, its create revision, its version and its lease.
     # A change id is a revision and the position of the change within that revision.
     for number, (key, key_meta) in enumerate(reader.walk(start=b"", stop=None, revision=revision), 1):
@@ -117,7 +117,7 @@ def dump(reader: Reader, state_header: bytes, members: Iterable[tuple[int, bytes
     yield b"state " + state_header
     for member_id, attributes in members:
         yield b"member " + member_id.to_bytes(8, "big") + attributes
-    for key, key_meta in reader.walk(start=b"", stop=None, revision=reader.revision):
+    for key, key_meta in reader.without_index().walk(start=b"", stop=None, revision=reader.revision):
         yield b"key " + key + key_meta
     for change_id, record in reader.records(reader.revision):
         yield b"record " + change_id + record

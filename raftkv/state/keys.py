@@ -1,7 +1,7 @@
 """The layout of the state in the underlying key-value store: its keys and the encoding of their values.
 
-<key> is a *user's key*: a key that a client has written. These keys are not indexed in memory, so a node starts quickly
-even with a million of them. Comments refer to the store's own keys by their prefixes, such as `c` and `h`.
+<key> is a *user's key*: a key that a client has written. Comments refer to the store's own keys by their prefixes,
+such as `c` and `h`.
 
 A *change* is a put or a deletion of one key. A *change id* is a revision and the change's position in that revision:
 12 bytes, big-endian, so change ids sort in the order of the changes. *Key metadata* is 36 bytes: the id of the change
@@ -104,6 +104,7 @@ SESSION_DATA_END = b"e0"
 CHANGE_ID = struct.Struct(">QI")  # revision, position of the change in it
 KEY_META = struct.Struct(">QIQQq")  # change id (its two fields), create revision, version, lease
 KEY_META_WITHOUT_ID = struct.Struct(">QQq")  # the same without the change id
+CREATE_REVISION = struct.Struct(">12xQ16x")  # only that field of KEY_META
 RECORD_HEAD = struct.Struct(">B12sQQqII")
 """Flags, id of the replaced change, create revision, version, lease, key length, value length."""
 RECORD_KEY_LENGTH = struct.Struct(">I")

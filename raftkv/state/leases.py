@@ -28,16 +28,14 @@ from raftkv.state.keys import (
     LEASE_ID,
     LEASE_PREFIX,
     LEASE_RECORD,
-    LIVE_KEY_PREFIX,
     TOMBSTONE,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.mvcc import ReadableStore  # anything readable: the store, a view of it, or an `Overlay`
 from raftkv.state.overlay import BYTES_PER_CHANGE, SPILL_CHANGES, Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import ALL_KEYS, KeyRanges
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
-from raftkv.state.store import KeyValueStore
+from raftkv.state.store import KeyValueStore, ReadableStore
 
 TTL_MS_MIN = 2_000
 """etcd's minimum with its default settings. A node with a longer election timeout applies a higher minimum before it
@@ -207,7 +205,8 @@ class Leases:
         while start is not None:
             keys, start = _next_keys(self.keys_of(overlay, lease, start))
             cost = 0
-            for attached_key, key_meta in _with_metadata(overlay, keys):
+            for attached_key in keys:
+                key_meta = overlay.live(attached_key)
                 assert key_meta is not None, f"lease {lease:x} lists a missing key of {len(attached_key)} bytes"
                 overlay.delete(attached_key, key_meta, flags)
                 if (cost := cost + 2 + len(attached_key) // BYTES_PER_COST) >= STEP_COST:
@@ -219,21 +218,6 @@ class Leases:
         self._lease_keys.remove_lease(lease)
         if self._events is not None:
             self._events.append((change, lease))
-
-
-def _with_metadata(overlay: Overlay, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield sorted `keys` with their metadata. While they are neighbours, one scan is cheaper than many lookups."""
-    found = 0
-    if len(keys) >= STEP_COST:
-        entries = overlay.iterate(LIVE_KEY_PREFIX + keys[0], LIVE_KEY_PREFIX + keys[-1] + b"\0")
-        for position, (store_key, key_meta) in enumerate(entries):
-            if store_key[1:] == keys[found]:
-                yield keys[found], key_meta
-                found += 1
-            elif position > 4 * found + 16 or len(store_key) > BYTES_PER_COST:
-                break
-    for key in keys[found:]:
-        yield key, overlay.get(LIVE_KEY_PREFIX + key)
 
 
 def _next_keys(keys: Iterator[bytes]) -> tuple[list[bytes], bytes | None]:

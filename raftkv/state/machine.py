@@ -62,6 +62,7 @@ from raftkv.state import hashing, leases, simple_txns, txn, unfinished
 from raftkv.state.auth import AuthState
 from raftkv.state.commands import JUMP_SIZE, CommandKind, Group, MalformedCall, decode_as_user, decode_session_call
 from raftkv.state.compaction import sweep_start, sweep_step
+from raftkv.state.index.live_index import BYTES_DEFAULT, LiveIndex
 from raftkv.state.key_count import KeyCount
 from raftkv.state.keys import (
     ALARM_END,
@@ -93,13 +94,11 @@ from raftkv.state.keys import (
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
 from raftkv.state.leases import LeaseEvent, LeaseRecord, Leases
-from raftkv.state.listing_cache import ListingCache
-from raftkv.state.mvcc import ReadableStore, Reader
+from raftkv.state.mvcc import Reader
 from raftkv.state.operations import Operations
 from raftkv.state.overlay import SPILL_CHANGES, Overlay
 from raftkv.state.plain_puts import apply_plain_puts
 from raftkv.state.prefix_quotas import PrefixQuotas
-from raftkv.state.range_counts import RangeCounts
 from raftkv.state.ranges import read_range
 from raftkv.state.responses import Filler, keys_in
 from raftkv.state.results import (
@@ -117,7 +116,7 @@ from raftkv.state.rights import ALL_KEYS, ALL_RIGHTS, KeyRanges, Rights
 from raftkv.state.sessions import ANSWERS_BYTES_MAX, SessionEvent, Sessions
 from raftkv.state.size import KeySpaceSize
 from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, finish
-from raftkv.state.store import BorrowedView, KeyValueStore, KeyValueView, write_all
+from raftkv.state.store import BorrowedView, KeyValueStore, KeyValueView, ReadableStore, write_all
 
 _PUT = int(CommandKind.PUT)
 _TXN = int(CommandKind.TXN)
@@ -153,6 +152,9 @@ RESULT_BYTES_MAX = 16 << 20
 BOOKKEEPING_BYTES = 128
 """What a session or a lease adds to the size of the state."""
 
+LOADS_AT_START = 5
+"""They read 20,000 keys into the index, which takes 50 ms."""
+
 Results = list[list[list[Result]]]
 """For each entry, for each group, the results of its commands in their order."""
 
@@ -170,8 +172,10 @@ _ALARM_ORDINARY, _ALARM_DIVERGED = b"", b"\1"  # stored values of an ordinary an
 class StateMachine:
     """The state of one replica. It is changed by entries of the log, and by the sweep, which removes compacted data."""
 
-    def __init__(self, store: KeyValueStore) -> None:
+    def __init__(self, store: KeyValueStore, index_bytes_max: int = BYTES_DEFAULT) -> None:
         """Load the state in `store`. An empty store gives the state before the first entry.
+
+        Only the first keys are read into `index`. Its owner should run the loads that it wants.
 
         Raises:
             StateDamaged: the state's header is not in a format that this code can read.
@@ -195,7 +199,6 @@ class StateMachine:
         self._result_bytes_left = 0  # for the rest of the batch
         self._is_answered = True  # whether this node answers the command that is being applied
         self._outlines: list[Outline] = []  # of this batch, for callers of this node
-        self._counts = RangeCounts()
         self.applied_index = 0
         self.applied_term = 0
         self.revision = 1  # an empty store has revision 1, as in etcd
@@ -224,7 +227,9 @@ class StateMachine:
         self.damage = ""
         """How this replica has failed its own check (`raftkv.state.consistency`), if it has. The node sets this."""
         self._members: dict[int, bytes] = {}  # member id -> serialized `MemberAttributes` (name and URLs)
-        self._listings = ListingCache()  # the live keys under recently listed prefixes
+        self.index = LiveIndex(index_bytes_max)
+        """The live keys. Read it through `reader`, because it may hold a part of a batch."""
+        self.load_index(LOADS_AT_START)
         self._lease_keys = LeaseKeyCache()  # the keys attached to recently granted leases
         self._leases = Leases(store, self._lease_keys)
         self._sessions = Sessions(store)
@@ -327,7 +332,8 @@ class StateMachine:
         self.auth, self.is_applying = auth, is_applying
 
     def _apply_batch(self, entries: Sequence[tuple[int, int, Sequence[Group]]], conf: bytes | None) -> Steps[Results]:
-        overlay = Overlay(self.store, self.revision, self._listings, self._lease_keys, self._counts, self.operations)
+        self.index.begin_batch()
+        overlay = Overlay(self.store, self.revision, self.index, self._lease_keys, self.operations)
         overlay.spill_changes = self.spill_changes
         overlay.write_spilled = partial(self._write_spilled, overlay.hash_input)
         self._result_bytes_left = RESULT_BYTES_MAX
@@ -359,6 +365,7 @@ class StateMachine:
             pending[CONF_KEY] = conf
         write_all(self.store, pending)
         self._before_spill = None
+        self.index.end_batch()
         if self._outlines:
             reader = self.reader(self.store.view())  # taken before a sweep can remove what the outlines refer to
             while self._outlines:
@@ -374,6 +381,7 @@ class StateMachine:
         self._entry_hash.take(hash_input)
         if self._before_spill is None:
             self._before_spill = self.store.view()
+            self.index.before_batch()  # or the index would note all further changes, in order to take them back
             header = self.store.get(STATE_KEY) or StateHeader(0, 0, 1, -1, 0).encode()
             writes[STATE_KEY] = unfinished.flagged(header)
         write_all(self.store, writes)
@@ -787,6 +795,13 @@ class StateMachine:
         """Return a view of the database as of the applied index."""
         return self.store.view() if self._before_spill is None else BorrowedView(self._before_spill)
 
+    def load_index(self, loads_max: int = 1) -> None:
+        """Run loads that the index wants, in this thread and between two batches."""
+        while loads_max and (load := self.index.begin_load()):
+            load.read(self.store)
+            self.index.finish_load(load)
+            loads_max -= 1
+
     def reader(self, view: KeyValueView | None = None) -> Reader:
         """Return a reader of the current key space.
 
@@ -794,14 +809,10 @@ class StateMachine:
             view: the result of `view`, taken just now. With a view, the reader may be used in any thread while entries
                 are applied. Without a view, the reader is valid only as long as `visible`.
         """
-        return Reader(
-            self.visible if view is None else view,
-            self.revision,
-            self.compact_revision,
-            listings=self._listings if view is None and not self.is_applying else None,
-            count=None if view is None else view.count,
-            counts=self._counts,
-        )
+        index = self.index.before_batch() if self.is_applying else self.index
+        if view is None:
+            return Reader(self.visible, self.revision, self.compact_revision, index=index)
+        return Reader(view, self.revision, self.compact_revision, index=index.snapshot())
 
     def range(self, request: RangeRequest, cost_max: float = float("inf")) -> RangeResponse:
         """Serve a range read: see `read_range`."""

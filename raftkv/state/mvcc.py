@@ -3,6 +3,8 @@
 A reader's source is the *store* (the database itself), a *view*, or an `Overlay`. A view is the store as it was at one
 moment, for another thread. An overlay shows the store together with changes that are not written to it yet.
 
+The live keys come from the `LiveIndex`, as far as it has them in memory.
+
 A *change id* consists of a revision and the position of the change within that revision. The store has three kinds of
 entries, which `raftkv.state.keys` describes in detail:
 - `c` + key: the current metadata of a *live* key, which is a key that exists now.
@@ -17,10 +19,15 @@ cutoff sees the changes before it. So a read can also see a transaction's first 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from typing import Protocol
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator
+from heapq import merge
+from operator import itemgetter
 
 from raftkv._pb.common_pb2 import Event, KeyValue
+from raftkv.state.index.live_index import LiveIndex
+from raftkv.state.index.pages import Pair
+from raftkv.state.index.past import Count, Difference, Past, find
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
@@ -37,30 +44,22 @@ from raftkv.state.keys import (
     history_prefix,
     history_prefix_end,
     key_from_history_prefix,
-    live_key_bound,
 )
-from raftkv.state.listing_cache import KEY_BYTES_MAX, LISTING_KEYS_MAX, ListingCache
-from raftkv.state.range_counts import RangeCounts, count_keys
 from raftkv.state.results import Refusal, RefusalCode, Refused
-from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork
-from raftkv.state.store import StateDamaged
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps, TooMuchWork, in_steps
+from raftkv.state.store import ReadableStore, StateDamaged
 
-Pair = tuple[bytes, bytes]
-"""A key and its metadata."""
 _UNCHANGED = b""  # in place of metadata: the key has a history, but no change after the cutoff
+
+_DELETED = b"\xff"  # in place of metadata: the key is not live. It compares as newer than any cutoff
+_HISTORY_LEAD = 3
+"""In the race for the past, the history entries get this many steps for each step of the records."""
+_meta_of = itemgetter(1)
 
 _SKIPS_BEFORE_SEEK = 8
 """After skipping this many history entries of one key, seek instead of iterating further. A seek costs about as much as
 eight iterator steps.
 """
-
-
-class ReadableStore(Protocol):
-    """What a reader reads: a store, a view of it, or an overlay."""
-
-    def get(self, key: bytes) -> bytes | None: ...
-
-    def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 class Reader:
@@ -69,16 +68,7 @@ class Reader:
     `key_meta` is a key's packed metadata: (id of the change that set the key, create revision, version, lease).
     """
 
-    __slots__ = (
-        "_counts",
-        "compact_revision",
-        "count_entries",
-        "get",
-        "iterate",
-        "listings",
-        "now",
-        "revision",
-    )
+    __slots__ = ("_source", "compact_revision", "get", "index", "iterate", "now", "revision")
 
     def __init__(
         self,
@@ -86,18 +76,16 @@ class Reader:
         revision: int,
         compact_revision: int,
         *,
-        listings: ListingCache | None = None,
-        count: Callable[[bytes, bytes | None], int] | None = None,
-        counts: RangeCounts | None = None,
+        index: LiveIndex | None = None,
         now: bytes = b"",
     ) -> None:
+        """`index` must show the same moment as `source`. Without one, everything is read from `source`."""
+        self._source = source
         self.get = source.get
         self.iterate = source.iterate
         self.revision = revision
         self.compact_revision = compact_revision
-        self.count_entries = count  # quickly counts the entries in [start, stop); only a view provides it
-        self._counts = counts
-        self.listings = listings  # caches the (key, metadata) pairs of ranges of live keys; None for a view
+        self.index = LiveIndex() if index is None else index
         self.now = now or CHANGE_ID.pack(revision + 1, 0)
         """The cutoff of the latest state. It lies within `revision` while a command is still writing that revision."""
 
@@ -129,11 +117,18 @@ class Reader:
         """Return the metadata of `key` at `revision`, or None if it did not exist."""
         return self.key_meta_at(key, self.cutoff(revision))
 
+    def live(self, key: bytes) -> bytes | None:
+        """Return the current metadata of `key`, or None if it does not exist."""
+        return self.index.get(self._source, key)
+
     def key_meta_at(self, key: bytes, cutoff: bytes) -> bytes | None:
         """Return the metadata of `key` at a cutoff, or None if it did not exist."""
-        current_meta = self.get(b"c" + key)
-        if cutoff == self.now or (current_meta is not None and current_meta[:CHANGE_ID_BYTES] < cutoff):
+        current_meta = self.index.get(self._source, key)
+        if cutoff == self.now or (current_meta is not None and current_meta < cutoff):
             return current_meta
+        return self._replaced_meta(key, cutoff)
+
+    def _replaced_meta(self, key: bytes, cutoff: bytes) -> bytes | None:
         prefix = history_prefix(key)
         # The key's first history entry after the cutoff holds the wanted metadata. But if that metadata is itself newer
         # than the cutoff, the key did not exist then.
@@ -141,73 +136,117 @@ class Reader:
             return key_meta if key_meta[:CHANGE_ID_BYTES] < cutoff else None
         return None
 
+    def without_index(self) -> Reader:
+        """Return a reader that trusts only what is stored."""
+        return Reader(self._source, self.revision, self.compact_revision, now=self.now)
+
     def walk(self, start: bytes, stop: bytes | None, revision: int) -> Iterator[Pair]:
         """Yield (key, metadata) in key order for [start, stop). `revision` must have passed `check_revision`."""
         return (pair for pairs, _ in self.scan(start, stop, self.cutoff(revision)) for pair in pairs)
 
-    def scan(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[list[Pair], int]]:
+    def scan(
+        self, start: bytes, stop: bytes | None, cutoff: bytes, keys_per_cost: int = 1
+    ) -> Iterator[tuple[list[Pair], int]]:
         """Like `walk`, but in steps: yield the pairs that each step has found, which may be none, and its cost.
 
-        Only the last step costs less than `STEP_COST`.
+        For `keys_per_cost`, see `LiveIndex.scan`.
         """
-        if stop is not None and start >= stop:
-            return iter(())
-        if cutoff != self.now:
-            return _in_steps(self._walk_at(start, stop, cutoff))
-        if self.listings is not None and (listing := self._cached_listing(self.listings, start, stop)) is not None:
-            return iter(((listing, 1 + len(listing) // 2),))
-        return _in_steps((key[1:], key_meta) for key, key_meta in self.iterate(b"c" + start, live_key_bound(stop)))
+        if cutoff == self.now or (stop is not None and start >= stop):
+            return self.index.scan(self._source, start, stop, keys_per_cost)
+        return self._scan_past(start, stop, cutoff, keys_per_cost)
 
-    def is_empty(self, start: bytes, stop: bytes) -> bool:
-        """Return whether a directory has no live key. A crowded one costs no more than a small one."""
-        listings = self.listings
-        assert listings is not None, "only the state machine asks, whose readers have the cache"
-        if (line := listings.by_creation.lines.get(start)) is not None:
-            return not line.order
-        if (listing := self._cached_listing(listings, start, stop)) is not None:
-            return not listing
-        if next(self.iterate(b"c" + start, b"c" + stop), None) is not None:
-            return False
-        listings.add_listing(start, stop, [])
-        return True
+    def is_empty(self, start: bytes, stop: bytes | None) -> bool:
+        """Return whether a range has no live key. A crowded one costs no more than a small one."""
+        return self.index.is_empty(self._source, start, stop)
 
     def count(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[int]:
         """Return how many keys `scan` would yield."""
-        if stop is not None and start >= stop:
-            return 0
-        count = None if self._counts is None else (yield from self._counts.derive(self, start, stop, cutoff))
-        if count is None:
-            count = yield from count_keys(self, start, stop, cutoff)
-            assert count is not None, "no limit was set on the cost"
-        self.remember_count(start, stop, cutoff, count)
-        return count
+        if cutoff == self.now or (stop is not None and start >= stop):
+            return (yield from self.index.count(self._source, start, stop))
+        if not self._can_remember(cutoff):
+            return (yield from self._count_in_history(start, stop, cutoff)).keys
+        past = yield from self._past(start, stop, cutoff)
+        if isinstance(past, Difference):
+            return (yield from self.index.count(self._source, start, stop)) - past.growth(start)
+        if past.start == start:
+            return past.keys
+        keys = past.keys - (yield from self._count_in_history(past.start, start, cutoff)).keys
+        self.index.pasts.keep(Count(start, stop, cutoff, keys), outdated=past)
+        return keys
 
-    def remember_count(self, start: bytes, stop: bytes | None, cutoff: bytes, count: int) -> None:
-        """Note how many keys a range has, so that `count` need not find out."""
-        if self._counts is not None:
-            self._counts.remember(start, stop, cutoff, count)
+    def _can_remember(self, cutoff: bytes) -> bool:
+        """What a reader finds at a compacted cutoff depends on the sweep, so it must not be shared."""
+        return self.index.pasts.bytes_max > 0 and cutoff >= CHANGE_ID.pack(self.compact_revision + 1, 0)
 
-    def _cached_listing(
-        self, listings: ListingCache, start: bytes, stop: bytes | None
-    ) -> list[tuple[bytes, bytes]] | None:
-        """Return the cached (key, metadata) pairs for [start, stop), or None.
+    def _past(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[Past]:
+        """Find the cheaper way to read a range at a past cutoff; see `raftkv.state.index.past`."""
+        pasts = self.index.pasts
+        known = pasts.find(start, stop, cutoff, self.now)
+        if known is not None and (isinstance(known, Count) or known.until == self.now):
+            return known
+        base = known or Difference(start, stop, cutoff, cutoff, [], [])
+        by_records = base.extended(self._source, self.now, pasts.bytes_max // 2)
+        by_history = self._count_in_history(start, stop, cutoff)
+        records_lead = 2.0 * STEP_COST  # enough for the usual case, in which little has changed
+        while True:
+            try:
+                cost = next(by_records if records_lead > 0 else by_history)
+            except StopIteration as finished:
+                if finished.value is not None:
+                    past: Past = finished.value
+                    pasts.keep(past, outdated=known)
+                    return past
+                records_lead = -float("inf")  # the difference is too large
+            else:
+                records_lead += -cost if records_lead > 0 else cost / _HISTORY_LEAD
+                yield cost
 
-        On a cache miss, try to cache the parent directory, which includes the requested keys. For example, a miss for
-        the prefix "locks/a/" caches all keys under "locks/".
-        """
-        listing = listings.listing(start, stop)
-        if listing is None and (parent := listings.parent_to_list(start, stop)) is not None:
-            parent_start, parent_stop = parent
-            entries = self.iterate(b"c" + parent_start, b"c" + parent_stop)
-            pairs: list[Pair] = []
-            for key, key_meta in entries:
-                if len(pairs) == LISTING_KEYS_MAX or len(key) > KEY_BYTES_MAX:
-                    listings.mark_large(parent_start)
-                    return None
-                pairs.append((key[1:], key_meta))
-            listings.add_listing(parent_start, parent_stop, pairs)
-            listing = listings.listing(start, stop)
-        return listing
+    def _count_in_history(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[Count]:
+        keys = 0
+        for pairs, cost in in_steps(self._walk_at(start, stop, cutoff)):
+            keys += len(pairs)
+            yield cost
+        return Count(start, stop, cutoff, keys)
+
+    def _scan_past(
+        self, start: bytes, stop: bytes | None, cutoff: bytes, keys_per_cost: int
+    ) -> Iterator[tuple[list[Pair], int]]:
+        past = None
+        if self._can_remember(cutoff):
+            steps = self._past(start, stop, cutoff)
+            try:
+                while True:
+                    yield [], next(steps)
+            except StopIteration as finished:
+                past = finished.value
+        if not isinstance(past, Difference):
+            yield from in_steps(self._walk_at(start, stop, cutoff))
+            return
+        deleted, low = past.deleted, bisect_left(past.deleted, start)
+        for pairs, cost in self.index.scan(self._source, start, stop, keys_per_cost):
+            high = bisect_right(deleted, pairs[-1][0], low) if pairs else low
+            if low == high and max(map(_meta_of, pairs), default=b"") < cutoff:
+                yield pairs, cost
+            else:
+                yield [], cost
+                yield from self._taken_back(pairs, deleted[low:high], past)
+            low = high
+        yield from self._taken_back([], deleted[low:], past)
+
+    def _taken_back(self, live: list[Pair], deleted: list[bytes], past: Difference) -> Iterator[tuple[list[Pair], int]]:
+        """Yield live and deleted keys in steps, as they were at the cutoff of `past`."""
+        pairs: list[Pair] = []
+        cost = 0
+        for key, key_meta in merge(live, ((key, _DELETED) for key in deleted)):
+            if key_meta < past.cutoff:
+                pairs.append((key, key_meta))
+            elif find(past.created, key) is None:
+                if old_meta := self._replaced_meta(key, past.cutoff):
+                    pairs.append((key, old_meta))
+                if (cost := cost + SEEK_COST // 2 + len(key) // BYTES_PER_COST) >= STEP_COST:
+                    yield pairs, cost
+                    pairs, cost = [], 0
+        yield pairs, cost
 
     def _walk_at(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Iterator[tuple[bytes, bytes | None]]:
         """Yield each key that the store knows, with its metadata at a past cutoff; None if it did not exist then."""
@@ -215,8 +254,7 @@ class Reader:
         # cutoff. Every other live key is either unchanged or was created later.
         history = self._history(start, stop, cutoff)
         old_pair = next(history, None)
-        for store_key, current_meta in self.iterate(b"c" + start, live_key_bound(stop)):
-            key = store_key[1:]
+        for key, current_meta in self.walk(start, stop, self.revision):
             while old_pair is not None and old_pair[0] < key:
                 yield old_pair[0], old_pair[1] or None
                 old_pair = next(history, None)
@@ -392,16 +430,3 @@ class Reader:
             if key_meta is not None:
                 self.fill_key_value(event.prev_kv, key, key_meta, self.value(key, key_meta))
         return event
-
-
-def _in_steps(found: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[list[Pair], int]]:
-    pairs: list[Pair] = []
-    cost = SEEK_COST
-    for key, key_meta in found:
-        if key_meta is not None:
-            pairs.append((key, key_meta))
-        cost += 1 + len(key) // BYTES_PER_COST
-        if cost >= STEP_COST:
-            yield pairs, cost
-            pairs, cost = [], 0
-    yield pairs, cost

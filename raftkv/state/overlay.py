@@ -24,6 +24,8 @@ from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator
 from itertools import islice
 
+from raftkv.state.index.live_index import LiveIndex
+from raftkv.state.index.pages import Pair
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
@@ -41,10 +43,8 @@ from raftkv.state.keys import (
     history_prefix,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.listing_cache import ListingCache
-from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.mvcc import Reader
 from raftkv.state.operations import Operations
-from raftkv.state.range_counts import RangeCounts
 from raftkv.state.size import LIVE_KEY_OVERHEAD, RECORD_STORE_KEY_BYTES
 from raftkv.state.steps import STEP_COST, Steps
 from raftkv.state.store import KeyValueStore
@@ -65,9 +65,8 @@ class Overlay:
         self,
         store: KeyValueStore,
         revision: int,
-        listings: ListingCache,
+        index: LiveIndex,
         lease_keys: LeaseKeyCache,
-        counts: RangeCounts | None = None,
         operations: Operations | None = None,
     ) -> None:
         self.pending: dict[bytes, bytes | None] = {}
@@ -90,10 +89,9 @@ class Overlay:
         self.has_spilled = False
         self.created_keys = self.deleted_keys = 0
         self.operations = operations or Operations()
-        self._counts = counts
         self._store = store
-        self.listings = listings
-        """A cache of the live keys under recently listed prefixes. Every put and delete must update it."""
+        self.index = index
+        """The live keys, with the changes in this overlay. Every put and delete must update it."""
         self.get_from_store = store.get
         """Reads a key from the store, without the changes in this overlay."""
         self._lease_keys = lease_keys  # a cache of the keys attached to leases; every attach and detach must update it
@@ -102,6 +100,10 @@ class Overlay:
     def get(self, key: bytes) -> bytes | None:
         value = self.pending.get(key, NOT_PENDING)
         return self.get_from_store(key) if value is NOT_PENDING else value
+
+    def live(self, key: bytes) -> bytes | None:
+        """Return the current metadata of a client's key, or None if it does not exist."""
+        return self.index.get(self, key)
 
     def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         pending = self.pending
@@ -154,9 +156,7 @@ class Overlay:
 
     def reader(self, compact_revision: int) -> Reader:
         """Return a reader of the key space with all changes so far, including those of the open revision."""
-        return Reader(
-            self, self.read_revision, compact_revision, listings=self.listings, counts=self._counts, now=self._now()
-        )
+        return Reader(self, self.read_revision, compact_revision, index=self.index, now=self._now())
 
     def _now(self) -> bytes:
         return CHANGE_ID.pack(self.revision + 1, self._open_change_count)
@@ -167,9 +167,8 @@ class Overlay:
         A caller that has just read the key's metadata can pass it as `old_meta`, which saves a lookup.
         """
         pending = self.pending
-        meta_store_key = b"c" + key
         if old_meta is NOT_PENDING:
-            old_meta = self.get(meta_store_key)
+            old_meta = self.index.get(self, key)
         revision = self.revision + 1
         change_id = CHANGE_ID.pack(revision, self._open_change_count)
         self._open_change_count += 1
@@ -192,8 +191,8 @@ class Overlay:
             if lease != old_lease:
                 self._change_lease(key, old_lease, lease)
         # A key's metadata consists of the id of its latest change, its create revision, its version and its lease.
-        pending[meta_store_key] = key_meta = change_id + KEY_META_WITHOUT_ID.pack(create_revision, version, lease)
-        self.listings.put(key, key_meta)
+        pending[b"c" + key] = key_meta = change_id + KEY_META_WITHOUT_ID.pack(create_revision, version, lease)
+        self.index.set(key, key_meta, old_meta)
         # A record starts with its flags, which are 0 for a put.
         record = RECORD_HEAD.pack(0, replaced_id, create_revision, version, lease, len(key), len(value)) + key + value
         pending[b"r" + change_id] = record
@@ -229,7 +228,7 @@ class Overlay:
         history_key = history_prefix(key) + change_id
         self.pending[history_key] = key_meta
         self.pending[b"c" + key] = None
-        self.listings.delete(key)
+        self.index.set(key, None, key_meta)
         self.pending[b"r" + change_id] = record
         # The key's `c` entry is removed, and an `h` entry and a record are added.
         self.added_bytes += (

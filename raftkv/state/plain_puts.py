@@ -37,7 +37,7 @@ from raftkv.state.auth import AuthState
 from raftkv.state.commands import CALL_LAYOUT, IDENTITY_BYTES, CommandFields, CommandKind
 from raftkv.state.keys import CHANGE_ID_BYTES, KEY_META, KEY_META_BYTES, NO_CHANGE_ID, RECORD_HEAD, history_prefix
 from raftkv.state.known_fields import KnownFields, discard_foreign_fields
-from raftkv.state.overlay import NOT_PENDING, Overlay
+from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.results import PUT_DONE_BYTES, PUT_DONE_TAG, PutDone, Result
 from raftkv.state.rights import ALL_KEYS, KeyRanges, Span
@@ -90,9 +90,7 @@ def apply_plain_puts(
     """
     pending = overlay.pending  # store key -> its buffered value, or None if the key was deleted
     hash_input = overlay.hash_input
-    get_from_store = overlay.get_from_store
-    # `listings` caches the keys under the prefixes that clients have recently listed. Each put must update it.
-    put_in_listings = overlay.listings.put if overlay.listings.has_listings else None
+    get_from_index, set_in_index = overlay.index.get, overlay.index.set
     changed_answers = sessions.unwritten_answers  # by session; these will be written to the store
     revision = overlay.revision + 1  # the revision of the next put
     added_bytes = created_keys = 0
@@ -174,10 +172,7 @@ def apply_plain_puts(
             writable_start, writable_stop = writable_range
 
         # From here on, this does the same as `Overlay.put`.
-        current_key = b"c" + key
-        old_meta = pending.get(current_key, NOT_PENDING)
-        if old_meta is NOT_PENDING:  # no change of this key is buffered
-            old_meta = get_from_store(current_key)
+        old_meta = get_from_index(overlay, key)
         if old_meta is None:  # the key does not exist
             replaced_id, create_revision, version = NO_CHANGE_ID, revision, 1
         else:
@@ -199,7 +194,7 @@ def apply_plain_puts(
             history_key = history_prefix(key) + change_id
             pending[history_key] = old_meta
             added_bytes += OLD_KEY_BYTES + len(history_key)
-        pending[current_key] = key_meta
+        pending[b"c" + key] = key_meta
         record = (
             # The zeros are the flags and the lease.
             _pack_record(0, replaced_id, create_revision, version, 0, key_length, value_length)
@@ -208,8 +203,7 @@ def apply_plain_puts(
         )
         pending[b"r" + change_id] = record
         added_bytes += len(record)
-        if put_in_listings is not None:
-            put_in_listings(key, key_meta)
+        set_in_index(key, key_meta, old_meta)
 
         if seq:  # store the answer, as `Sessions.store_answer` does
             changed_answers[last_session] = answers
@@ -244,5 +238,5 @@ def _is_held_guard(field: bytes, overlay: Overlay, readable_keys: KeyRanges) -> 
     if not _GUARD_FIELDS.cover(guard) or discard_foreign_fields(guard):
         return False
     key = guard.key
-    key_meta = overlay.get(b"c" + key) if readable_keys is ALL_KEYS or readable_keys.covers(key) else None
+    key_meta = overlay.live(key) if readable_keys is ALL_KEYS or readable_keys.covers(key) else None
     return key_meta is not None and _unpack_meta(key_meta)[2] == guard.token

@@ -37,7 +37,6 @@ from raftkv._pb.state_pb2 import StoredQuota
 from raftkv.state.keys import (
     CHANGE_ID,
     CHANGE_ID_BYTES,
-    LIVE_KEY_PREFIX,
     NO_CHANGE_ID,
     QUOTA_END,
     QUOTA_PREFIX,
@@ -46,14 +45,14 @@ from raftkv.state.keys import (
     RECORD_PREFIX,
     TOMBSTONE,
     key_interval,
-    live_key_bound,
     prefix_end,
 )
-from raftkv.state.mvcc import ReadableStore, Reader
+from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import RefusalCode
 from raftkv.state.rights import KeyRanges, Span
 from raftkv.state.steps import BYTES_PER_COST, Steps
+from raftkv.state.store import ReadableStore
 
 QUOTAS_MAX = 1_000
 STEP_KEYS = 256
@@ -122,7 +121,7 @@ class PrefixQuotas:
         added_keys, added_bytes = Counter[bytes](), Counter[bytes]()  # by prefix
         for key, size in _sizes_after(reader, writes):
             quotas = self._quotas_of(key) if key else ()
-            key_meta = reader.get(LIVE_KEY_PREFIX + key) if quotas else None
+            key_meta = reader.live(key) if quotas else None
             old_size = 0 if key_meta is None else _record_size(reader, key_meta)
             for stored in quotas:
                 added_keys[stored.quota.prefix] += bool(size) - bool(old_size)  # size 0: the key does not exist
@@ -202,9 +201,9 @@ class PrefixQuotas:
         stored = self._incomplete_quotas[0]
         start, stop = key_interval(stored.uncounted, prefix_end(stored.quota.prefix))
         key_count = size = 0
-        for store_key, key_meta in reader.iterate(LIVE_KEY_PREFIX + start, live_key_bound(stop)):
+        for key, key_meta in reader.walk(start, stop, reader.revision):
             if key_count >= STEP_KEYS or size >= STEP_BYTES:
-                stored.uncounted = store_key[len(LIVE_KEY_PREFIX) :]
+                stored.uncounted = key
                 break
             key_count += 1
             size += _record_size(reader, key_meta)

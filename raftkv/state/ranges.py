@@ -11,14 +11,13 @@ packed by the struct `KEY_META`.
 from __future__ import annotations
 
 import heapq
-from itertools import islice
 from typing import Any
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
 from raftkv._pb.common_pb2 import KeyValue
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse
-from raftkv.state import creation_order
+from raftkv.state.index.pages import Pair
 from raftkv.state.keys import (
     CHANGE_ID_BYTES,
     KEY_META,
@@ -27,8 +26,7 @@ from raftkv.state.keys import (
     RECORD_KEY_LENGTH_OFFSET,
     key_interval,
 )
-from raftkv.state.listing_cache import LISTING_KEYS_MAX, is_directory
-from raftkv.state.mvcc import Pair, Reader
+from raftkv.state.mvcc import Reader
 from raftkv.state.steps import BYTES_PER_COST, STEP_COST, Steps, finish
 
 KEY_VALUE_BYTES_MIN = 10
@@ -36,6 +34,8 @@ KEY_VALUE_BYTES_MIN = 10
 keeps only as long as this is a lower bound."""
 VALUES_AT_ONCE = 2048
 """The values of this many keys are read together; see `Output.add`."""
+LISTED_KEYS_PER_COST = 16
+"""Keys in memory are this much cheaper if they are only passed on in lists."""
 _LIMIT_MAX = 1 << 62
 _VALUE_START_BYTES = 64
 _SORT_FIELD = {RangeRequest.VERSION: 3, RangeRequest.CREATE: 2, RangeRequest.MOD: 0}
@@ -49,16 +49,13 @@ class TooLarge(Exception):
 class Output:
     """Takes the keys that the reads of one request have found, and adds them to its response."""
 
-    __slots__ = ("bytes", "bytes_max", "kept_bytes_max")
-    key_value_bytes = KEY_VALUE_BYTES_MIN
-    """How much of `bytes_max` a `KeyValue` uses up besides its key and value."""
+    __slots__ = ("bytes", "bytes_max")
     sorted_key_bytes = KEY_VALUE_BYTES_MIN
     """How much of `bytes_max` a key uses up while it is being sorted."""
 
     def __init__(self, bytes_max: float = float("inf")) -> None:
         self.bytes = 0
         self.bytes_max = bytes_max
-        self.kept_bytes_max = bytes_max  # beyond this, values are only counted
 
     def add(
         self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
@@ -77,22 +74,15 @@ class Output:
         for index in sorted(range(len(pairs)), key=key_metas.__getitem__):
             key, key_meta = pairs[index]
             value = b"" if keys_only else reader.value(key, key_meta)
-            self.bytes += len(key) + len(value) + self.key_value_bytes
+            self.bytes += len(key) + len(value) + KEY_VALUE_BYTES_MIN
             if self.bytes > self.bytes_max:
                 raise TooLarge
-            if self.bytes <= self.kept_bytes_max:
-                values[index] = value
+            values[index] = value
             cost += 1 + len(value) // BYTES_PER_COST
             if cost >= STEP_COST:
                 yield cost
                 cost = 0
         yield cost
-        self.store(reader, pairs, values, target)
-
-    def store(
-        self, reader: Reader, pairs: list[Pair], values: list[bytes], target: RepeatedCompositeFieldContainer[KeyValue]
-    ) -> None:
-        """Add keys whose values have been read and counted."""
         for (key, key_meta), value in zip(pairs, values, strict=True):
             reader.fill_key_value(target.add(), key, key_meta, value)
 
@@ -162,27 +152,37 @@ def _fill_in_key_order(
     room, has_filters = _limit_of(request), _has_filters(request)
     selected: list[Pair] = []
     selected_cost = count = 0
-    for found, cost in reader.scan(start, stop, cutoff):
+    for found, cost in reader.scan(start, stop, cutoff, 1 if has_filters else LISTED_KEYS_PER_COST):
         yield cost
         pairs = [pair for pair in found if _passes_filters(request, pair[1])] if has_filters else found
         if len(pairs) > room:
             response.more = True
             selected += pairs[:room]
-            is_last_step = cost < STEP_COST
-            count = count + len(found) if is_last_step else (yield from reader.count(start, stop, cutoff))
+            count = yield from reader.count(start, stop, cutoff)
             break
         count, room = count + len(found), room - len(pairs)
         selected += pairs
-        selected_cost += cost
+        selected_cost += max(cost, len(pairs))
         if selected_cost >= VALUES_AT_ONCE:
             yield from output.add(reader, selected, request.keys_only, response.kvs)
             selected, selected_cost = [], 0
     response.count = count
-    if response.more and selected and not has_filters:  # this is where the next page begins
-        reader.remember_count(selected[-1][0] + b"\0", stop, cutoff, count - request.limit)
-    elif len(selected) == count and reader.listings is not None and cutoff == reader.now:
-        reader.listings.add_listing(start, stop, selected)
     yield from output.add(reader, selected, request.keys_only, response.kvs)
+
+
+def _first_in_index(reader: Reader, request: RangeRequest, limit: int) -> Steps[list[Pair] | None]:
+    """Return the first live keys of a sorted read, if the index has them in that order."""
+    start, stop = key_interval(request.key, request.range_end)
+    if request.sort_target == RangeRequest.KEY and not _has_filters(request):
+        pairs = reader.index.last(start, stop, limit)
+        yield 1 + limit // LISTED_KEYS_PER_COST
+        return pairs
+    if request.sort_target != RangeRequest.CREATE or request.min_mod_revision or request.max_mod_revision:
+        return None
+    oldest, newest = request.min_create_revision, request.max_create_revision or _LIMIT_MAX
+    is_descending = request.sort_order == RangeRequest.DESCEND
+    keys = yield from reader.index.by_creation(start, stop, oldest, newest, limit, descending=is_descending)
+    return None if keys is None else [(key, key_meta) for key in keys if (key_meta := reader.live(key))]
 
 
 def _fill_sorted(
@@ -190,46 +190,25 @@ def _fill_sorted(
 ) -> Steps[None]:
     start, stop = key_interval(request.key, request.range_end)
     limit = _limit_of(request)
-    listings = reader.listings if cutoff == reader.now and is_directory(start, stop) else None
-    asks_for_line = (
-        request.sort_target == RangeRequest.CREATE
-        and request.sort_order != RangeRequest.NONE
-        and limit <= VALUES_AT_ONCE
-        and not (request.min_mod_revision or request.max_mod_revision)
-    )
-    if listings is not None and asks_for_line:
-        first, last = request.min_create_revision, request.max_create_revision or _LIMIT_MAX
-        is_descending = request.sort_order == RangeRequest.DESCEND
-        if line := listings.in_creation_order(start, first, last, descending=is_descending):
-            in_order, response.count = line
-            pairs = list(islice(in_order, limit + 1))
-            response.more = len(pairs) > limit
-            yield 1 + min(response.count, LISTING_KEYS_MAX) // 2
-            yield from output.add(reader, pairs[:limit], request.keys_only, response.kvs)
+    is_ordered = request.sort_order in (RangeRequest.ASCEND, RangeRequest.DESCEND)
+    if is_ordered and limit <= VALUES_AT_ONCE and cutoff == reader.now:
+        first = yield from _first_in_index(reader, request, limit + 1)
+        if first is not None:
+            response.count, response.more = (yield from reader.count(start, stop, cutoff)), len(first) > limit
+            yield from output.add(reader, first[:limit], request.keys_only, response.kvs)
             return
     has_filters = _has_filters(request)
     # As in etcd, a sort target without a sort order sorts only the first `limit + 1` keys.
     candidates_max = limit + 1 if request.sort_order == RangeRequest.NONE and not has_filters else _LIMIT_MAX
     best = _Best(reader, request, limit)
-    all_pairs: list[Pair] | None = None if listings is None else []
     count = 0
     for found, cost in reader.scan(start, stop, cutoff):
         yield cost
         count += len(found)
-        if all_pairs is not None:
-            all_pairs += found
-            is_short = all(len(key) <= creation_order.KEY_BYTES_MAX for key, _ in found)
-            if not is_short or count > (creation_order.KEYS_MAX if asks_for_line else LISTING_KEYS_MAX):
-                all_pairs = None
         pairs = [pair for pair in found if _passes_filters(request, pair[1])] if has_filters else found
         yield from best.offer(pairs[: candidates_max - best.offered])
         if output.bytes + len(best.heap) * output.sorted_key_bytes > output.bytes_max:
             raise TooLarge
-    if listings is not None and all_pairs is not None:
-        if count > LISTING_KEYS_MAX:
-            listings.by_creation.add(start, all_pairs)
-        else:
-            listings.add_listing(start, stop, all_pairs)
     response.count, response.more = count, best.offered > limit
     pairs, batch_cost = [], 0
     for key, key_meta in (yield from best.take()):

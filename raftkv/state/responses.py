@@ -9,6 +9,8 @@ state. So the size of a response never decides whether a replica can apply an en
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import repeat
+from operator import itemgetter
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
@@ -23,14 +25,17 @@ from raftkv._pb.kv_pb2 import (
     ResponseOp,
     TxnResponse,
 )
-from raftkv.state.keys import CHANGE_ID, KEY_META
-from raftkv.state.mvcc import Pair, Reader
-from raftkv.state.ranges import KEY_VALUE_BYTES_MIN, Output, TooLarge, fill_range
+from raftkv.state.index.encoded import KVS_TAG, encode_key, varint
+from raftkv.state.index.pages import Pair
+from raftkv.state.keys import CHANGE_ID
+from raftkv.state.mvcc import Reader
+from raftkv.state.ranges import LISTED_KEYS_PER_COST, Output, TooLarge, fill_range
 from raftkv.state.results import Outline, Read, ReadResponse
-from raftkv.state.steps import SEEK_COST, Steps
+from raftkv.state.steps import BYTES_PER_COST, SEEK_COST, STEP_COST, Steps
 
 PART_BYTES = 1 << 20
 """The size of the pieces in which a large response is encoded."""
+_meta_of = itemgetter(1)
 
 
 class Filler:
@@ -109,13 +114,13 @@ class Encoder(Output):
     memory the response needs, and can encode it again once that much is free.
     """
 
-    __slots__ = ("_keys_tag", "_parts")
-    key_value_bytes = KEY_VALUE_BYTES_MIN + 24  # the revisions, the version and the lease are larger than the minimum
+    __slots__ = ("_is_list", "_kept_bytes_max", "_keys_tag", "_parts")
     sorted_key_bytes = 256
 
     def __init__(self, bytes_max: int, kept_bytes_max: int) -> None:
         super().__init__(bytes_max)
-        self.kept_bytes_max = kept_bytes_max
+        self._kept_bytes_max = kept_bytes_max
+        self._is_list = False  # whether the current read is one that may be repeated, unlike that of a write
         self._parts: list[bytes] = []  # the keys of the current read
         self._keys_tag = b""  # precedes each of them
 
@@ -141,6 +146,7 @@ class Encoder(Output):
             return [response.SerializeToString()]
         keys_field = response.DESCRIPTOR.fields_by_name[_KEYS_FIELD[type(response)]]
         self._parts, self._keys_tag = [], varint(keys_field.number << 3 | 2)
+        self._is_list = isinstance(response, RangeResponse)
         yield SEEK_COST
         found = response if isinstance(response, RangeResponse) else RangeResponse()
         yield from fill_range(reader, read.request, read.cutoff, found, self)
@@ -149,42 +155,52 @@ class Encoder(Output):
     @property
     def keeps_values(self) -> bool:
         """Whether the response is still being encoded, and not only measured."""
-        return self.bytes <= self.kept_bytes_max
+        return self.bytes <= self._kept_bytes_max
 
-    def store(
-        self, reader: Reader, pairs: list[Pair], values: list[bytes], target: RepeatedCompositeFieldContainer[KeyValue]
-    ) -> None:
-        if not self.keeps_values:
+    def add(
+        self, reader: Reader, pairs: list[Pair], keys_only: bool, target: RepeatedCompositeFieldContainer[KeyValue]
+    ) -> Steps[None]:
+        """Like `Output.add`, but add the keys to the pieces, and take from the index those that it has encoded."""
+        known, key_metas = reader.index.encoded, list(map(_meta_of, pairs))
+        encoded = [b""] * len(pairs) if keys_only else list(map(known.by_meta.get, key_metas, repeat(b"")))
+        missing = [] if all(encoded) else [position for position, each in enumerate(encoded) if not each]
+        bytes_before = self.bytes
+        self._count(known_bytes := sum(map(len, encoded)))
+        # All is paid in advance, so that a read which is too much for the event loop gives up before it has done it.
+        yield len(missing) + (len(pairs) + known_bytes // BYTES_PER_COST) // (2 * LISTED_KEYS_PER_COST)
+        cost = 0
+        for number, position in enumerate(sorted(missing, key=key_metas.__getitem__), 1):
+            key, key_meta = pairs[position]
+            each = encode_key(key, key_meta, b"" if keys_only else reader.value(key, key_meta))
+            self._count(len(each))
+            if self.bytes <= self._kept_bytes_max:
+                encoded[position] = each
+            if not keys_only and self._is_list:
+                known.add(key_meta, each)
+            if (cost := cost + len(each) // BYTES_PER_COST) >= STEP_COST or not number % STEP_COST:
+                yield cost
+                cost = 0
+        yield cost
+        if self.keeps_values and encoded:
+            self._join(encoded, self.bytes - bytes_before)
+
+    def _count(self, size: int) -> None:
+        self.bytes += size
+        if self.bytes > self.bytes_max:
+            raise TooLarge
+
+    def _join(self, encoded: list[bytes], size: int) -> None:
+        if size <= PART_BYTES and self._keys_tag == KVS_TAG:
+            self._parts.append(b"".join(encoded))
             return
-        # Writing the bytes of a `KeyValue` here takes a quarter of the time that protobuf needs to build and encode it.
-        tag, sizes = self._keys_tag, _Varints()
-        pieces: list[bytes] = []
+        pieces: list[bytes | memoryview] = []
         size = 0
-        for index, (key, key_meta) in enumerate(pairs):
-            value, values[index] = values[index], b""  # the part replaces the value in memory
-            mod_revision, _, create_revision, version, lease = KEY_META.unpack(key_meta)
-            modified = varint(mod_revision)
-            created = modified if create_revision == mod_revision else varint(create_revision)
-            # The tags are those of key, create_revision, mod_revision, version, value and lease.
-            head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (sizes[len(key)], key, created, modified, sizes[version])
-            if value:
-                head += b"\x2a" + sizes[len(value)]
-            tail = b"\x30" + varint(lease) if lease else b""
-            length = len(head) + len(value) + len(tail)
-            pieces += (tag, sizes[length], head, value, tail)
-            if (size := size + length) >= PART_BYTES:
+        encoded.reverse()
+        while encoded:  # the part replaces its keys in memory
+            pieces += (self._keys_tag, memoryview(each := encoded.pop())[1:])
+            if (size := size + len(each)) >= PART_BYTES or not encoded:
                 self._parts.append(b"".join(pieces))
                 pieces, size = [], 0
-        if pieces:
-            self._parts.append(b"".join(pieces))
-
-
-class _Varints(dict[int, bytes]):
-    """Encodes each number once."""
-
-    def __missing__(self, number: int) -> bytes:
-        encoded = self[number] = varint(number)
-        return encoded
 
 
 def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:
@@ -194,14 +210,3 @@ def _embedded(field_number: int, parts: list[bytes]) -> list[bytes]:
 def field_header(field_number: int, length: int) -> bytes:
     """Return what protobuf puts before a bytes or message field of this length. The number must be below 16."""
     return bytes((field_number << 3 | 2,)) + varint(length)
-
-
-def varint(number: int) -> bytes:
-    """Encode a number as protobuf encodes an int64."""
-    number &= 0xFFFF_FFFF_FFFF_FFFF
-    out = bytearray()
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)

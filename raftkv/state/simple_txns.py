@@ -12,10 +12,9 @@ from __future__ import annotations
 from typing import Final
 
 from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest, TxnResponse
-from raftkv.state.keys import CHANGE_ID_BYTES, LIVE_KEY_PREFIX, NO_CHANGE_ID
+from raftkv.state.keys import CHANGE_ID_BYTES, NO_CHANGE_ID, key_interval
 from raftkv.state.known_fields import KnownFields, discard_foreign_fields
 from raftkv.state.leases import Leases
-from raftkv.state.listing_cache import is_directory
 from raftkv.state.overlay import NOT_PENDING, Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
 from raftkv.state.rights import KeyRanges, Rights
@@ -57,13 +56,13 @@ def apply(
             return None
         key = compare.key
         if stop := compare.range_end:
-            if not (_asks_if_absent(compare) and is_directory(key, stop)):
+            if not _asks_if_absent(compare):
                 return None
-            succeeded = overlay.reader(compact_revision=-1).is_empty(key, stop)
+            succeeded = overlay.reader(compact_revision=-1).is_empty(*key_interval(key, stop))
         elif compare.target != _VALUE:
-            metas[key] = key_meta = overlay.get(LIVE_KEY_PREFIX + key)
+            metas[key] = key_meta = overlay.live(key)
             succeeded = compare_meta(compare, key_meta)
-        elif (key_meta := overlay.get(LIVE_KEY_PREFIX + key)) is None:
+        elif (key_meta := overlay.live(key)) is None:
             succeeded = False
         elif len(stored := overlay.reader(compact_revision=-1).value(key, key_meta)) <= _COMPARED_BYTES_MAX:
             metas[key] = key_meta
@@ -100,7 +99,7 @@ def apply(
         key, value, _ = limited[0]
         if len(limited) == 1 and value is not None:
             if (key_meta := metas.get(key, NOT_PENDING)) is NOT_PENDING:
-                key_meta = metas[key] = overlay.get(LIVE_KEY_PREFIX + key)
+                key_meta = metas[key] = overlay.live(key)
             replaced_id = NO_CHANGE_ID if key_meta is None else key_meta[:CHANGE_ID_BYTES]
             if (usage := quotas.check_and_count_put(overlay, key, len(key) + len(value), replaced_id)) is None:
                 return None
@@ -138,7 +137,7 @@ def _write(overlay: Overlay, writes: list[_Write], metas: dict[bytes, bytes | No
             continue
         deletion = add_response().response_delete_range
         if key_meta is NOT_PENDING:
-            key_meta = overlay.get(LIVE_KEY_PREFIX + key)
+            key_meta = overlay.live(key)
         if key_meta is not None:
             overlay.delete(key, key_meta)
             deletion.deleted = 1

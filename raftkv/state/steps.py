@@ -7,7 +7,7 @@ result never depends on where the work was interrupted.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable, Iterator
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -39,3 +39,17 @@ def finish(steps: Steps[T], cost_max: float = float("inf")) -> T:
         return result
     steps.close()
     raise TooMuchWork
+
+
+def in_steps(found: Iterable[tuple[bytes, bytes | None]]) -> Iterator[tuple[list[tuple[bytes, bytes]], int]]:
+    """Group the keys that a read of the store finds into steps, each with its cost. Leave out those with None."""
+    pairs: list[tuple[bytes, bytes]] = []
+    cost = SEEK_COST
+    for key, key_meta in found:
+        if key_meta is not None:
+            pairs.append((key, key_meta))
+        cost += 1 + len(key) // BYTES_PER_COST
+        if cost >= STEP_COST:
+            yield pairs, cost
+            pairs, cost = [], 0
+    yield pairs, cost

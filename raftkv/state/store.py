@@ -23,6 +23,14 @@ class StateDamaged(Exception):
     """
 
 
+class ReadableStore(Protocol):
+    """What a reader reads: a store, a view of it, or an overlay."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def iterate(self, start: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes]]: ...
+
+
 class KeyValueView(Protocol):
     """A consistent view, which does not see later writes."""
 
@@ -35,10 +43,6 @@ class KeyValueView(Protocol):
 
         If `stop` is None, there is no upper bound.
         """
-        ...
-
-    def count(self, start: bytes, stop: bytes | None) -> int:
-        """Count the pairs that `iterate` would yield, faster than iterating. Call this in a thread for large ranges."""
         ...
 
     def close(self) -> None:
@@ -89,9 +93,6 @@ class BorrowedView:
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return self._view.iterate(start, stop, reverse=reverse)
-
-    def count(self, start: bytes, stop: bytes | None) -> int:
-        return self._view.count(start, stop)
 
     def close(self) -> None:
         self._view = MemoryView({}, [])
@@ -160,10 +161,6 @@ class MemoryView:
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         return _iterate(self._values, self._keys, start, stop, reverse)
-
-    def count(self, start: bytes, stop: bytes | None) -> int:
-        low = bisect_left(self._keys, start)
-        return (len(self._keys) if stop is None else bisect_left(self._keys, stop, low)) - low
 
     def close(self) -> None:
         self._values, self._keys = {}, []

@@ -12,8 +12,7 @@ A `Refusal` is a result that says why a request was refused. `Refused` is the ex
 Writes go to an `Overlay`, which buffers changes to the store. All writes of a request belong to one *open* revision,
 `overlay.revision + 1`. `overlay.close_revision` ends that revision and advances `overlay.revision`.
 
-A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease. The current
-`key_meta` of a key is stored under `LIVE_KEY_PREFIX + key`.
+A `Reader` is a view of all keys at one moment. A `key_meta` packs a key's revisions, version and lease.
 
 `PrefixQuotas` limits how much may be stored under certain key prefixes, which its attribute `prefixes` lists.
 
@@ -39,7 +38,7 @@ from raftkv._pb.kv_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, LIVE_KEY_PREFIX, RECORD_PREFIX, key_interval
+from raftkv.state.keys import CHANGE_ID, CHANGE_ID_BYTES, KEY_META, RECORD_PREFIX, key_interval
 from raftkv.state.mvcc import Reader
 from raftkv.state.overlay import Overlay
 from raftkv.state.prefix_quotas import PrefixQuotas
@@ -99,7 +98,7 @@ def guards_hold(reader: Reader, guards: Iterable[Guard]) -> bool:
     revision, so a stale token never becomes valid again.
     """
     for guard in guards:
-        key_meta = reader.get(LIVE_KEY_PREFIX + guard.key)
+        key_meta = reader.live(guard.key)
         if key_meta is None or KEY_META.unpack(key_meta)[_META_FIELD[Compare.CREATE]] != guard.token:
             return False
     return True
@@ -123,7 +122,7 @@ def apply_put(
         return Refusal(RefusalCode.LEASE_NOT_FOUND, overlay.revision, compact_revision)
     if quotas.prefixes and (code := (yield from quotas.check_writes(overlay.reader(compact_revision), (request,)))):
         return Refusal(code, overlay.revision, compact_revision)
-    if _requires_key(request) and overlay.get(LIVE_KEY_PREFIX + request.key) is None:
+    if _requires_key(request) and overlay.live(request.key) is None:
         return Refusal(RefusalCode.KEY_NOT_FOUND, overlay.revision, compact_revision)
     overlay.operations.add_put(request)
     if not request.prev_kv:
@@ -251,7 +250,7 @@ def _choose_branch(reader: Reader, request: TxnRequest) -> Steps[Branch]:
         if compare.range_end or compare.target == Compare.VALUE:
             succeeded = yield from _evaluate_compare(reader, compare)
         else:
-            succeeded = compare_meta(compare, reader.get(LIVE_KEY_PREFIX + compare.key))
+            succeeded = compare_meta(compare, reader.live(compare.key))
             yield 1
         if not succeeded:
             break
@@ -268,7 +267,7 @@ def _evaluate_compare(reader: Reader, compare: Compare) -> Steps[bool]:
     if compare.range_end:
         found = reader.scan(*key_interval(key, compare.range_end), reader.now)
     else:
-        key_meta = reader.get(LIVE_KEY_PREFIX + key)
+        key_meta = reader.live(key)
         found = (([] if key_meta is None else [(key, key_meta)], 1),)
     is_range_empty = True
     for pairs, cost in found:
@@ -391,7 +390,7 @@ def _put(overlay: Overlay, request: PutRequest, compact_revision: int) -> int:
     """Make a put that has passed all checks, and return its cost."""
     key, value, lease = request.key, request.value, request.lease
     if _requires_key(request):
-        key_meta = overlay.get(LIVE_KEY_PREFIX + key)
+        key_meta = overlay.live(key)
         assert key_meta is not None, "a put requires a key that does not exist"
         if request.ignore_value:
             value = overlay.reader(compact_revision).value(key, key_meta)
@@ -411,7 +410,7 @@ def _delete(
         filler.reads.append(None)
     if request.range_end:
         response.deleted = yield from overlay.delete_range(*key_interval(request.key, request.range_end))
-    elif (key_meta := overlay.get(LIVE_KEY_PREFIX + request.key)) is not None:
+    elif (key_meta := overlay.live(request.key)) is not None:
         overlay.delete(request.key, key_meta)
         response.deleted = 1
     yield 2

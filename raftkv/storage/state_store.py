@@ -52,7 +52,6 @@ from raftkv.storage.leveldb.engine import (
     verified_records,
 )
 from raftkv.storage.leveldb.files import Version, log_files, repair_manifest, repair_unsynced_tail
-from raftkv.storage.leveldb.key_filter import KeyFilter
 from raftkv.storage.leveldb.missing_tables import confirm_miss
 from raftkv.storage.leveldb.split_keys import protect_split_keys
 from raftkv.storage.log.keys import CRC_RESIDUE
@@ -72,9 +71,6 @@ STATE_OPTIONS = EngineOptions(
 _BEFORE_EVERY_KEY = b"\0"
 """Each write during a rewrite also deletes this unused key. The inputs of a manual merge can have gaps, and LevelDB may
 flush a memtable into one, where it overlaps the merge's output and hides keys. One that begins here fits in no gap."""
-FILTER_KEYS_AT_OPEN = 50_000
-"""How many keys `open` loads into `KeyFilter`, an in-memory Bloom filter that is separate from LevelDB's filters.
-Loading them takes up to 50 ms. `fill_filter` loads the remaining keys."""
 
 
 class HeldTables:
@@ -96,12 +92,9 @@ class HeldTables:
 class StateStore:
     """A `raftkv.state.store.KeyValueStore` on disk."""
 
-    def __init__(self, engine: Engine, handle: leveldb.DB, filter_prefix: bytes) -> None:
+    def __init__(self, engine: Engine, handle: leveldb.DB) -> None:
         self._engine = engine  # the LevelDB wrapper, which rejects all writes after a failed write
         self._handle = handle
-        self._filter_prefix = filter_prefix  # the Bloom filter covers the keys with this first byte; empty if disabled
-        self._filter = KeyFilter(_keys(engine, filter_prefix) if filter_prefix else iter(()))
-        self._may_have = self._filter.may_have
         self.path = engine.path
         # This lock keeps `sync` from running during `compact`. While `compact` runs, there can be an empty log file
         # that is followed by a newer log. After a crash, `open` would mistake the empty file for lost writes and
@@ -128,7 +121,6 @@ class StateStore:
         path: Path,
         *,
         create: bool,
-        filter_prefix: bytes = b"",
         options: EngineOptions | None = None,
         extra_tables: int = 0,
     ) -> StateStore:
@@ -139,8 +131,6 @@ class StateStore:
         Args:
             path: the state's directory.
             create: create a new state if there is none.
-            filter_prefix: a one-byte prefix of the keys to track in a Bloom filter. Choose keys that are often
-                looked up before they exist. An empty prefix disables the filter.
             options: LevelDB's settings; `STATE_OPTIONS` by default.
             extra_tables: how many more tables may be open than `options` allows.
         Raises:
@@ -167,27 +157,9 @@ class StateStore:
         except OSError as error:
             engine.close()
             raise explain_open_failure(path, error) from error
-        store = cls(engine, engine.handle, filter_prefix)
+        store = cls(engine, engine.handle)
         store.repaired = repaired
-        try:
-            store.fill_filter(FILTER_KEYS_AT_OPEN)
-        except BaseException:
-            engine.close()
-            raise
         return store
-
-    @property
-    def filter_incomplete(self) -> bool:
-        """Whether the filter still lacks some keys. Until it has all of them, every lookup reads the database."""
-        return bool(self._filter_prefix) and not self._filter.complete
-
-    def fill_filter(self, budget: int) -> bool:
-        """Add the next `budget` keys to the filter, and return whether there are more.
-
-        Raises:
-            CorruptRecord: the stored data is corrupt.
-        """
-        return self.filter_incomplete and self._filter.step(budget)
 
     def get(self, key: bytes) -> bytes | None:
         """Return the value of `key`, or None.
@@ -195,8 +167,6 @@ class StateStore:
         Raises:
             CorruptRecord: the stored data is corrupt.
         """
-        if key[:1] == self._filter_prefix and not self._may_have(key):
-            return None
         try:
             # A record's own checksum cannot show that a newer one is hidden.
             value = self._handle.get(key, verify_checksums=True)
@@ -210,8 +180,6 @@ class StateStore:
 
     def iterate(self, start: bytes, stop: bytes | None, *, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over the current state like `StateView.iterate`. The iterator does not see later writes."""
-        if start and start[:1] == self._filter_prefix and not self._filter.may_have_range(start, stop):
-            return iter(())
         # This must not be a generator function. LevelDB's iterator has to be created now, or it would see writes made
         # between this call and the first `next`.
         try:
@@ -232,14 +200,9 @@ class StateStore:
                 self._recent_writes.add_all(chain(map(itemgetter(0), puts), deletes), newest)
             batch = self._engine.batch(sync=False)
             put = batch.put
-            filter_prefix = self._filter_prefix
-            filter_keys = []
             for key, value in puts:
                 # Append the checksum. One CRC call on `key + value` is faster than a call for each of them.
                 put(key, value + crc32c(key + value).to_bytes(4, "little"))
-                if key[:1] == filter_prefix:
-                    filter_keys.append(key)
-            self._filter.add_all(filter_keys)
             for key in deletes:
                 batch.delete(key)
             if self._is_rewriting:
@@ -257,13 +220,7 @@ class StateStore:
                 cursor = self._handle.raw_iterator(verify_checksums=True, fill_cache=False)
             except leveldb.Error as error:
                 raise CorruptRecord(self.path, b"", error_text(error)) from error
-            return StateView(
-                self._engine, cursor, self._add_reader(), self._recent_writes, self._never_had, self._reader_closed
-            )
-
-    def _never_had(self, key: bytes) -> bool:
-        """The filter forgets no key, so it serves every view."""
-        return key[:1] == self._filter_prefix and not self._may_have(key)
+            return StateView(self._engine, cursor, self._add_reader(), self._recent_writes, self._reader_closed)
 
     def hold_tables(self) -> HeldTables:
         """Keep the current tables on disk until the returned object is closed. Even `retire` waits for that.
@@ -435,16 +392,6 @@ def _sync_file(path: Path) -> None:
         sync_descriptor(descriptor)
     finally:
         os.close(descriptor)
-
-
-def _keys(engine: Engine, first_byte: bytes) -> Iterator[bytes]:
-    """Yield the keys that begin with `first_byte`. Keys written after the iteration starts are not included."""
-    key = first_byte
-    try:
-        for key, _ in engine.iterate(first_byte, bytes((first_byte[0] + 1,)), fill_cache=False):
-            yield key
-    except leveldb.Error as error:
-        raise CorruptRecord(engine.path, key, f"the record at or after it: {error_text(error)}") from error
 
 
 def _verify_checksums(pairs: Iterator[tuple[bytes, bytes]], path: Path, start: bytes) -> Iterator[tuple[bytes, bytes]]:

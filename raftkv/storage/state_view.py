@@ -14,8 +14,6 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator
-from itertools import chain, islice, repeat, starmap, takewhile
-from operator import itemgetter
 
 from raftkv.storage.checksum import crc32c
 from raftkv.storage.errors import CorruptRecord
@@ -27,15 +25,11 @@ from raftkv.storage.recent_writes import RecentWrites
 
 READ_BATCH_SIZE = 200
 READ_BATCH_BYTES = 128 << 10
-COUNT_BATCH_SIZE = 1024
-COUNT_STRIDE = 16
-"""A long count looks only at every 16th key, and goes back once it has passed the end."""
-_FIRST_COUNT_BATCH_SIZE = 64
 PAUSE_S = 0.0001
 """A reader sleeps this long after each full batch of records, to release the GIL.
 
-A batch has READ_BATCH_SIZE records, or COUNT_BATCH_SIZE when counting, and takes about 0.2 ms. Without the pauses, the
-event loop would wait 5 ms (Python's switch interval) whenever it needs the GIL, which would delay every client.
+A batch takes about 0.2 ms. Without the pauses, the event loop would wait for Python's switch interval whenever it needs
+the GIL, which would delay every client.
 """
 _GAPS_MAX = 32
 """A view remembers this many ranges without keys, because each may hold a million deleted ones."""
@@ -54,7 +48,6 @@ class StateView:
         cursor: leveldb.RawIterator,
         number: int,
         recent_writes: RecentWrites,
-        never_had: Callable[[bytes], bool],
         on_close: Callable[[int], None],
     ) -> None:
         self._path = engine.path
@@ -62,7 +55,6 @@ class StateView:
         self._cursor = cursor
         self._number = number  # 0 once closed, so that every key appears to have been written
         self._writes = recent_writes
-        self._never_had = never_had
         self._on_close = on_close  # called once, with the number
         self._lock = threading.Lock()  # for the cursor and the two fields below
         self._position: bytes | None = None  # the key at which a batch has left the cursor
@@ -121,23 +113,6 @@ class StateView:
                     unpaused = 0
                     time.sleep(PAUSE_S)
 
-    def count(self, start: bytes, stop: bytes | None) -> int:
-        """Return the number of pairs that `iterate` would yield.
-
-        Raises:
-            CorruptRecord: the stored data is corrupt.
-        """
-        total, last_key = self._count_batch(start, stop, None, _FIRST_COUNT_BATCH_SIZE, stride=1)
-        if total < _FIRST_COUNT_BATCH_SIZE:
-            return total
-        while True:
-            counted, last_key = self._count_batch(start, stop, last_key, COUNT_BATCH_SIZE, COUNT_STRIDE)
-            total += counted
-            if counted < COUNT_BATCH_SIZE:
-                rest, _ = self._count_batch(start, stop, last_key, COUNT_STRIDE, stride=1)
-                return total + rest
-            time.sleep(PAUSE_S)
-
     def close(self) -> None:
         """Release the view. Repeated calls do nothing, and reads raise `RuntimeError`."""
         with self._lock:
@@ -153,8 +128,6 @@ class StateView:
         cursor = self._cursor
         with self._lock:
             self._check_open()
-            if self._never_had(key):
-                return None
             gaps = self._gaps
             for stop, start in gaps.items():
                 if start <= key and (stop is None or key < stop):
@@ -202,26 +175,6 @@ class StateView:
                 return False
             except leveldb.Error as error:
                 raise self._unreadable(key, error) from error
-
-    def _count_batch(
-        self, start: bytes, stop: bytes | None, last_key: bytes | None, size: int, stride: int
-    ) -> tuple[int, bytes | None]:
-        """Count up to `size` keys after `last_key`, in whole strides. Return their number and the new `last_key`."""
-        cursor, keys = self._cursor, list[bytes]()
-        # These iterators run no Python code per key.
-        steps = islice(chain((None,), starmap(cursor.next, repeat(()))), stride - 1, size, stride)
-        found = map(itemgetter(1), zip(steps, starmap(cursor.key, repeat(())), strict=False))
-        with self._lock:
-            try:
-                self._move_on(start, stop, last_key, reverse=False)
-                keys.extend(found if stop is None else takewhile(stop.__gt__, found))
-            except leveldb.IteratorInvalidError:  # no key is left
-                pass
-            except leveldb.Error as error:
-                raise self._unreadable(last_key or start, error) from error
-            if len(keys) * stride == size:
-                self._position = keys[-1]
-        return len(keys) * stride, keys[-1] if keys else last_key
 
     def _move_on(self, start: bytes, stop: bytes | None, last_key: bytes | None, reverse: bool) -> None:
         """Move the cursor to the key that follows `last_key`, or to the first one of the range."""

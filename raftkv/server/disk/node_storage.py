@@ -32,7 +32,6 @@ from raftkv.server.peers.codec import conf_from_wire, conf_to_wire
 from raftkv.server.process.open_files import extra_tables_max, pinned_files_max
 from raftkv.server.settings.config import NodeConfig, address_of, founding_conf, has_port, member_id
 from raftkv.state import unfinished
-from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import Results, StateMachine
 from raftkv.storage import ballast, set_aside, store_identity
 from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
@@ -153,7 +152,7 @@ class NodeStorage:
         remove_leftovers(self.directory, self.log.state_name)  # deletes all state directories but the current one
         self.state = self._open_state(create=True)
         self._replaced_states: list[StateStore] = []  # replaced states that are still open
-        self.machine = StateMachine(self.state)
+        self.machine = StateMachine(self.state, self._config.index_bytes_max)
         self._check_state()
 
     def _expect(self, join_info: JoinInfo | None) -> Identity:
@@ -224,9 +223,8 @@ class NodeStorage:
         set_aside.forget_successor(self.directory, self.store.id)
 
     def _open_state(self, *, create: bool) -> StateStore:
-        # A Bloom filter over the existing keys speeds up lookups of missing keys.
         path = self.directory / self.log.state_name
-        return StateStore.open(path, create=create, filter_prefix=LIVE_KEY_PREFIX, extra_tables=extra_tables_max())
+        return StateStore.open(path, create=create, extra_tables=extra_tables_max())
 
     def _check_state(self) -> None:
         """Raise if the applied index is outside the log. That happens if the state or log was lost or rolled back."""
@@ -326,7 +324,7 @@ class NodeStorage:
         """Open the state of a snapshot that was just installed. `close_replaced_states` closes the old state."""
         self._replaced_states.append(self.state)
         self.state = self._open_state(create=False)
-        self.machine = StateMachine(self.state)
+        self.machine = StateMachine(self.state, self._config.index_bytes_max)
         return self.machine
 
     def close_replaced_states(self) -> None:

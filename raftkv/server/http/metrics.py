@@ -199,6 +199,9 @@ class Metrics:
         )
         key_count = machine.key_count.value
         yield _gauge("etcd_debugging_mvcc_keys_total", "Number of keys.", {} if key_count is None else key_count)
+        yield _gauge("raftkv_index_bytes", "Memory of the index of live keys.", machine.index.size_bytes)
+        yield _gauge("raftkv_index_max_bytes", "The value of --index-bytes-max.", machine.index.bytes_max)
+        yield _gauge("raftkv_index_keys", "Keys that the index has in memory.", machine.index.keys_in_memory)
         yield _counter("etcd_server_slow_apply", "Batches that took over 100 ms to apply.", measures.slow_applies)
         yield _gauge(
             "etcd_disk_defrag_inflight", "1 while a Defragment call runs.", bool(measures.running_defragmentations)

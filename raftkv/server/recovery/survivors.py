@@ -24,7 +24,6 @@ from raftkv.replica import recovery
 from raftkv.replica.admission.history import History
 from raftkv.server.peers.codec import conf_from_wire
 from raftkv.state import unfinished
-from raftkv.state.keys import LIVE_KEY_PREFIX
 from raftkv.state.machine import StateMachine
 from raftkv.state.mending import Mended, mend
 from raftkv.state.restoring import replay, summarize
@@ -308,10 +307,10 @@ def _preserved_in(candidates: Sequence[_OpenedSurvivor]) -> list[Path]:
 @contextmanager
 def _opened_state(target: Path, source_path: Path) -> Iterator[StateStore]:
     try:
-        # Errors name `source_path` instead of the copy. A Bloom filter over the existing keys speeds up lookups.
+        # Errors name `source_path` instead of the copy.
         with (
             errors_naming_original(target, source_path),
-            closing(StateStore.open(target, create=False, filter_prefix=LIVE_KEY_PREFIX)) as state,
+            closing(StateStore.open(target, create=False)) as state,
         ):
             yield state
     except StateDamaged as error:

@@ -48,6 +48,7 @@ from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.leases.requests import LeaseReply, LeaseRequest
 from raftkv.replica.replica import Replica
 from raftkv.server.disk.file_pins import START_BYTES, FilePins
+from raftkv.server.disk.index_loader import IndexLoader
 from raftkv.server.disk.log_compaction import LogCompaction
 from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.disk.node_storage import NodeStorage
@@ -77,12 +78,9 @@ TIMEOUT_CHECK_TICKS = 2
 """The interval, in ticks, at which requests are checked for timeouts."""
 PERIODIC_WORK_TICKS = 10
 """The interval, in ticks, of the periodic work on health, leases and disk space."""
-FILTER_KEYS_PER_STEP = 500
-"""The *key filter* tracks which keys may exist, so that a put of a new key can skip the database lookup. It is filled
-in the background, this many keys at a time."""
 BACKGROUND_SHARE = 0.2
-"""The fraction of each tick for removing compacted revisions and filling the key filter. This share keeps up with the
-highest write rate without noticeably delaying clients."""
+"""The fraction of each tick for removing compacted revisions. This share keeps up with the highest write rate without
+noticeably delaying clients."""
 TURN_S_MAX = 0.02
 """The maximum duration of a turn, so that a node with many entries to apply still responds to clients and peers."""
 APPLY_STEP_S = 0.01
@@ -132,6 +130,7 @@ class Runtime:
         self.driver.batch_end = lambda: corruption_check.scrub.wanted_index
         self._ticker = Ticker(self._loop, node.config.tick_ms / 1000, self._tick, node.measures.loop_lag)
         self._ticker.sleeps_on = self._send_heartbeat_asleep
+        self._index_loader = IndexLoader(storage, tasks.spawn)
         self._idleness = Idleness(self._raft)  # decides how many ticks this node may sleep through
         self._next_timeout_check_tick = TIMEOUT_CHECK_TICKS
         self._next_periodic_work_tick = PERIODIC_WORK_TICKS
@@ -238,7 +237,7 @@ class Runtime:
             self.driver.run(resumes_apply=resumes_apply)
             if has_requests:
                 self._idleness.mark_busy()
-            elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._has_background_work():
+            elif (ticks := self._idleness.ticks_to_sleep()) > 1 and not self._machine.sweeping:
                 self._ticker.sleep(ticks)
         except Exception as error:  # noqa: BLE001 - continuing after a partial turn could send wrong replies
             self._storage.exit_fatal(error)
@@ -332,6 +331,8 @@ class Runtime:
         """Notify watchers and followers after entries have been applied and their requests answered."""
         self._activity.on_applied(self._machine.revision, self._machine.applied_term, self._machine.applied_index)
         self._node.on_applied()
+        if not self._tasks.stopping:
+            self._index_loader.work()  # on a busy node, periodic work may never fall between two batches
         if self._has_postponed_background_work:
             self._work_in_background()
         if self._raft.role is Role.LEADER:
@@ -421,7 +422,7 @@ class Runtime:
                 self._raft.leader_is_sending(self._raft.leader)
             for _ in range(ticks):
                 self.driver.tick()
-            if self._has_background_work():
+            if self._machine.sweeping:
                 self._work_in_background()
             if self._raft.now >= self._next_timeout_check_tick:
                 self._next_timeout_check_tick = self._raft.now + TIMEOUT_CHECK_TICKS
@@ -474,20 +475,16 @@ class Runtime:
         self._leases.propose_due_work()  # lease expiries, and checkpoints of the leases' remaining time
         self._corruption_check.work()  # starts any comparison of replicas or scrub that is due
         self._node.space.work()  # starts any compaction or measurement that is due
+        self._machine.index.trim()
+        self._index_loader.work()
         self._tracer.drop_expired_timings()
         self._health.update()
 
-    def _has_background_work(self) -> bool:
-        """Return whether there are compacted revisions to remove ("sweep"), or keys to add to the key filter."""
-        return self._machine.sweeping or self._storage.state.filter_incomplete
-
     def _work_in_background(self) -> None:
-        """Spend a fraction of a tick on removing compacted revisions and on filling the key filter."""
+        """Spend a fraction of a tick on removing compacted revisions."""
         self._has_postponed_background_work = self._machine.is_applying
         if self._machine.is_applying:
             return
         deadline = self._loop.time() + self._config.tick_ms / 1000 * BACKGROUND_SHARE
         while self._machine.sweep(CHANGES_PER_SWEEP_STEP) and self._loop.time() < deadline:
-            pass
-        while self._storage.state.fill_filter(FILTER_KEYS_PER_STEP) and self._loop.time() < deadline:
             pass

@@ -11,7 +11,7 @@ the id of the key's latest change. Clients receive a change as a *version* (`Key
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from google.protobuf.internal.containers import RepeatedCompositeFieldContainer
 
@@ -22,6 +22,8 @@ from raftkv.state.keys import (
     EXPIRED,
     KEYS_BY_LEASE_PREFIX,
     LEASE_ID,
+    LIVE_KEY_END,
+    LIVE_KEY_PREFIX,
     RECORD_HEAD,
     RECORD_HEAD_BYTES,
     RECORD_PREFIX,
@@ -68,12 +70,19 @@ def scan_step(machine: StateMachine, start: bytes, end: bytes, count_max: int) -
     Return the entries and the start of the next step. That start equals `end` if the scan is complete.
     """
     entries, read_bytes = {}, 0
-    for store_key, value in machine.store.iterate(start, end):
+    for store_key, value in _entries(machine, start, end):
         entries[store_key] = value
         read_bytes += len(store_key)
         if len(entries) >= count_max or read_bytes >= READ_BYTES_MAX:
             return entries, store_key + b"\0"
     return entries, end
+
+
+def _entries(machine: StateMachine, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    if not start.startswith(LIVE_KEY_PREFIX):
+        return machine.store.iterate(start, end)
+    pairs = machine.reader().walk(start[1:], None if end == LIVE_KEY_END else end[1:], machine.revision)
+    return ((LIVE_KEY_PREFIX + key, key_meta) for key, key_meta in pairs)
 
 
 def split_attachment(store_key: bytes) -> tuple[int, bytes]:

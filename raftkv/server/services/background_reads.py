@@ -49,7 +49,9 @@ from raftkv.storage.errors import NodeFatal
 T = TypeVar("T")
 
 LOOP_COST_MAX = 256
-"""A read that costs more is not finished on the event loop. This is about 100 keys with their values."""
+"""A read that costs more is not finished on the event loop. This is about 200 keys whose values are in the store, or
+2,000 that the index has encoded."""
+LOOP_BYTES_MAX = 2 << 20
 UNRESERVED_BYTES_MAX = 16 << 20
 FREE_RANGES = 4
 TXN_COST_MAX = 2_000_000
@@ -96,20 +98,22 @@ class BackgroundReads:
             return await self._range(request, context)
 
     async def _range(self, request: RangeRequest, context: Context | None) -> Payload:
-        node = self._node
-        try:
-            if request.limit > LOOP_COST_MAX and request.revision and request.key.endswith(b"\0"):
-                raise TooMuchWork  # a later page of a list, which is nearly always full
-            response = node.machine.range(request, LOOP_COST_MAX)
-            fill_header(node, response.header)
-            response.age_us = request.max_staleness_us
-            return self._if_it_fits(response.SerializeToString(), context)
-        except TooMuchWork:
-            reader = self._view_reader()
+        node, reader = self._node, self._node.machine.reader()
+        read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
+
+        def outline() -> Outline:
             response = RangeResponse(age_us=request.max_staleness_us)
             response.header.revision = reader.revision
-            read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
-        return await self._build(Outline(response, [read], reader), context)
+            fill_header(node, response.header)
+            return Outline(response, [read], reader)
+
+        try:
+            parts = finish(Encoder(LOOP_BYTES_MAX, LOOP_BYTES_MAX).encode(reader, outline()), LOOP_COST_MAX)
+            assert parts is not None, "all that is allowed is kept"
+            return self._if_it_fits(b"".join(parts), context)
+        except (TooMuchWork, TooLarge):
+            reader = self._view_reader()
+        return await self._build(outline(), context)
 
     def _if_it_fits(self, response: bytes, context: Context | None) -> bytes:
         if len(response) > SMALL_BYTES_MAX and not self._room.fits(len(response), context):

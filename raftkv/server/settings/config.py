@@ -278,6 +278,14 @@ class NodeConfig:
         least=16 * MIB,
         most=2000 * MIB,
     )
+    index_bytes_max: int = _option(
+        64 * MIB,
+        "The memory for the index of live keys and for their encoded values. A key takes 160 bytes and its length. "
+        "Keys beyond the limit are read from the disk.",
+        unit="bytes",
+        least=MIB,
+        most=1 << 40,
+    )
     client_requests_per_s: int = _option(
         0,
         "This node's limit on requests per second from each client. A client is identified by its user, or else by "

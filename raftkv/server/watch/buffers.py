@@ -22,7 +22,7 @@ from raftkv.rpc.buffers import Payload, payload_of
 from raftkv.server.errors import Stopping
 from raftkv.server.watch.change import PackedChanges, WatchChange
 from raftkv.server.watch.hub import BUFFERED_BYTES_MAX, Watcher, WatchHub
-from raftkv.state.responses import varint
+from raftkv.state.index.encoded import varint
 
 STREAM_BYTES_MAX = 256 * 1024
 LISTENER_BYTES_MAX = 256 * 1024

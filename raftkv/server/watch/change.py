@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv._pb.common_pb2 import Event
-from raftkv.state.responses import varint
+from raftkv.state.index.encoded import varint
 
 _EVENTS_TAG = b"\x5a"  # field 11 of WatchResponse, length-delimited
 

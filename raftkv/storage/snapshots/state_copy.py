@@ -111,7 +111,7 @@ def opened_copy(
     # had these repairs.
     engine = Engine.open(directory, STATE_OPTIONS, create=False)
     try:
-        copy = StateStore(engine, engine.handle, filter_prefix=b"")  # b"" disables the in-memory Bloom filter of keys
+        copy = StateStore(engine, engine.handle)
         key, expected_value = expected_pair
         if copy.get(key) != expected_value:
             raise StoreDamaged(directory, "the copy is from a different point in time", "the original is unaffected")

@@ -15,7 +15,8 @@ from raftkv.server.disk import log_writer, space
 from raftkv.server.runtime import runtime
 from raftkv.server.services import background_reads, lock_queue, watch, watch_writer
 from raftkv.server.watch import buffers, history, hub
-from raftkv.state import lease_key_cache, listing_cache, machine, prefix_quotas, range_counts, ranges
+from raftkv.state import lease_key_cache, machine, prefix_quotas, ranges
+from raftkv.state.index import live_index
 from tests.soak.services.ledger import OwnedPayload
 from tests.support.virtual.network import served_call
 
@@ -46,9 +47,9 @@ LIMITS: tuple[tuple[tuple[ModuleType, ...], str, tuple[float, ...]], ...] = (
     ((machine,), "RESULT_BYTES_MAX", (0, 40)),
     ((machine,), "SPILL_CHANGES", (1, 4)),
     ((prefix_quotas,), "STEP_KEYS", (1, 3)),
-    ((range_counts,), "COUNT_MIN", (1,)),
+    ((live_index,), "PAGE_KEYS_MAX", (2, 8)),
     ((ranges,), "VALUES_AT_ONCE", (2,)),
-    ((listing_cache,), "LISTING_KEYS_MAX", (2,)),
+    ((live_index,), "LOAD_KEYS_MAX", (1,)),
     ((lease_key_cache,), "KEYS_MAX", (1,)),
     ((space,), "REVISIONS_KEPT", (5,)),
     ((space, runtime), "CHANGES_PER_SWEEP_STEP", (1, 5)),

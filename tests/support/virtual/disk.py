@@ -43,7 +43,7 @@ class Log(SimLog):
 class State(MemoryStore):
     """A store that a power cut sets back to `durable`. With `random`, some writes become durable by themselves."""
 
-    filter_incomplete = has_readers = False
+    has_readers = False
     closed_readers = closed_oldest_readers = 0
 
     def __init__(self, pairs: Iterable[tuple[bytes, bytes]] = (), random: Random | None = None) -> None:
@@ -64,9 +64,6 @@ class State(MemoryStore):
         return 0
 
     replaced_bytes = due_merge_bytes = flush_bytes = memtable_number = size_bytes
-
-    def fill_filter(self, count: int) -> bool:
-        return False
 
     def retire(self, *_: object) -> None:
         pass
@@ -115,7 +112,7 @@ class Storage(NodeStorage):
         self.states = {self.log.state_name: disk.state}
         self._state_numbers = itertools.count()
         self.state, self._replaced_states = disk.state, []
-        self.machine = StateMachine(self.state)
+        self.machine = StateMachine(self.state, self._config.index_bytes_max)
         self._check_state()
 
     def left_behind(self, *, keeps_state: bool) -> Disk:

@@ -25,6 +25,7 @@ from raftkv._pb.state_pb2 import (
     SessionOpen,
 )
 from raftkv.state.commands import Command, CommandKind, Group, encode_as_user, encode_session_call
+from raftkv.state.index.live_index import BYTES_DEFAULT
 from raftkv.state.keys import KEYS_BY_LEASE_PREFIX, LEASE_DATA_END, LEASE_END, LEASE_ID, LEASE_PREFIX, LEASE_RECORD
 from raftkv.state.leases import LeaseRecord
 from raftkv.state.machine import StateMachine
@@ -102,9 +103,9 @@ def answer(result: Result) -> Any:
 class Driver:
     """A state machine that gets one entry per call. Reads are served as a node would serve them."""
 
-    def __init__(self, store: KeyValueStore | None = None) -> None:
+    def __init__(self, store: KeyValueStore | None = None, index_bytes_max: int = BYTES_DEFAULT) -> None:
         self.store = MemoryStore() if store is None else store
-        self.machine = StateMachine(self.store)
+        self.machine = StateMachine(self.store, index_bytes_max)
         self.term = 1
         self.entries: list[tuple[int, int, list[Group]]] = []
 

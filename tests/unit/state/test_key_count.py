@@ -26,7 +26,7 @@ def test_it_follows_every_change_and_travels_with_the_store(seeds: list[int]) ->
         if not isinstance(request, RangeRequest) and not (hasattr(request, "success") and is_read_only(request)):
             driver.machine.spill_changes = choose.number(1, 5)
             driver.apply(request)
-        count = driver.store.view().count(LIVE_KEY_PREFIX, LIVE_KEY_END)
+        count = len(list(driver.store.iterate(LIVE_KEY_PREFIX, LIVE_KEY_END)))
         assert driver.machine.key_count.value == count
         copy = MemoryStore()  # as after a restart, or on the receiver of a snapshot
         copy.write(driver.store.iterate(b"", None), ())

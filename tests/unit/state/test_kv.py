@@ -16,6 +16,7 @@ from raftkv.state.commands import Command, CommandKind, Group
 from raftkv.state.keys import RECORD_PREFIX, STATE_KEY
 from raftkv.state.machine import StateMachine
 from raftkv.state.operations import Operations
+from raftkv.state.ranges import read_range
 from raftkv.state.results import Done, Refusal, RefusalCode, Refused
 from raftkv.state.steps import SEEK_COST, TooMuchWork
 from raftkv.state.store import MemoryStore, StateDamaged
@@ -331,10 +332,12 @@ def test_a_range_can_be_given_up_before_it_costs(kv: Driver) -> None:
     for number in range(10):
         kv.put(b"%d" % number)
     for fields in ({}, {"count_only": True}, {"limit": 3}, {"sort_order": RangeRequest.DESCEND}):
-        request = RangeRequest(**ALL, **fields)
+        request, reader = RangeRequest(**ALL, **fields), kv.machine.reader().without_index()
         with pytest.raises(TooMuchWork):
-            kv.machine.range(request, cost_max=SEEK_COST + 9)
-        assert kv.machine.range(request, cost_max=SEEK_COST + 40) == kv.machine.range(request)
+            read_range(reader, request, cost_max=SEEK_COST + 9)
+        assert read_range(reader, request, cost_max=2 * SEEK_COST + 40) == kv.machine.range(request)
+    with pytest.raises(TooMuchWork):  # the values are not in the index
+        kv.machine.range(RangeRequest(**ALL), cost_max=9)
 
 
 def test_changes_give_whole_revisions_in_order(kv: Driver) -> None:

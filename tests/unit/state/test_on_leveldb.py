@@ -12,9 +12,11 @@ from random import Random
 
 import pytest
 
-from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest
+from raftkv._pb.kv_pb2 import CompactionRequest, DeleteRangeRequest, PutRequest, RangeRequest
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv.state.keys import LIVE_KEY_PREFIX, prefix_end
+from raftkv.state.mvcc import Reader
+from raftkv.state.ranges import read_range
 from raftkv.state.store import KeyValueView
 from raftkv.storage import state_store
 from raftkv.storage.leveldb.engine import AFTER_EVERY_KEY
@@ -42,13 +44,13 @@ class Run:
             [(b"%d/%02d" % (directory, n)).ljust(self.rng.randint(8000, 16_000)) for n in range(KEYS_PER_DIRECTORY)]
             for directory in range(DIRECTORIES)
         ]
-        self.model = Driver()
-        self.views: list[tuple[KeyValueView, KeyValueView]] = []
+        self.model, self.list_rng = Driver(), Random(seed)
+        self.views: list[tuple[KeyValueView, KeyValueView, Reader, Reader]] = []
         self.open()
 
     def open(self) -> None:
-        self.state = self.store_class.open(self.path, create=True, filter_prefix=LIVE_KEY_PREFIX, options=OPTIONS)
-        self.real = Driver(self.state)
+        self.state = self.store_class.open(self.path, create=True, options=OPTIONS)
+        self.real = Driver(self.state, index_bytes_max=1 << 20)  # for a third of the keys
         self.real.machine.spill_changes = self.model.machine.spill_changes = self.real.machine.step_cost = 8
 
     def close(self) -> None:
@@ -74,6 +76,8 @@ class Run:
         for step in self.rng.choices(list(weights), list(weights.values()), k=steps):
             step()
             self.compare(self.state, self.model.store, LIVE_KEY_PREFIX, prefix_end(LIVE_KEY_PREFIX))
+            self.compare_lists(self.real.machine.reader(), self.model.machine.reader())
+            self.real.machine.load_index()
         self.state.compact()
         self.compare(self.state, self.model.store, b"", None)
 
@@ -87,12 +91,21 @@ class Run:
             if real.get(LIVE_KEY_PREFIX + key) != model.get(LIVE_KEY_PREFIX + key):
                 raise Differs(f"the lookup of {key[:8]!r}")
 
+    def compare_lists(self, real: Reader, model: Reader) -> None:
+        """What the index of the real state answers, against the stored keys of the model."""
+        prefix = b"%d/" % self.list_rng.randrange(DIRECTORIES)
+        revision = max(model.revision - self.list_rng.choice((0, 0, 3, 50)), model.compact_revision, 1)
+        request = RangeRequest(key=prefix, range_end=prefix_end(prefix), revision=revision, limit=9)
+        if read_range(real, request) != read_range(model.without_index(), request):
+            raise Differs(f"the list of {prefix!r} at revision {revision}")
+
     def apply(self, *requests: object) -> None:
         """Apply one entry. Whenever it pauses, readers must see nothing of it."""
         entry = (self.model.machine.applied_index + 1, 1, [group(*requests)])
         for _ in self.real.machine.apply_steps([entry], None, lambda: True):
             directory = LIVE_KEY_PREFIX + b"%d/" % self.rng.randrange(DIRECTORIES)
             self.compare(self.real.machine.visible, self.model.store, directory, prefix_end(directory))
+            self.compare_lists(self.real.machine.reader(), self.model.machine.reader())
         self.model.machine.apply(*entry)
 
     def some_keys(self, count: int) -> list[bytes]:
@@ -125,14 +138,15 @@ class Run:
 
     def open_view(self) -> None:
         if len(self.views) < VIEWS_MAX:
-            self.views.append((self.real.machine.view(), self.model.machine.view()))
+            real, model = self.real.machine.view(), self.model.machine.view()
+            self.views.append((real, model, self.real.machine.reader(real), self.model.machine.reader(model)))
 
     def close_view(self) -> None:
         if self.views:
-            real, model = self.views.pop(self.rng.randrange(len(self.views)))
+            real, model, *readers = self.views.pop(self.rng.randrange(len(self.views)))
             try:
                 self.compare(real, model, b"", None)
-                assert real.count(b"", None) == model.count(b"", None)
+                self.compare_lists(*readers)
             finally:
                 real.close()
 

@@ -26,6 +26,7 @@ from raftkv._pb.maintenance_pb2 import CORRUPT, NONE, NOSPACE, AlarmRequest, Ala
 from raftkv._pb.state_pb2 import LeaseExpire, SessionExpire, SessionOpen, SessionOpened
 from raftkv.state import sessions
 from raftkv.state.commands import Command, CommandKind, Group
+from raftkv.state.index.live_index import LiveIndex
 from raftkv.state.keys import (
     LARGE_ANSWER_PREFIX,
     SESSION_ANSWERS_PREFIX,
@@ -34,7 +35,6 @@ from raftkv.state.keys import (
     SESSION_ID,
 )
 from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.listing_cache import ListingCache
 from raftkv.state.machine import BOOKKEEPING_BYTES, StateMachine
 from raftkv.state.overlay import Overlay
 from raftkv.state.results import Done, PutDone, Refusal, RefusalCode, decode_result, encode_result
@@ -473,7 +473,7 @@ def test_the_answer_of_a_put_is_kept_as_any_answer_would_be(seq: int, revision: 
     """It is packed in one step, but the bytes on disk must still be number, size and encoded result."""
     encoded = encode_result(PutDone(revision))
     kept = sessions.SessionAnswers(1)
-    overlay = Overlay(MemoryStore(), 1, ListingCache(), LeaseKeyCache())
+    overlay = Overlay(MemoryStore(), 1, LiveIndex(), LeaseKeyCache())
     table = sessions.Sessions(MemoryStore())
     table._answers[1] = kept
     table.store_answer(overlay, 1, seq, PutDone(revision), -1)

@@ -13,7 +13,7 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
 from raftkv._pb.quota_pb2 import QuotaDeleteRequest, QuotaSetRequest
 from raftkv._pb.state_pb2 import SessionOpen
-from raftkv.state import listing_cache, prefix_quotas, ranges, sessions, txn
+from raftkv.state import prefix_quotas, sessions, txn
 from raftkv.state.auth import IDENTITY, NODE_IDENTITY
 from raftkv.state.commands import CommandFields, CommandKind, Group, encode_as_user, encode_session_call
 from raftkv.state.machine import StateMachine
@@ -89,17 +89,15 @@ def observe(machine: StateMachine) -> list[Any]:
         machine.operations,
         machine.take_session_events(),
         machine.lease_keys(LEASE),
-        machine.applied_index % 10 or machine.range(DIRECTORY),  # from the cache of listings, which this also fills
+        machine.applied_index % 10 or machine.range(DIRECTORY),
     ]
 
 
 @pytest.mark.parametrize("seed", range(25))
 def test_the_same_as_the_general_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "ANSWERS_MAX", 5)
-    choose, fast, general = Chooser(seed), StateMachine(MemoryStore()), StateMachine(MemoryStore())
+    choose, fast, general = Chooser(seed), StateMachine(MemoryStore(), seed % 2 << 20), StateMachine(MemoryStore())
     fast.spill_changes = general.spill_changes = choose.pick((1, 1000))
-    monkeypatch.setattr(listing_cache, "DIRECTORIES_MAX", choose.pick((1, 256)))
-    monkeypatch.setattr(ranges, "LISTING_KEYS_MAX", choose.pick((1, 128)))  # beyond it, a lock is crowded
     commands = (command(SessionOpen()), command(SessionOpen()), command(LeaseGrantRequest(ID=LEASE, TTL=9)))
     for index in range(1, 40):
         results = fast.apply(index, 1, [Group(1, 1, commands)])

@@ -14,12 +14,12 @@ from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv._pb.quota_pb2 import QuotaSetRequest
 from raftkv._pb.state_pb2 import AuthChange, SessionOpen
 from raftkv.state import machine as machines
-from raftkv.state import range_counts, ranges, txn, unfinished
+from raftkv.state import ranges, txn, unfinished
 from raftkv.state.auth import IDENTITY, WITHOUT_LOGIN
 from raftkv.state.commands import CommandKind
+from raftkv.state.index.past import Pasts
 from raftkv.state.keys import STATE_KEY
 from raftkv.state.machine import StateMachine
-from raftkv.state.mvcc import Reader
 from raftkv.state.responses import PART_BYTES, Encoder
 from raftkv.state.results import Outline, Read, Withheld
 from raftkv.state.steps import STEP_COST, finish
@@ -256,7 +256,7 @@ def test_a_list_in_pages_reads_each_key_a_few_times(is_past: bool) -> None:
 @pytest.mark.parametrize("changes", [0, 3, 200], ids=["none", "few", "more than a page"])
 def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) -> None:
     chance, kv = random.Random(changes), filled(2000)
-    revision, counts = kv.machine.revision, [range_counts.RangeCounts() for _ in range(3)]
+    revision, pasts = kv.machine.revision, [Pasts(1 << 20) for _ in range(3)]
     start = b"k/"
     for number in range(20):
         for _ in range(changes):
@@ -266,22 +266,11 @@ def test_pages_from_several_nodes_are_counted_at_their_revision(changes: int) ->
         if number == 10:
             kv.compact(revision)
             kv.sweep()
-        view, machine = kv.machine.view(), kv.machine
-        reader = Reader(view, machine.revision, machine.compact_revision, count=view.count, counts=counts[number % 3])
+        reader = kv.machine.reader(kv.machine.view())
+        reader.index.pasts = pasts[number % 3]
         page = ranges.read_range(reader, RangeRequest(key=start, range_end=b"k0", limit=100, revision=revision))
         assert (page.count, page.kvs[0].key) == (2000 - 100 * number, b"k/%06d" % (100 * number))
         start = page.kvs[-1].key + b"\0"
-
-
-def test_a_view_counts_the_recent_past_without_a_scan() -> None:
-    kv = filled(1000)
-    revision = kv.machine.revision
-    kv.delete(b"k/000010", b"k/000020")
-    kv.put(b"k/new")
-    kv.store.reads = 0
-    reader = Reader(kv.store, kv.machine.revision, kv.machine.compact_revision, count=kv.store.view().count)
-    assert ranges.read_range(reader, RangeRequest(**K, count_only=True, revision=revision)).count == 1000
-    assert kv.store.reads == 11  # the changes
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
@@ -313,38 +302,6 @@ def test_the_head_of_a_long_line_costs_as_much_as_that_of_a_short_one(sort: dict
             kv.delete(head.kvs[0].key)
         reads.append(kv.store.reads)
     assert reads[0] == reads[1]
-
-
-@pytest.mark.parametrize("seed", range(4))
-def test_remembered_counts_and_orders_equal_the_store(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(range_counts, "COUNT_MIN", 1)
-    chance, kv = random.Random(seed), filled(400)
-
-    def some_key() -> bytes:
-        return b"k/%06d" % chance.randrange(600)
-
-    for _ in range(300):
-        key = some_key()
-        kv.txn(
-            success=[DeleteRangeRequest(key=some_key()), *(PutRequest(key=key + end) for end in (b"", b"/a"))][
-                chance.randrange(2) :
-            ]
-        )
-        if chance.random() < 0.05:
-            kv.compact(kv.machine.revision - chance.randrange(3))
-            kv.sweep()
-        revision = kv.machine.revision
-        request = RangeRequest(
-            key=chance.choice([b"k/", b"k/", some_key()]),
-            range_end=b"k0",
-            limit=chance.choice([1, 3, 150]),
-            revision=chance.choice([0, 0, max(kv.machine.compact_revision, revision - 5)]),
-            **chance.choice([{}, {"sort_target": "CREATE", "sort_order": chance.choice(["ASCEND", "DESCEND"])}]),
-            **chance.choice([{}, {"max_create_revision": revision - 3}, {"min_create_revision": revision // 2}]),
-        )
-        plain = Reader(kv.store, revision, kv.machine.compact_revision)
-        reader = kv.machine.reader(chance.choice([None, kv.machine.view()]))
-        assert ranges.read_range(reader, request) == ranges.read_range(plain, request)
 
 
 def test_long_keys_and_values_are_sorted_by_all_their_bytes() -> None:

@@ -230,9 +230,8 @@ def _views_are_consistent(store: KeyValueStore) -> None:
     assert [view.get(key) for key in (b"a", b"b", b"c")] == [b"1", b"1", None]
     assert list(view.iterate(b"", None)) == [(b"a", b"1"), (b"b", b"1")]
     assert list(view.iterate(b"b", None, reverse=True)) == [(b"b", b"1")]
-    assert [view.count(*span) for span in ((b"", None), (b"a", b"b"), (b"b", b"z"), (b"c", None))] == [2, 1, 1, 0]
     later = store.view()
-    assert later.count(b"", None) == 2
+    assert len(list(later.iterate(b"", None))) == 2
     view.close()
     store.write([(b"a", b"3")], ())
     assert later.get(b"a") == b"2"

@@ -39,13 +39,12 @@ def test_log_of_the_simulator() -> None:
     check_log_store(lambda: SimLog(CONF))
 
 
-@pytest.mark.parametrize("filter_prefix", [b"", b"a"])
-def test_state_on_leveldb(tmp_path: Path, resources: ExitStack, filter_prefix: bytes) -> None:
+def test_state_on_leveldb(tmp_path: Path, resources: ExitStack) -> None:
     numbers = itertools.count()
 
     def make() -> StateStore:
         path = tmp_path / f"state-{next(numbers)}"
-        return resources.enter_context(closing(StateStore.open(path, create=True, filter_prefix=filter_prefix)))
+        return resources.enter_context(closing(StateStore.open(path, create=True)))
 
     check_key_value_store(make)
 

@@ -15,7 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftkv.storage import state_store, state_view
+from raftkv.storage import state_store
 from raftkv.storage.data_dir import next_state_name, remove_leftovers
 from raftkv.storage.errors import (
     CorruptRecord,
@@ -352,20 +352,6 @@ def test_compaction_gives_back_what_was_deleted_before_it_was_in_any_table(
             store.compact(start, stop)
         assert store.size_bytes() < 200_000
         assert sum(1 for _ in store.iterate(b"", None)) == 100
-    store.close()
-
-
-def test_a_view_counts_as_many_as_it_has(tmp_path: Path) -> None:
-    """Also if that takes several steps."""
-    store = StateStore.open(tmp_path / "state-1", create=True)
-    step = state_view.COUNT_BATCH_SIZE
-    store.write([(b"%06d" % number, b"") for number in range(3 * step)], ())
-    view = store.view()
-    store.write([(b"later", b"")], ())
-    for stop in (0, 1, step - 1, step, step + 1, 2 * step, 3 * step):
-        assert view.count(b"", b"%06d" % stop) == stop
-    assert view.count(b"", None) == len(list(view.iterate(b"", None))) == 3 * step
-    view.close()
     store.close()
 
 

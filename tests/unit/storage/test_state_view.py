@@ -58,7 +58,7 @@ def test_reads_take_turns_with_the_cursor(state):
             seen.append(pairs)
             assert view.get(b"%05d" % number) == (None if number % 2 else b"old %d" % number)
             if number % 97 == 0:
-                assert view.count(b"00010", None) == len(PAIRS) - 5
+                assert next(view.iterate(b"00010", None)) == PAIRS[5]
         assert seen == list(zip_longest(PAIRS, PAIRS[::-1], PAIRS[500:1500]))
 
 
@@ -90,7 +90,6 @@ def test_threads_share_a_view_during_writes_and_merges(state):
             key, first = b"%05d" % rng.randrange(5000), rng.randrange(len(PAIRS))
             assert view.get(key) == model.get(key)
             assert list(islice(view.iterate(PAIRS[first][0], None), 300)) == PAIRS[first : first + 300]
-            assert view.count(PAIRS[first][0], None) == len(PAIRS) - first
 
     with closing(state.view()) as view, ThreadPoolExecutor(3) as pool:
         readers = [pool.submit(read, seed) for seed in range(3)]
@@ -115,15 +114,6 @@ def test_only_written_keys_are_looked_up_with_the_cursor_and_a_gap_only_once(sta
         state.write([(b"00001", b"new")], ())
         assert not any(view.get(key) or view.get(b"00001") for key, _ in PAIRS[100:])
         assert cursor.seek.call_count == 2, "misses in two gaps take turns"
-
-
-def test_a_key_that_the_filter_does_not_know_needs_no_cursor(tmp_path):
-    with closing(StateStore.open(tmp_path / "s", create=True, filter_prefix=b"c")) as state:
-        state.write([(b"cdeleted", b"old")], ())
-        with closing(state.view()) as view:
-            state.write((), [b"cdeleted", b"cnever"])
-            view._cursor = cursor = mock.Mock(wraps=view._cursor)
-            assert (view.get(b"cnever"), view.get(b"cdeleted"), cursor.seek.call_count) == (None, b"old", 1)
 
 
 def test_a_memtable_of_a_rewrite_spans_from_the_first_key(state):
@@ -153,7 +143,7 @@ def test_a_closed_view_gives_no_answer(state):
     begun = view.iterate(b"", None)
     next(begun)
     view.close()
-    for read in (lambda: view.get(b"00002"), lambda: view.count(b"", None), lambda: list(begun)):
+    for read in (lambda: view.get(b"00002"), lambda: next(view.iterate(b"", None)), lambda: list(begun)):
         with pytest.raises(RuntimeError, match="closed"):
             read()
 
@@ -196,11 +186,3 @@ def test_views_stay_right_when_more_is_written_than_is_remembered(state, monkeyp
     assert notes.forgotten_view
     views = view = None
     assert not notes.newer | notes.older
-
-
-@pytest.mark.parametrize("stop", [None, b"04"])
-def test_a_count_is_exact_wherever_it_ends(state, stop):
-    with closing(state.view()) as view:
-        keys = [key for key, _ in PAIRS if stop is None or key < stop]
-        for count in (*range(1, 120), *range(1070, 1110)):
-            assert view.count(keys[-count], stop) == count

@@ -189,7 +189,7 @@ async def test_a_stalled_range_stream_gives_up_its_view(served: Served) -> None:
     long_reads = served.node.disk_budget.long_reads
     await eventually(lambda: long_reads.has_old(math.inf))
     long_reads.end_old(math.inf)
-    await eventually(lambda: not views[0].count(b"", None))  # a closed view in memory is empty
+    await eventually(lambda: not any(views[0].iterate(b"", None)))  # a closed view in memory is empty
 
     async def read_on() -> None:
         while await stream.read():

@@ -23,7 +23,6 @@ READS = {
     "iterate": lambda source: list(source.iterate(b"", None)),
     "iterate within": lambda source: list(source.iterate(KEY, KEY + b"\0")),
     "reverse": lambda source: list(source.iterate(b"", None, reverse=True)),
-    "count": lambda source: source.count(b"", None),
 }
 
 

@@ -44,7 +44,7 @@ def reads(state: StateStore) -> Iterator[tuple[Callable[[], object], object]]:
                 pairs = [pair for pair in NEW.items() if start <= pair[0] < (stop or b"z")]
                 yield partial(listed, start, stop, False), pairs
                 yield partial(listed, start, stop, True), pairs[::-1]
-                yield partial(view.count, start, stop), len(pairs)
+                yield lambda span=(start, stop): list(view.iterate(*span)), pairs
 
 
 def damage_everywhere(directory: Path, *, while_open: bool) -> None:
@@ -58,7 +58,7 @@ def damage_everywhere(directory: Path, *, while_open: bool) -> None:
         (copy / table.name).write_bytes(content if while_open else damaged)
         with (
             suppress(CorruptRecord),
-            closing(StateStore.open(copy, create=False, filter_prefix=b"k", options=OPTIONS)) as state,
+            closing(StateStore.open(copy, create=False, options=OPTIONS)) as state,
         ):
             with (copy / table.name).open("r+b") as file:
                 file.write(damaged)
@@ -93,9 +93,7 @@ def test_damage_is_not_taken_for_the_end(tmp_path: Path, reverse: bool) -> None:
         with pytest.raises(CorruptRecord):
             list(state.iterate(b"", None, reverse=reverse))
         with pytest.raises(CorruptRecord):
-            view.count(b"", None)
-    with pytest.raises(CorruptRecord):  # or else the filter of keys would lack some
-        StateStore.open(tmp_path, create=False, filter_prefix=b"k")
+            list(view.iterate(b"", None, reverse=reverse))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,38 @@
+"""Reads keys into the index of live keys (`raftkv.state.index`), after a start and when reads ask for them.
+
+A thread does the reading, because LevelDB may step over a million deleted keys in one call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.tasks import Spawn, to_thread_uncancellable
+from raftkv.state.machine import StateMachine
+
+
+class IndexLoader:
+    """Runs the loads of one node, one at a time."""
+
+    def __init__(self, storage: NodeStorage, spawn: Spawn) -> None:
+        self._storage, self._spawn = storage, spawn
+        self._is_loading = False
+
+    def work(self) -> None:
+        """Start the loads that the index wants. Call this often, also right after a batch of entries."""
+        machine = self._storage.machine
+        if machine.index.wants_load and not self._is_loading and not machine.is_applying:
+            self._is_loading = True
+            self._spawn(self._load(machine), "index")
+
+    async def _load(self, machine: StateMachine) -> None:
+        try:
+            while machine is self._storage.machine and not machine.is_applying and (load := machine.index.begin_load()):
+                with contextlib.closing(machine.view()) as view:
+                    await to_thread_uncancellable(load.read, view)
+                machine.index.finish_load(load)
+        except Exception as error:  # noqa: BLE001 - the state could not be read
+            self._storage.exit_fatal(error)
+        finally:
+            self._is_loading = False

@@ -1,0 +1,158 @@
+"""The pieces of the index of live keys. Each covers the keys from its `first` up to the `first` of the next one.
+
+A `Page` has its keys in memory. A `Summary` takes its place when memory is short, and leaves the keys in the store.
+An index changes only the pieces that it is the `owner` of, because snapshots share the others.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from raftkv.state.keys import CREATE_REVISION
+
+Pair = tuple[bytes, bytes]
+"""A key and its metadata."""
+
+KEY_OVERHEAD_BYTES: Final = 160
+"""The memory of a key in a page besides its own bytes: two objects, and a place in three lists and an array."""
+PAGE_OVERHEAD_BYTES: Final = 400
+FINGERPRINT_BYTES: Final = 2
+_SORTED_AT_ONCE: Final = 16  # so few keys are sorted faster than they are found in the order of the whole page
+
+
+class Page:
+    """Neighbouring live keys with their metadata, in key order."""
+
+    __slots__ = ("_by_creation", "count", "first", "is_used", "keys", "metas", "owner", "size_bytes")
+
+    def __init__(self, first: bytes, keys: list[bytes], metas: list[bytes], owner: object) -> None:
+        self.first, self.keys, self.metas, self.owner = first, keys, metas, owner
+        self.count = len(keys)
+        self.size_bytes = PAGE_OVERHEAD_BYTES + len(first) + sum(map(len, keys)) + KEY_OVERHEAD_BYTES * len(keys)
+        self.is_used = False
+        """Whether the page was used since the index last looked for memory to free."""
+        # The create revisions in ascending order, and their keys. Only pages that are read in this order have them.
+        self._by_creation: tuple[array[int], list[bytes]] | None = None
+
+    def copy(self, owner: object) -> Page:
+        """Return a page with the same content that `owner` may change."""
+        page = Page(self.first, self.keys[:], self.metas[:], owner)
+        if (order := self._by_creation) is not None:
+            page._by_creation = order[0][:], order[1][:]
+        return page
+
+    def bounds(self, start: bytes, stop: bytes | None) -> tuple[int, int]:
+        """Return the positions of the keys in [start, stop)."""
+        low = bisect_left(self.keys, start)
+        return low, self.count if stop is None else bisect_left(self.keys, stop, low)
+
+    def insert(self, position: int, key: bytes, key_meta: bytes) -> int:
+        """Add a key, and return the growth in bytes."""
+        self.keys.insert(position, key)
+        self.metas.insert(position, key_meta)
+        self.count += 1
+        if self._by_creation is not None:
+            revisions, keys = self._by_creation
+            revision, rank = _rank(revisions, keys, key, key_meta)
+            revisions.insert(rank, revision)
+            keys.insert(rank, key)
+        self.size_bytes += (growth := len(key) + KEY_OVERHEAD_BYTES)
+        return growth
+
+    def remove(self, position: int) -> int:
+        """Remove a key, and return the bytes that this frees."""
+        key, key_meta = self.keys.pop(position), self.metas.pop(position)
+        self.count -= 1
+        if self._by_creation is not None:
+            revisions, keys = self._by_creation
+            _, rank = _rank(revisions, keys, key, key_meta)
+            del revisions[rank], keys[rank]
+        self.size_bytes -= (freed := len(key) + KEY_OVERHEAD_BYTES)
+        return freed
+
+    def by_creation(
+        self, start: bytes, stop: bytes | None, oldest: int, newest: int, limit: int, *, descending: bool
+    ) -> tuple[list[tuple[int, bytes]], int]:
+        """Find the first `limit` keys of [start, stop) by creation, among the create revisions `oldest` to `newest`.
+
+        Returns:
+            (create revision, key) for these keys and perhaps for more, and the cost.
+        """
+        low, high = self.bounds(start, stop)
+        if high - low <= _SORTED_AT_ONCE:
+            found = zip(map(_created, self.metas[low:high]), self.keys[low:high], strict=True)
+            return [each for each in found if oldest <= each[0] <= newest], 1
+        cost = 1
+        if self._by_creation is None:  # any thread may do this, because a page that threads can see never changes
+            order = sorted(zip(map(_created, self.metas), self.keys, strict=True))
+            self._by_creation = array("q", [revision for revision, _ in order]), [key for _, key in order]
+            cost += self.count // 4
+        revisions, keys = self._by_creation
+        ranks = range(bisect_left(revisions, oldest), bisect_right(revisions, newest))
+        taken: list[tuple[int, bytes]] = []
+        for rank in reversed(ranks) if descending else ranks:
+            # Keys of one revision are in key order in both directions, so a descending read needs them all.
+            if len(taken) >= limit and not (descending and revisions[rank] == taken[-1][0]):
+                break
+            if start <= (key := keys[rank]) and (stop is None or key < stop):
+                taken.append((revisions[rank], key))
+        return taken, cost + len(taken) // 8
+
+    def summary(self, owner: object) -> Summary:
+        """Return what remains of this page when its memory is needed."""
+        return Summary(self.first, self.count, fingerprints(self.keys), owner)
+
+
+class Summary:
+    """Stands for keys that are only in the store.
+
+    `count` is their number, or None if they have not been read since the start. `fingerprints` has one character for
+    each key, which shows for most other keys that they do not exist. It is None if even that would take too much.
+    """
+
+    __slots__ = ("count", "fingerprints", "first", "misses", "owner")
+
+    def __init__(self, first: bytes, count: int | None, fingerprints: str | None, owner: object) -> None:
+        self.first, self.count, self.fingerprints, self.owner = first, count, fingerprints, owner
+        self.misses = 0
+        """How many range reads have gone to the store for these keys."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that this object takes."""
+        return PAGE_OVERHEAD_BYTES + len(self.first) + FINGERPRINT_BYTES * len(self.fingerprints or "")
+
+    def copy(self, owner: object) -> Summary:
+        """Return a summary with the same content that `owner` may change."""
+        summary = Summary(self.first, self.count, self.fingerprints, owner)
+        summary.misses = self.misses
+        return summary
+
+
+def fingerprints(keys: Iterable[bytes]) -> str:
+    """Return the fingerprints of `keys`. A `str` is the only sequence of 16-bit numbers that Python searches in C."""
+    return "".join([chr(hash(key) & 0xFFFF) for key in keys])
+
+
+def pages_of(first: bytes, pairs: list[Pair], keys_max: int, bytes_max: int, owner: object) -> Iterator[Page]:
+    """Cut sorted pairs into pages, of which there is at least one. Only a page with one key exceeds `bytes_max`."""
+    page = Page(first, [key for key, _ in pairs], [key_meta for _, key_meta in pairs], owner)
+    if page.count <= 1 or (page.count <= keys_max and page.size_bytes <= bytes_max):
+        yield page
+        return
+    size = min(keys_max, page.count // 2)
+    for low in range(0, page.count, size):
+        yield from pages_of(pairs[low][0] if low else first, pairs[low : low + size], keys_max, bytes_max, owner)
+
+
+def _created(key_meta: bytes) -> int:
+    revision: int = CREATE_REVISION.unpack(key_meta)[0]
+    return revision
+
+
+def _rank(revisions: array[int], keys: list[bytes], key: bytes, key_meta: bytes) -> tuple[int, int]:
+    revision = _created(key_meta)
+    return revision, bisect_left(keys, key, bisect_left(revisions, revision), bisect_right(revisions, revision))

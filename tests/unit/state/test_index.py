@@ -1,0 +1,294 @@
+"""The index of live keys gives the answers of the store at any size, and spares it the history."""
+
+from __future__ import annotations
+
+import tracemalloc
+from random import Random
+
+import pytest
+
+from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, TxnRequest
+from raftkv.replica.scrub import ScrubPass
+from raftkv.state.index import live_index
+from raftkv.state.index.pages import Page, Summary
+from raftkv.state.machine import StateMachine
+from raftkv.state.mvcc import Reader
+from raftkv.state.ranges import read_range
+from raftkv.state.responses import Encoder
+from raftkv.state.results import Outline, Read
+from raftkv.state.steps import finish
+from tests.unit.state.driver import Driver, answer, group, op
+from tests.unit.state.test_steps import CountingStore, K, filled
+
+MIB = 1 << 20
+
+
+def listed(reader: Reader, request: RangeRequest) -> RangeResponse:
+    """Serve a range as a node does."""
+    response = RangeResponse(header={"revision": reader.revision})
+    read = Read(request, reader.cutoff(reader.check_revision(request.revision)))
+    return RangeResponse.FromString(
+        b"".join(finish(Encoder(1 << 30, 1 << 30).encode(reader, Outline(response, [read]))))
+    )
+
+
+def scrubbed(machine: StateMachine) -> str:
+    scrub_pass = ScrubPass(machine, 0)
+    while scrub_pass.step():
+        pass
+    return scrub_pass.problem
+
+
+def put_all(kv: Driver, keys, value: bytes = b"v") -> None:
+    kv.apply(*(PutRequest(key=key, value=value) for key in keys))
+
+
+def reads_of(kv: Driver, action) -> int:
+    kv.store.reads = 0
+    action()
+    return kv.store.reads
+
+
+class History:
+    """Random commands and reads on a state with a small index, and on one whose readers ignore theirs."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = Random(seed)
+        self.bytes_max = rng.choice((0, 6000, 20_000, 40_000, MIB))
+        self.real, self.model = Driver(index_bytes_max=self.bytes_max), Driver(index_bytes_max=0)
+        self.old_readers: list[tuple[Reader, Reader]] = []
+        self.load = None
+        self.page: RangeRequest | None = None
+
+    def key(self) -> bytes:
+        return b"%d/%d" % (self.rng.randrange(4), self.rng.randrange(60))
+
+    def span(self) -> dict[str, bytes]:
+        low, high = sorted((self.key(), self.key()))
+        start, stop = self.rng.choice(((low, high), (high, low), (low, b"\0"), (low[:2], low[:1] + b"0")))
+        return {"key": start, "range_end": stop}
+
+    def request(self) -> RangeRequest:
+        rng, machine = self.rng, self.model.machine
+        past = rng.randint(max(machine.compact_revision, 1), machine.revision)
+        order = rng.choice(("ASCEND", "DESCEND"))
+        return RangeRequest(
+            **self.span(),
+            limit=rng.choice((0, 1, 3, 20)),
+            revision=rng.choice((0, 0, 0, past, max(past, machine.revision - 2))),
+            **rng.choice(({}, {}, {"count_only": True}, {"keys_only": True})),
+            **rng.choice(({}, {"sort_order": order}, {"sort_order": order, "sort_target": "CREATE"})),
+            **rng.choice(({}, {}, {"max_create_revision": past}, {"min_create_revision": past})),
+        )
+
+    def command(self):
+        rng = self.rng
+        puts = [op(PutRequest(key=key, value=b"t")) for key in sorted({self.key() for _ in range(rng.randrange(25))})]
+        is_empty = Compare(**self.span(), target="CREATE", result="EQUAL", create_revision=0)
+        commands = {
+            PutRequest: (20, {"key": self.key(), "value": rng.randbytes(3)}),
+            DeleteRangeRequest: (8, self.span() if rng.random() < 0.15 else {"key": self.key()}),
+            TxnRequest: (5, {"compare": [is_empty], "success": puts[:1], "failure": [*puts, op(self.request())]}),
+        }
+        (kind,) = rng.choices(list(commands), [weight for weight, _ in commands.values()])
+        return kind(**commands[kind][1])
+
+    def compare(self, real: Reader, model: Reader) -> None:
+        request, key = self.request(), self.key()
+        if request.revision and not model.compact_revision <= request.revision <= model.revision:
+            request.revision = model.revision - 1 if model.revision - 1 > model.compact_revision else 0
+        assert listed(real, request) == read_range(model.without_index(), request), request
+        assert real.live(key) == model.without_index().live(key)
+
+    def next_page(self) -> None:
+        page, reader = self.page, self.model.machine.reader().without_index()
+        if page is None or page.revision < reader.compact_revision:
+            page = self.page = RangeRequest(key=b"0", range_end=b"\0", limit=7, revision=reader.revision)
+        response = listed(self.real.machine.reader(), page)
+        assert response == read_range(reader, page)
+        self.page = page if response.more else None
+        if response.more:
+            page.key = response.kvs[-1].key + b"\0"
+
+    def keep_readers(self) -> None:
+        machines = self.real.machine, self.model.machine
+        self.old_readers = [*self.old_readers[-2:], tuple(each.reader(each.view()) for each in machines)]
+
+    def finish_load(self) -> None:
+        if self.load is not None and self.rng.random() < 0.4:
+            self.real.machine.index.finish_load(self.load)
+            self.load = None
+
+    def step(self) -> None:
+        rng, real, model = self.rng, self.real.machine, self.model.machine
+        real.step_cost, real.spill_changes = rng.choice((1, 128)), rng.choice((3, 1000))
+        entry = (model.applied_index + 1, 1, [group(*(self.command() for _ in range(rng.randint(1, 6))))])
+        steps = real.apply_steps([entry], None, lambda: rng.random() < 0.1)
+        try:
+            while True:
+                next(steps)
+                self.compare(real.reader(), model.reader())
+                self.finish_load()
+                real.index.trim()
+                if rng.random() < 0.2:
+                    self.keep_readers()
+        except StopIteration as stop:
+            results = stop.value[0][0]
+        assert list(map(answer, results)) == list(map(answer, model.apply(*entry)[0]))
+        assert real.rolling_hash == model.rolling_hash
+        assert real.index.size_bytes <= max(self.bytes_max, 1000)
+        for readers in ((real.reader(), model.reader()), *self.old_readers):
+            self.compare(*readers)
+        self.next_page()
+        self.finish_load()
+        if self.load is None and (load := real.index.begin_load()):
+            load.read(real.view())
+            self.load = load
+        if rng.random() < 0.1:
+            self.keep_readers()
+            assert not scrubbed(real)
+        if rng.random() < 0.03:
+            for each in (self.real, self.model):
+                each.compact(max(1, model.revision - 10))
+                each.sweep()
+        if rng.random() < 0.02:
+            self.real.machine, self.load = StateMachine(self.real.store, self.bytes_max), None
+
+
+@pytest.mark.parametrize("seed", [*range(15), *(pytest.param(n, marks=pytest.mark.full) for n in range(15, 200))])
+def test_the_index_answers_as_the_store_does(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    history = History(seed)
+    monkeypatch.setattr(live_index, "PAGE_KEYS_MAX", history.rng.choice((2, 8, 16, 64)))
+    monkeypatch.setattr(live_index, "LOAD_KEYS_MAX", history.rng.choice((3, 4096)))
+    for _ in range(80):
+        history.step()
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_list_reads_only_the_values_that_have_changed(in_thread: bool) -> None:
+    kv = filled(1000)
+
+    def list_all() -> None:
+        assert len(listed(kv.machine.reader(kv.machine.view() if in_thread else None), RangeRequest(**K)).kvs) == 1000
+
+    kv.store.view = lambda: kv.store  # so that the reads of views are counted
+    assert [reads_of(kv, list_all) for _ in range(2)] == [1000, 0]
+    put_all(kv, [b"k/000007"] * 50)
+    assert reads_of(kv, list_all) == 1
+
+
+def test_locks_counts_and_the_ends_of_a_queue_need_no_store() -> None:
+    kv = filled(3000)
+    take = Compare(key=b"orders/1/pay/", range_end=b"orders/1/pay0", target="CREATE", result="EQUAL")
+
+    def use() -> None:
+        assert kv.txn([take], [PutRequest(key=b"orders/1/pay/7", lease=7)]).succeeded
+        assert kv.range(**K, count_only=True).count == 3000
+        for order, key in (("ASCEND", b"k/000000"), ("DESCEND", b"k/002999")):
+            for target in ("KEY", "CREATE"):
+                found = kv.range(**K, limit=1, keys_only=True, sort_order=order, sort_target=target)
+                assert (found.kvs[0].key, found.count) == (key, 3000)
+
+    assert reads_of(kv, use) == 0
+
+
+@pytest.mark.parametrize("history", [0, 3000])
+def test_later_pages_pay_for_what_has_changed_since_the_first(history: int) -> None:
+    kv = filled(600)
+    put_all(kv, (b"k/%06d/lock" % number for number in range(history)))
+    kv.apply(*(DeleteRangeRequest(key=b"k/%06d/lock" % number) for number in range(history)))
+    revision, kv.store.reads = kv.machine.revision, 0
+    for first in range(0, 600, 100):
+        kv.apply(PutRequest(key=b"k/%06d/new" % first), DeleteRangeRequest(key=b"k/%06d" % (first + 5)))
+        page = kv.range(b"k/%06d" % first, b"k0", limit=100, revision=revision, keys_only=True)
+        assert [each.key for each in page.kvs] == [b"k/%06d" % number for number in range(first, first + 100)]
+        assert page.count == 600 - first
+    assert kv.store.reads == 6 * 3  # two records and one history entry for each page
+
+
+def test_a_quiet_range_at_an_old_revision_does_not_pay_for_all_later_changes() -> None:
+    kv = filled(10)
+    revision = kv.machine.revision
+    put_all(kv, [b"other"] * 5000)
+    assert reads_of(kv, lambda: kv.range(**K, revision=revision)) < 500
+
+
+def test_beyond_the_limit_new_keys_need_no_lookup_and_busy_ranges_return() -> None:
+    kv = Driver(CountingStore(), MIB)
+    for first in range(0, 20_000, 1000):
+        put_all(kv, (b"k/%06d" % number for number in range(first, first + 1000)))
+    index = kv.machine.index
+    assert index.size_bytes <= MIB
+    assert 3000 < index.keys_in_memory < 7000
+    assert reads_of(kv, lambda: put_all(kv, (b"k/%06d/new" % number for number in range(0, 20_000, 20)))) < 30
+    assert reads_of(kv, lambda: kv.range(**K, count_only=True)) < 300
+    assert len(kv.range(**K, keys_only=True).kvs) == 21_000
+    assert not index.wants_load, "one pass over all keys must not displace the others"
+    cold = next(piece.first for piece in index._pieces[1:] if isinstance(piece, Summary))
+    reads = []
+    for _ in range(6):
+        reads.append(reads_of(kv, lambda: kv.range(cold, cold + b"0", keys_only=True)))
+        kv.machine.load_index()
+    assert reads[0] > 0 == reads[-1]
+
+
+def test_a_start_reads_few_keys_and_loads_read_the_rest(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_index, "LOAD_KEYS_MAX", 100)
+    store = filled(2000).store
+    machine = StateMachine(store)
+    assert (machine.index.keys_in_memory, store.reads < 600) == (500, True)
+    machine.load_index(100)
+    assert (machine.index.keys_in_memory, machine.index.wants_load) == (2000, False)
+
+
+@pytest.mark.parametrize("key_bytes", [10, 3000, 200_000])
+def test_the_limit_is_that_of_the_real_memory(key_bytes: int) -> None:
+    kv, count = Driver(index_bytes_max=MIB), 6 * MIB // (key_bytes + 400)
+    keys = [(b"%d" % number).rjust(key_bytes, b"k") for number in range(count)]
+    tracemalloc.start()
+    try:
+        for first in range(0, count, 500):
+            put_all(kv, keys[first : first + 500], bytes(100))
+        listed(kv.machine.reader(), RangeRequest(key=b"k", range_end=b"l", limit=3000))
+        kv.machine.index.trim()
+        before, claimed = tracemalloc.get_traced_memory()[0], kv.machine.index.size_bytes
+        del kv.machine.index
+        freed = before - tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert 0 < freed <= claimed <= MIB
+
+
+def test_the_pages_of_deleted_keys_go() -> None:
+    kv = filled(5000)
+    kv.delete(b"k/000002", b"k0")
+    assert kv.machine.index.size_bytes < 1500
+
+
+def test_a_repeated_list_that_is_too_long_keeps_some_hits() -> None:
+    kv = Driver(CountingStore(), MIB)
+    put_all(kv, (b"k/%03d" % number for number in range(400)), bytes(1000))
+    reads = [reads_of(kv, lambda: listed(kv.machine.reader(), RangeRequest(**K))) for _ in range(3)]
+    assert reads[0] == 400
+    assert 0 < reads[2] < 200
+
+
+@pytest.mark.parametrize("fault", ["metadata", "lost key", "count", "fingerprint", "encoded key"])
+def test_the_scrub_finds_a_wrong_index(fault: str) -> None:
+    kv = Driver(index_bytes_max=100_000)
+    put_all(kv, (b"k/%04d" % number for number in range(1000)))
+    listed(kv.machine.reader(), RangeRequest(**K, limit=5))
+    index = kv.machine.index
+    page, summary = (next(piece for piece in index._pieces if isinstance(piece, kind)) for kind in (Page, Summary))
+    assert not scrubbed(kv.machine)
+    if fault == "metadata":
+        page.metas[3] = page.metas[4]
+    elif fault == "lost key":
+        page.remove(page.count - 1)
+    elif fault == "count":
+        summary.count += 1
+    elif fault == "fingerprint":
+        summary.fingerprints = chr(ord(summary.fingerprints[0]) ^ 1) + summary.fingerprints[1:]
+    else:
+        index.encoded.by_meta[next(iter(index.encoded.by_meta))] += b"x"
+    assert scrubbed(kv.machine) == "the index in memory differs from the stored keys"
