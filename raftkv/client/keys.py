@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import fields
 from typing import Final, Protocol, TypeAlias
 
 from raftkv._pb import common_pb2
@@ -15,6 +16,10 @@ Text: TypeAlias = str | bytes
 """Keys and values: bytes, or text that is encoded as UTF-8."""
 
 _HINTS: Final = {"value": "; `put_json` and `Json().dumps` encode other values"}
+# The descriptors of the slots. A field that is added to `KeyValue` makes this line fail until it is set too.
+_set_key, _set_value, _set_create_revision, _set_mod_revision, _set_version, _set_lease = (
+    vars(KeyValue)[field.name].__set__ for field in fields(KeyValue)
+)
 
 
 class _HasId(Protocol):
@@ -114,12 +119,12 @@ class Namespace:
 
     def unprefixed_item(self, kv: common_pb2.KeyValue) -> KeyValue:
         """Convert a key-value pair from the server, removing the namespace prefix."""
-        key = kv.key
-        return KeyValue(
-            key[len(self.prefix) :] if self.prefix else key,
-            kv.value,
-            kv.create_revision,
-            kv.mod_revision,
-            kv.version,
-            kv.lease,
-        )
+        # With the constructor of the frozen dataclass, decoding a list of keys would take nearly twice as long.
+        item = object.__new__(KeyValue)
+        _set_key(item, kv.key[len(self.prefix) :] if self.prefix else kv.key)
+        _set_value(item, kv.value)
+        _set_create_revision(item, kv.create_revision)
+        _set_mod_revision(item, kv.mod_revision)
+        _set_version(item, kv.version)
+        _set_lease(item, kv.lease)
+        return item
