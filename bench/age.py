@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import gc
 import statistics
 import sys
 import tempfile
@@ -63,6 +64,7 @@ async def take_turn(name: str, cluster: AsyncLocalCluster, app: Application, cou
 
 async def compare(name: str, sides: Sides, options: Options) -> dict[str, float]:
     """Both get the same number of calls, so that their live keys stay the same."""
+    gc.collect()  # otherwise one of the clients would pay for the garbage of earlier rows
     cold = {age: await take_turn(name, *side, 1) for age, side in sides.items()}
     slowest_us = max([(await take_turn(name, *side, 1))["wall_us"] for side in sides.values()])
     count = max(1, round(options.seconds * 1e6 / slowest_us))

@@ -15,6 +15,7 @@ from bench.kit.commands import Commands
 from bench.kit.load import commit_all
 from raftkv import AsyncClient, Delete, Get, Key, Put, recipes
 from raftkv.bench.callers import share_out
+from raftkv.lock_keys import contender_key
 
 VALUE = b"v" * 256
 KEYS, HOT, ORDERS = "app/keys/", "app/keys/0000000", "app/orders/"
@@ -85,7 +86,7 @@ class Application:
             (10, lambda _: self.queue.put(VALUE)),
             (10, lambda _: self.priority_queue.put(VALUE)),
             (10, lambda number: self.log.append(number)),
-            (20, lambda number: hold(client.lock(f"{ORDERS}{number}", ttl=TTL_S))),
+            (20, self._leave_locked),
             (100, lambda _: hold(self.registry.register("web", "127.0.0.1:80", ttl=TTL_S))),
             (100, lambda _: self.saga.start(new_id())),
             (100, self._schedule),
@@ -95,6 +96,11 @@ class Application:
         if not before:
             await client.put("app/settings", "{}")
             self.cache = await hold(recipes.Cache(client, "app/prices", nothing))
+
+    async def _leave_locked(self, number: int) -> None:
+        """Have a lock held as if by another process. Its upkeep in this one would be charged to the calls."""
+        lease = (await self.client.grant_lease(TTL_S)).id
+        await self.client.put(contender_key(f"{ORDERS}{number}".encode(), lease), "holder", lease=lease)
 
     async def _schedule(self, number: int) -> None:
         """Start a job, and wait until it has run once."""
