@@ -251,7 +251,7 @@ class Overlay:
             for step in self.reader(compact_revision=-1).scan(start, stop, self._now()):
                 found.append(step)
                 yield step[1]
-                if (cost_left := cost_left - step[1]) <= 0:
+                if step[0] and (cost_left := cost_left - step[1]) <= 0:  # only a key moves `start` on
                     break
             for pairs, cost in found:
                 for key, key_meta in pairs:

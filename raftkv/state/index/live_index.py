@@ -304,8 +304,8 @@ class LiveIndex:
         return [*pages]
 
     def _merge_pages(self, number: int) -> None:
-        """Join a small page with a neighbour, if the two make at most half a page."""
-        for low in range(max(number - 1, 0), min(number + 1, len(self._pieces) - 1)):
+        """Join a small page with its neighbours, where two make at most half a page."""
+        for low in range(min(number, len(self._pieces) - 2), max(number - 2, -1), -1):
             left, right = self._pieces[low : low + 2]
             if (
                 isinstance(left, Page)
@@ -316,7 +316,6 @@ class LiveIndex:
                 page = Page(left.first, left.keys + right.keys, left.metas + right.metas, self._owner)
                 page.is_used = True
                 self._replace(low, low + 2, [page])
-                return
 
     def _change_summary(self, number: int, summary: Summary, key: bytes, *, is_new: bool) -> None:
         if summary.count is None:
@@ -351,8 +350,10 @@ class LiveIndex:
                     self._merge_summaries(number)
             elif piece.is_used:
                 piece.is_used = False
-            else:
+            elif piece.count or not number:
                 self._replace(number, number + 1, [piece.summary(self._owner)])
+            else:  # the piece before it takes over its range, because empty summaries would each cost a seek
+                self._replace(number, number + 1, [])
 
     def _has_too_many_summaries(self) -> bool:
         return self._summary_bytes > self.bytes_max // 2 and len(self._pieces) > 2

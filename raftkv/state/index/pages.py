@@ -143,7 +143,7 @@ def pages_of(first: bytes, pairs: list[Pair], keys_max: int, bytes_max: int, own
     if page.count <= 1 or (page.count <= keys_max and page.size_bytes <= bytes_max):
         yield page
         return
-    size = min(keys_max, page.count // 2)
+    size = min(keys_max, (page.count + 1) // 2)
     for low in range(0, page.count, size):
         yield from pages_of(pairs[low][0] if low else first, pairs[low : low + size], keys_max, bytes_max, owner)
 

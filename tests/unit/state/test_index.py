@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+from itertools import islice
 from random import Random
 
 import pytest
@@ -292,3 +293,29 @@ def test_the_scrub_finds_a_wrong_index(fault: str) -> None:
     else:
         index.encoded.by_meta[next(iter(index.encoded.by_meta))] += b"x"
     assert scrubbed(kv.machine) == "the index in memory differs from the stored keys"
+
+
+def test_a_delete_ends_although_its_first_steps_find_no_key() -> None:
+    kv = filled(1)
+    index = kv.machine.index
+    firsts = [b"", *(b"a/%03d" % number for number in range(400))]
+    index._replace(0, 1, [*(Summary(first, 0, "", None) for first in firsts), Summary(b"k/", 1, None, None)])
+    entry = (kv.machine.applied_index + 1, 1, [group(DeleteRangeRequest(key=b"a", range_end=b"z"))])
+    assert len(list(islice(kv.machine.apply_steps([entry], None, lambda: True), 1000))) < 1000
+    assert kv.values() == {}
+
+
+def test_beyond_the_limit_deleted_keys_leave_no_pieces() -> None:
+    kv = Driver(index_bytes_max=200_000)
+    put_all(kv, (b"e/%04d" % number for number in range(2560)))
+    for step, first in enumerate(Random(1).sample(range(0, 2560, 128), 20)):  # old keys expire while new ones arrive
+        kv.delete(b"e/%04d" % first, b"e/%04d" % (first + 128))
+        put_all(kv, (b"f/%02d/%03d" % (step, number) for number in range(500)))
+    assert len(list(kv.machine.index.parts(b"e/", b"e0"))) < 6
+    assert not scrubbed(kv.machine)
+
+
+def test_a_full_page_is_split_in_halves() -> None:
+    kv = Driver()
+    put_all(kv, (b"%05d" % number for number in Random(1).sample(range(3000), 3000)))
+    assert min(piece.count for piece in kv.machine.index._pieces) >= live_index.PAGE_KEYS_MAX // 2
