@@ -4,10 +4,15 @@ When a lease expires or is revoked, its keys must be found and deleted. Without 
 The scan must step over the tombstone of every deleted key that LevelDB has not compacted yet. Each release of a
 distributed lock deletes a key, so tombstones pile up, and the scan could dominate the cost of removing a lease.
 
+The check of a user's rights to a lease would pay for those tombstones with every lock. So for any other lease, the
+cache notes the ranges that were found to hold all its keys.
+
 The cache is never stale. It even reflects changes that are applied but not yet written to LevelDB.
 """
 
 from __future__ import annotations
+
+from raftkv.state.rights import KeyRanges
 
 LEASES_MAX = 10_000
 """The maximum number of cached leases. A new lease evicts the oldest."""
@@ -20,10 +25,11 @@ KEY_BYTES_MAX = 1024
 class LeaseKeyCache:
     """The keys of recent leases. Call `attach` or `detach` whenever any lease gains or loses a key."""
 
-    __slots__ = ("_keys",)
+    __slots__ = ("_keys", "_within")
 
     def __init__(self) -> None:
         self._keys: dict[int, dict[bytes, None]] = {}  # keys by lease id, oldest lease first
+        self._within: dict[int, KeyRanges] = {}  # by lease id: ranges that hold all its keys
 
     def add_lease(self, lease: int) -> None:
         """Start tracking a new lease, which has no keys yet."""
@@ -34,6 +40,7 @@ class LeaseKeyCache:
     def remove_lease(self, lease: int) -> None:
         """Stop tracking a lease that has expired or was revoked."""
         self._keys.pop(lease, None)
+        self._within.pop(lease, None)
 
     def attach(self, lease: int, key: bytes) -> None:
         """Record that a key is attached to the lease."""
@@ -42,6 +49,8 @@ class LeaseKeyCache:
             keys[key] = None
             if len(keys) > KEYS_MAX or len(key) > KEY_BYTES_MAX:
                 del self._keys[lease]
+        if lease in self._within and self._within[lease].range_containing(key) is None:
+            del self._within[lease]
 
     def detach(self, lease: int, key: bytes) -> None:
         """Record that a key is no longer attached to the lease."""
@@ -53,3 +62,13 @@ class LeaseKeyCache:
         """Return the sorted keys of the lease, or None if they are not cached."""
         keys = self._keys.get(lease)
         return None if keys is None else sorted(keys)
+
+    def note_within(self, lease: int, ranges: KeyRanges) -> None:
+        """Record that all keys of the lease are in `ranges`."""
+        if len(self._within) >= LEASES_MAX:
+            self._within.clear()
+        self._within[lease] = ranges
+
+    def is_noted_within(self, lease: int, ranges: KeyRanges) -> bool:
+        """Return whether `note_within` was told so, and it still holds."""
+        return self._within.get(lease) is ranges

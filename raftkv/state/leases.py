@@ -119,10 +119,14 @@ class Leases:
 
     def is_within(self, source: ReadableStore, lease: int, ranges: KeyRanges) -> bool:
         """Like the function `is_within`, but use the cache if it has the lease."""
-        cached_keys = None if ranges is ALL_KEYS else self._lease_keys.keys_of(lease)
-        if cached_keys is None:
-            return is_within(source, lease, ranges)
-        return all(map(ranges.range_containing, cached_keys))
+        cache = self._lease_keys
+        if ranges is ALL_KEYS or cache.is_noted_within(lease, ranges):
+            return True
+        if (cached_keys := cache.keys_of(lease)) is not None:
+            return all(map(ranges.range_containing, cached_keys))
+        if is_found_within := is_within(source, lease, ranges):
+            cache.note_within(lease, ranges)
+        return is_found_within
 
     def take_events(self) -> list[LeaseEvent]:
         """Return and clear the events since the last call, in order. No events are collected before the first call."""

@@ -12,10 +12,12 @@ from raftkv._pb.kv_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, Requ
 from raftkv._pb.lease_pb2 import LeaseGrantRequest, LeaseRevokeRequest
 from raftkv.state import lease_key_cache
 from raftkv.state.lease_key_cache import LeaseKeyCache
-from raftkv.state.leases import keys_of
+from raftkv.state.leases import is_within, keys_of
 from raftkv.state.machine import StateMachine
+from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import group
+from tests.unit.state.test_steps import filled
 
 LONG = b"l" * lease_key_cache.KEY_BYTES_MAX
 KEYS = (
@@ -65,13 +67,16 @@ def some_request(random: random.Random) -> PutRequest | DeleteRangeRequest | Txn
 @settings(deadline=None)
 def test_cached_keys_equal_the_store(seed: int) -> None:
     chance = random.Random(seed)
-    machine = StateMachine(MemoryStore())
+    machine, ranges = StateMachine(MemoryStore()), KeyRanges([(b"d/", b"d0")])
     for index in range(1, 13):
         requests = [some_request(chance) for _ in range(chance.randrange(1, 5))]
         grants = [LeaseGrantRequest(ID=lease, TTL=9) for lease in LEASES]
         machine.apply(index, 1, [group(*grants, *requests)])
         for lease in LEASES:
             assert machine.lease_keys(lease) == list(keys_of(machine.store, lease))
+            assert machine.lease_is_within(lease, ranges) == is_within(machine.store, lease, ranges)
+        if chance.random() < 0.2:
+            machine = StateMachine(machine.store)
 
 
 def test_the_keys_of_a_recent_lease_are_found_without_the_store() -> None:
@@ -102,3 +107,14 @@ def test_leases_with_many_keys_and_many_leases_are_read_from_the_store(monkeypat
     assert [known.keys_of(lease) for lease in (1, 2, 3)] == [None, None, []]
     known.remove_lease(3)
     assert known.keys_of(3) is None
+
+
+def test_the_rights_to_a_lease_with_many_keys_are_read_from_the_store_once() -> None:
+    kv, ranges = filled(lease_key_cache.KEYS_MAX + 1, lease=7), KeyRanges([(b"k/", b"k0")])
+    assert kv.machine.lease_is_within(7, ranges)
+    kv.put(b"k/new", lease=7)
+    kv.store.reads = 0
+    assert (kv.machine.lease_is_within(7, ranges), kv.store.reads) == (True, 0)
+    assert not kv.machine.lease_is_within(7, KeyRanges([(b"k/", b"k/n")]))
+    kv.put(b"other", lease=7)
+    assert not kv.machine.lease_is_within(7, ranges)
