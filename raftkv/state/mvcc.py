@@ -20,7 +20,7 @@ cutoff sees the changes before it. So a read can also see a transaction's first 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from heapq import merge
 from operator import itemgetter
 
@@ -165,7 +165,14 @@ class Reader:
             return (yield from self.index.count(self._source, start, stop))
         if not self._can_remember(cutoff):
             return (yield from self._count_in_history(start, stop, cutoff)).keys
-        past = yield from self._past(start, stop, cutoff)
+        past = self.index.pasts.find(start, stop, cutoff, self.now)
+        if not isinstance(past, Count):
+            steps = self._race(start, stop, cutoff, past)
+            try:
+                while True:
+                    yield next(steps)[1]
+            except StopIteration as finished:
+                past = finished.value[0]
         if isinstance(past, Difference):
             return (yield from self.index.count(self._source, start, stop)) - past.growth(start)
         if past.start == start:
@@ -178,28 +185,42 @@ class Reader:
         """What a reader finds at a compacted cutoff depends on the sweep, so it must not be shared."""
         return self.index.pasts.bytes_max > 0 and cutoff >= CHANGE_ID.pack(self.compact_revision + 1, 0)
 
-    def _past(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[Past]:
-        """Find the cheaper way to read a range at a past cutoff; see `raftkv.state.index.past`."""
-        pasts = self.index.pasts
-        known = pasts.find(start, stop, cutoff, self.now)
-        if known is not None and (isinstance(known, Count) or known.until == self.now):
-            return known
+    def _race(
+        self, start: bytes, stop: bytes | None, cutoff: bytes, known: Difference | None
+    ) -> Generator[tuple[list[Pair], int], None, tuple[Past, bytes]]:
+        """Read a range at a past cutoff in both ways, until one has finished; see `raftkv.state.index.past`.
+
+        Yields what the history shows, like `scan`. Returns the winner's result, and the start of the other keys.
+        """
+        if known is not None and known.until == self.now:
+            return known, start
+        pasts, live_keys = self.index.pasts, self.index.count_at_least(start, stop)
         base = known or Difference(start, stop, cutoff, cutoff, [], [])
         by_records = base.extended(self._source, self.now, pasts.bytes_max // 2)
-        by_history = self._count_in_history(start, stop, cutoff)
-        records_lead = 2.0 * STEP_COST  # enough for the usual case, in which little has changed
-        while True:
-            try:
-                cost = next(by_records if records_lead > 0 else by_history)
-            except StopIteration as finished:
-                if finished.value is not None:
-                    past: Past = finished.value
-                    pasts.keep(past, outdated=known)
-                    return past
-                records_lead = -float("inf")  # the difference is too large
+        by_history = in_steps(self._walk_at(start, stop, cutoff))
+        # Neither way gets a turn while it cannot win: each revision has a record, and the history visits each live key.
+        records_cost_min: float = CHANGE_ID.unpack(self.now)[0] - CHANGE_ID.unpack(base.until)[0]
+        records_cost = history_cost = keys = 0
+        past: Past | None = None
+        rest = start
+        while past is None:
+            if max(records_cost, records_cost_min) <= STEP_COST + live_keys + history_cost // _HISTORY_LEAD:
+                try:
+                    records_cost += (cost := next(by_records))
+                except StopIteration as finished:
+                    past, records_cost_min = finished.value, float("inf")  # None if the difference is too large
+                else:
+                    yield [], cost
+            elif (step := next(by_history, None)) is None:
+                past = Count(start, stop, cutoff, keys)
             else:
-                records_lead += -cost if records_lead > 0 else cost / _HISTORY_LEAD
-                yield cost
+                if pairs := step[0]:
+                    keys, rest = keys + len(pairs), pairs[-1][0] + b"\0"
+                history_cost += step[1]
+                yield step
+        if known is not None or live_keys or history_cost >= STEP_COST:  # a small read must not displace a long list
+            pasts.keep(past, outdated=known)
+        return past, rest
 
     def _count_in_history(self, start: bytes, stop: bytes | None, cutoff: bytes) -> Steps[Count]:
         keys = 0
@@ -211,16 +232,12 @@ class Reader:
     def _scan_past(
         self, start: bytes, stop: bytes | None, cutoff: bytes, keys_per_cost: int
     ) -> Iterator[tuple[list[Pair], int]]:
-        past = None
-        if self._can_remember(cutoff):
-            steps = self._past(start, stop, cutoff)
-            try:
-                while True:
-                    yield [], next(steps)
-            except StopIteration as finished:
-                past = finished.value
-        if not isinstance(past, Difference):
+        known = self.index.pasts.find(start, stop, cutoff, self.now)
+        if isinstance(known, Count) or not self._can_remember(cutoff):
             yield from in_steps(self._walk_at(start, stop, cutoff))
+            return
+        past, start = yield from self._race(start, stop, cutoff, known)
+        if isinstance(past, Count):
             return
         deleted, low = past.deleted, bisect_left(past.deleted, start)
         for pairs, cost in self.index.scan(self._source, start, stop, keys_per_cost):

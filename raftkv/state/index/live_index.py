@@ -176,6 +176,11 @@ class LiveIndex:
                         yield cost
         return total
 
+    def count_at_least(self, start: bytes, stop: bytes | None) -> int:
+        """Return a lower bound of `count` without reading anything."""
+        high = len(self._firsts) if stop is None else bisect_right(self._firsts, stop) - 1
+        return sum(filter(None, map(_count_of, self._pieces[bisect_left(self._firsts, start) : high])))
+
     def by_creation(
         self, start: bytes, stop: bytes | None, oldest: int, newest: int, limit: int, *, descending: bool
     ) -> Steps[list[bytes] | None]:

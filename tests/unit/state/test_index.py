@@ -12,6 +12,7 @@ from raftkv._pb.kv_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequ
 from raftkv.replica.scrub import ScrubPass
 from raftkv.state.index import live_index
 from raftkv.state.index.pages import Page, Summary
+from raftkv.state.index.past import KEPT_MAX, Pasts
 from raftkv.state.machine import StateMachine
 from raftkv.state.mvcc import Reader
 from raftkv.state.ranges import read_range
@@ -211,7 +212,37 @@ def test_a_quiet_range_at_an_old_revision_does_not_pay_for_all_later_changes() -
     kv = filled(10)
     revision = kv.machine.revision
     put_all(kv, [b"other"] * 5000)
-    assert reads_of(kv, lambda: kv.range(**K, revision=revision)) < 500
+    assert reads_of(kv, lambda: kv.range(**K, revision=revision)) == 10  # the values
+
+
+def test_a_list_at_an_old_revision_reads_its_history_once() -> None:
+    kv = filled(1000)
+    revision = kv.machine.revision
+    put_all(kv, [*(b"k/%06d" % number for number in range(1000)), *[b"other"] * 2000])
+    assert reads_of(kv, lambda: kv.range(**K, revision=revision, keys_only=True)) == 1000
+
+
+@pytest.mark.parametrize("count_only", [False, True])
+def test_the_records_take_over_in_the_middle_of_the_history(count_only: bool) -> None:
+    kv = filled(100)
+    put_all(kv, gone := [b"k/%06d/%d" % (number % 100, number) for number in range(2000)])
+    kv.apply(*(DeleteRangeRequest(key=key) for key in gone))
+    request = RangeRequest(**K, revision=kv.machine.revision, count_only=count_only)
+    put_all(kv, (b"k/%06d" % number for number in range(200)))
+    kv.apply(*(DeleteRangeRequest(key=b"k/%06d" % number) for number in range(0, 100, 3)))
+    assert reads_of(kv, lambda: kv.call(request)) < 1500
+    kv.machine.index.pasts = Pasts(MIB)
+    assert kv.call(request) == read_range(kv.machine.reader().without_index(), request)
+
+
+def test_small_reads_of_the_past_do_not_displace_a_list() -> None:
+    kv = filled(1000)
+    page = RangeRequest(**K, limit=10, revision=kv.machine.revision, keys_only=True)
+    put_all(kv, [b"other"] * 300)
+    kv.call(page)
+    for number in range(2 * KEPT_MAX):
+        kv.range(b"k/%06d" % number, b"k/%06d" % (number + 1), revision=page.revision)
+    assert reads_of(kv, lambda: kv.call(page)) == 0
 
 
 def test_beyond_the_limit_new_keys_need_no_lookup_and_busy_ranges_return() -> None:
