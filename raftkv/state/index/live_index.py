@@ -76,7 +76,8 @@ class LiveIndex:
         self._firsts = [b""]  # the `first` of each piece, for `bisect`
         self._shares_lists = False  # whether a snapshot has these two lists too
         self._page_bytes, self._summary_bytes = 0, self._pieces[0].size_bytes
-        self._hand = 0  # the position of the next piece that `_trim` looks at
+        self._hand = 0  # the position of the next piece that `trim` looks at
+        self._counted_keys = 0  # of all pieces, when the hand last came round
         self._wanted: dict[bytes, None] = {b"": None}  # keys of the summaries to load; snapshots add to it too
         self._load: Load | None = None
         self._undo: list[tuple[bytes, bytes | None, bytes | None]] | None = None  # the batch's calls of `set`, reversed
@@ -347,8 +348,10 @@ class LiveIndex:
         """Free memory until the index is within its limit. Reads add to it too, so call this now and then."""
         self.encoded.renew()
         while self.size_bytes > self.bytes_max and (self._page_bytes or self._has_too_many_summaries()):
-            number = self._hand % len(self._pieces)
-            self._hand = number + 1
+            if self._hand >= len(self._pieces):
+                self._hand, self._counted_keys = 0, self.count_at_least(b"", None)
+            number = self._hand
+            self._hand += 1
             piece = self._pieces[number]
             if not isinstance(piece, Page):
                 if self._has_too_many_summaries():
@@ -364,10 +367,16 @@ class LiveIndex:
         return self._summary_bytes > self.bytes_max // 2 and len(self._pieces) > 2
 
     def _merge_summaries(self, number: int) -> None:
-        """Join a summary with the next one, and keep only their count."""
+        """Join a summary with the next one, and keep only their count.
+
+        A count that begins in a summary reads the rest of it, so none may grow far beyond the average. Unless pages lie
+        between them, some two are always small enough.
+        """
         both = [piece.count for piece in self._pieces[number : number + 2] if isinstance(piece, Summary)]
-        if len(both) == 2 and both[0] is not None and both[1] is not None:
-            self._replace(number, number + 2, [Summary(self._firsts[number], both[0] + both[1], None, self._owner)])
+        if len(both) < 2 or both[0] is None or both[1] is None:
+            return
+        if (count := both[0] + both[1]) * len(self._pieces) <= 4 * self._counted_keys:
+            self._replace(number, number + 2, [Summary(self._firsts[number], count, None, self._owner)])
 
     # Loading
 

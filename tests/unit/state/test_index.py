@@ -19,6 +19,7 @@ from raftkv.state.ranges import read_range
 from raftkv.state.responses import Encoder
 from raftkv.state.results import Outline, Read
 from raftkv.state.steps import finish
+from raftkv.state.store import MemoryStore
 from tests.unit.state.driver import Driver, answer, group, op
 from tests.unit.state.test_steps import CountingStore, K, filled
 
@@ -350,3 +351,13 @@ def test_a_full_page_is_split_in_halves() -> None:
     kv = Driver()
     put_all(kv, (b"%05d" % number for number in Random(1).sample(range(3000), 3000)))
     assert min(piece.count for piece in kv.machine.index._pieces) >= live_index.PAGE_KEYS_MAX // 2
+
+
+def test_far_beyond_the_limit_no_summary_stands_for_most_keys() -> None:
+    store = MemoryStore()
+    store.write(((b"ck/%06d" % number, bytes(36)) for number in range(100_000)), ())
+    machine = StateMachine(store, 100_000)
+    machine.load_index(100)
+    # Each page of a list counts the rest of the summary in which it begins.
+    assert max(piece.count for piece in machine.index._pieces) < 5000
+    assert machine.index.size_bytes <= 100_000
