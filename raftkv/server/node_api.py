@@ -208,7 +208,7 @@ class NodeApi:
     def status(self) -> NodeStatus:
         """Return this node's current status."""
         status = self._raft.status()
-        size = self._storage.state.size_bytes()
+        size = self.space.file_bytes()
         return NodeStatus(
             term=status.term,
             leader=self.leader,

@@ -363,9 +363,9 @@ class NodeStorage:
         # An eighth more for the headers of the records.
         return (machine.size.bytes + machine.bookkeeping_bytes + machine.stored_result_bytes) * 9 // 8
 
-    def ballast_bytes(self) -> tuple[int, int]:
-        """Return the size of the ballast, and the size that it should have."""
-        database_bytes = max(self.state.size_bytes(), self.log.size_bytes())
+    def ballast_bytes(self, state_bytes: int) -> tuple[int, int]:
+        """Return the size of the ballast, and the size that it should have beside a state of this size."""
+        database_bytes = max(state_bytes, self.log.size_bytes())
         return ballast.size_bytes(self.directory), ballast.wanted_bytes(database_bytes, self.disk_space()[1])
 
     def close(self) -> None:

@@ -66,6 +66,8 @@ NO_ROOM_PAUSE_S: Final = 60.0
 """The pause after an automatic defragmentation has found no room."""
 TABLE_CHECK_INTERVAL_S: Final = 1.0
 """How often the node checks whether LevelDB should rewrite its tables."""
+REMEASURE_SHARE: Final = 0.001
+"""The reported size of the state's files is measured again once this share of it has been written."""
 CHECK_BYTES: Final = 2 << 20
 """A low disk is also checked after writes of this size, because a tenth of a second is enough to use up the reserve."""
 CHANGES_PER_SWEEP_STEP: Final = 100
@@ -124,6 +126,8 @@ class SpaceManager:
         self._defragment_lock = asyncio.Lock()
         self._closing = threading.Event()
         self._disk_bytes = storage.state.size_bytes()  # size of the state's files at the last check
+        self._file_bytes = 0  # the same with the tables that are kept for readers; see `file_bytes`
+        self._file_bytes_slack = 0.0  # what may still be written before `_file_bytes` is out of date
         self._deleted_keys = 0  # the state machine's count at the last `work`
         self._unchecked_bytes = 0  # written since the last check of the disk
         self.disk_is_full = False
@@ -145,6 +149,18 @@ class SpaceManager:
         """Return the size of the state without dead space. If that size is unknown, return the size on disk."""
         machine = self._storage.machine
         return (machine.size.bytes if machine.size.known else self._disk_bytes) + self._overhead_bytes()
+
+    def file_bytes(self) -> int:
+        """Return the size of the state's files, as of at most a second ago.
+
+        Measuring takes a system call for each table, and every client that connects asks for the status.
+        """
+        return self._file_bytes if self._file_bytes_slack > 0 else self._measure_files()
+
+    def _measure_files(self) -> int:
+        self._file_bytes = self._storage.state.size_bytes()
+        self._file_bytes_slack = self._file_bytes * REMEASURE_SHARE
+        return self._file_bytes
 
     def _overhead_bytes(self) -> int:
         """Return what sessions, their stored results and leases add to the size of the keys."""
@@ -187,6 +203,7 @@ class SpaceManager:
     def on_written(self, byte_count: int) -> None:
         """Record that entries of this size were applied."""
         self._unchecked_bytes += byte_count
+        self._file_bytes_slack -= byte_count
         if self.disk_is_low and self._unchecked_bytes >= CHECK_BYTES:
             with contextlib.suppress(OSError):  # as in `work`
                 self._check_disk(self._clock())
@@ -323,7 +340,7 @@ class SpaceManager:
 
     def _check_ballast(self) -> None:
         """Start giving the ballast its size. It grows only if that leaves as much room again."""
-        size_bytes, wanted_bytes = self._storage.ballast_bytes()
+        size_bytes, wanted_bytes = self._storage.ballast_bytes(self._file_bytes)
         is_due = size_bytes != wanted_bytes and not self._is_resizing_ballast
         if is_due and (wanted_bytes < size_bytes or self._storage.budget.room() >= 2 * (wanted_bytes - size_bytes)):
             self._is_resizing_ballast = True
@@ -341,7 +358,7 @@ class SpaceManager:
         has_closed = state.closed_readers != self._closed_readers
         replaced_bytes = state.replaced_bytes() if state.has_readers or has_closed else 0
         is_settled, self._replaced_bytes = replaced_bytes == self._replaced_bytes, replaced_bytes
-        self._disk_bytes = state.size_bytes() - replaced_bytes
+        self._disk_bytes = self._measure_files() - replaced_bytes
         # A removal flushes the memtable early. While writes go on, LevelDB's own next flush does the job for free.
         is_due = self.disk_is_low or (is_settled and state.closed_oldest_readers != self._closed_oldest_readers)
         if has_closed and not replaced_bytes:
@@ -419,6 +436,7 @@ class SpaceManager:
 
         task = self._spawn(run(), "defragment")
         await asyncio.wait((task,))
+        self._file_bytes_slack = 0
         if task.cancelled():
             raise Stopping
         if failures:

@@ -149,7 +149,7 @@ class Storage(NodeStorage):
     def disk_space(self) -> tuple[int, int]:
         return 1 << 40, 1 << 40
 
-    def ballast_bytes(self) -> tuple[int, int]:
+    def ballast_bytes(self, state_bytes: int) -> tuple[int, int]:
         return 0, 0
 
 

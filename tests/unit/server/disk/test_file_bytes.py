@@ -1,0 +1,36 @@
+"""The size that a node reports follows its files, without a look at each of them for every request."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import closing
+from unittest import mock
+
+from raftkv.server.disk.budget import DiskBudget
+from raftkv.server.disk.space import SpaceManager
+from raftkv.server.settings.config import NodeConfig
+from raftkv.storage.state_store import StateStore
+
+MIB = 1 << 20
+
+
+async def test_the_files_are_measured_again_only_after_a_change_that_shows(tmp_path):
+    with closing(StateStore.open(tmp_path, create=True)) as state:
+        budget = DiskBudget(lambda: (1 << 40, 1 << 40))
+        storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int, machine=mock.Mock(sweeping=False))
+        config = mock.Mock(NodeConfig, tick_ms=10, auto_compaction_mode="periodic", auto_compaction_retention="")
+        config.quota_backend_bytes = 1 << 30
+        unused = dict.fromkeys(("is_leader", "propose", "submit_as_leader", "executor"), mock.Mock())
+        space = SpaceManager(config, storage, spawn=lambda work, _: asyncio.create_task(work), clock=float, **unused)
+        assert space.file_bytes() < MIB
+        state.write([(b"a", random.randbytes(MIB))], ())
+        space.on_written(MIB)
+        assert space.file_bytes() > MIB
+
+        state.write([(b"a", b"")], ())
+        space.on_written(10)
+        with mock.patch("os.scandir", side_effect=AssertionError):
+            assert space.file_bytes() > MIB
+        await space.defragment()
+        assert space.file_bytes() < MIB
