@@ -229,6 +229,8 @@ def ranges_of(request: TxnRequest) -> list[Compare | RangeRequest | DeleteRangeR
 def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
     """Do at least the work that the ranges of a transaction can cause, apart from reading what they return."""
     put_count = sum(op.HasField("request_put") for op in _all_operations(request))
+    # The index makes the past cheap only while little has changed since, and the transaction may change much.
+    past_reader = reader if is_read_only(request) else reader.without_index()
     for each in ranges_of(request):
         yield put_count  # its own puts may lie in the range
         cutoff, reads_values = reader.now, isinstance(each, Compare) and each.target == Compare.VALUE
@@ -236,7 +238,8 @@ def rehearse(reader: Reader, request: TxnRequest) -> Steps[None]:
             reads_values = each.sort_target == RangeRequest.VALUE
             if each.revision > 0:  # it will be a past revision by then, and reading that also visits deleted keys
                 cutoff = CHANGE_ID.pack(min(each.revision, reader.revision), 0)
-        for pairs, cost in reader.scan(*key_interval(each.key, each.range_end), cutoff):
+        source = reader if cutoff == reader.now else past_reader
+        for pairs, cost in source.scan(*key_interval(each.key, each.range_end), cutoff):
             yield cost
             if reads_values:
                 for _, key_meta in pairs:

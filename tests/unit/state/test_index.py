@@ -20,6 +20,7 @@ from raftkv.state.responses import Encoder
 from raftkv.state.results import Outline, Read
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore
+from raftkv.state.txn import rehearse
 from tests.unit.state.driver import Driver, answer, group, op
 from tests.unit.state.test_steps import CountingStore, K, filled
 
@@ -361,3 +362,14 @@ def test_far_beyond_the_limit_no_summary_stands_for_most_keys() -> None:
     # Each page of a list counts the rest of the summary in which it begins.
     assert max(piece.count for piece in machine.index._pieces) < 5000
     assert machine.index.size_bytes <= 100_000
+
+
+def test_a_rehearsal_covers_reads_of_the_past_after_a_large_delete() -> None:
+    kv = filled(2000)
+    put_all(kv, (b"gone/%04d" % number for number in range(2000)))
+    kv.delete(b"gone/", b"gone0")
+    revision = kv.put(b"other").header.revision
+    reads = [RangeRequest(key=b"gone/", range_end=b"gone0%d" % number, revision=revision) for number in range(10)]
+    request = TxnRequest(success=map(op, [DeleteRangeRequest(**K), *reads]))
+    cost = sum(rehearse(kv.machine.reader(), request))
+    assert reads_of(kv, lambda: kv.call(request)) < 2 * cost
