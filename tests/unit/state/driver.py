@@ -150,6 +150,41 @@ class Driver:
         return response if isinstance(response, Refusal) else {kv.key: kv.value for kv in response.kvs}
 
 
+K = {"key": b"k/", "range_end": b"k0"}
+
+
+class CountingStore(MemoryStore):
+    """Counts the entries that are read, and the most that one write has had."""
+
+    reads = largest_write = 0
+
+    def get(self, key):
+        self.reads += 1
+        return super().get(key)
+
+    def iterate(self, start, stop, *, reverse=False):
+        for pair in super().iterate(start, stop, reverse=reverse):
+            self.reads += 1
+            yield pair
+
+    def write(self, puts, deletes):
+        puts, deletes = list(puts), list(deletes)
+        self.largest_write = max(self.largest_write, len(puts) + len(deletes))
+        super().write(puts, deletes)
+
+
+def filled(keys: int, value: bytes = b"v", lease: int = 0) -> Driver:
+    """A state with this many keys in the range `K` and with lease 7, on a `CountingStore`."""
+    kv = Driver(CountingStore())
+    kv.call(LeaseGrantRequest(ID=7, TTL=60))
+    for first in range(0, keys, 100):
+        kv.apply(
+            *(PutRequest(key=b"k/%06d" % n, value=value, lease=lease) for n in range(first, min(keys, first + 100)))
+        )
+    kv.store.reads = kv.store.largest_write = 0
+    return kv
+
+
 def stored_leases(store: KeyValueStore) -> dict[int, LeaseRecord]:
     return {
         LEASE_ID.unpack(key[len(LEASE_PREFIX) :])[0]: LeaseRecord(*LEASE_RECORD.unpack(value))

@@ -21,8 +21,7 @@ from raftkv.state.results import Outline, Read
 from raftkv.state.steps import finish
 from raftkv.state.store import MemoryStore
 from raftkv.state.txn import rehearse
-from tests.unit.state.driver import Driver, answer, group, op
-from tests.unit.state.test_steps import CountingStore, K, filled
+from tests.unit.state.driver import CountingStore, Driver, K, answer, filled, group, op
 
 MIB = 1 << 20
 

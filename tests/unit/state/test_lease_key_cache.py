@@ -16,8 +16,7 @@ from raftkv.state.leases import is_within, keys_of
 from raftkv.state.machine import StateMachine
 from raftkv.state.rights import KeyRanges
 from raftkv.state.store import MemoryStore
-from tests.unit.state.driver import group
-from tests.unit.state.test_steps import filled
+from tests.unit.state.driver import filled, group
 
 LONG = b"l" * lease_key_cache.KEY_BYTES_MAX
 KEYS = (

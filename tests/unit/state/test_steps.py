@@ -24,42 +24,10 @@ from raftkv.state.responses import PART_BYTES, Encoder
 from raftkv.state.results import Outline, Read, Withheld
 from raftkv.state.steps import STEP_COST, finish
 from raftkv.state.store import MemoryStore
-from tests.unit.state.driver import AsUser, Driver, SessionCall, answer, group, op
+from tests.unit.state.driver import AsUser, Driver, K, SessionCall, answer, filled, group, op
 from tests.unit.state.ops import Chooser, Ops
 
 ALL = {"key": b"\0", "range_end": b"\0"}
-K = {"key": b"k/", "range_end": b"k0"}
-
-
-class CountingStore(MemoryStore):
-    """Counts the entries that are read, and the most that one write has had."""
-
-    reads = largest_write = 0
-
-    def get(self, key):
-        self.reads += 1
-        return super().get(key)
-
-    def iterate(self, start, stop, *, reverse=False):
-        for pair in super().iterate(start, stop, reverse=reverse):
-            self.reads += 1
-            yield pair
-
-    def write(self, puts, deletes):
-        puts, deletes = list(puts), list(deletes)
-        self.largest_write = max(self.largest_write, len(puts) + len(deletes))
-        super().write(puts, deletes)
-
-
-def filled(keys: int, value: bytes = b"v", lease: int = 0) -> Driver:
-    kv = Driver(CountingStore())
-    kv.call(LeaseGrantRequest(ID=7, TTL=60))
-    for first in range(0, keys, 100):
-        kv.apply(
-            *(PutRequest(key=b"k/%06d" % n, value=value, lease=lease) for n in range(first, min(keys, first + 100)))
-        )
-    kv.store.reads = kv.store.largest_write = 0
-    return kv
 
 
 def content(store) -> list[tuple[bytes, bytes]]:
