@@ -12,6 +12,8 @@ ENCODED_BYTES_MAX: Final = 64 << 10
 """A larger key is not kept: copying its value costs more than finding it."""
 _OVERHEAD_BYTES: Final = 180  # the object, the metadata and their place in the dict
 _REFUSALS_BEFORE_RENEWAL: Final = 4
+_LAST: Final = [bytes((bits,)) for bits in range(0x80)]  # seven bits of a varint, as its last byte or before others
+_MORE: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
 
 
 class EncodedKeys:
@@ -66,12 +68,11 @@ def encode_key(key: bytes, key_meta: bytes, value: bytes) -> bytes:
 
 def varint(number: int) -> bytes:
     """Encode a number as protobuf encodes an int64."""
+    if 0 <= number < 0x80:
+        return _LAST[number]
     if 0 <= number < 1 << 14:
-        return b"%c" % number if number < 0x80 else b"%c%c" % (number & 0x7F | 0x80, number >> 7)
+        return _MORE[number & 0x7F] + _LAST[number >> 7]
+    if 0 <= number < 1 << 21:
+        return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F] + _LAST[number >> 14]
     number &= 0xFFFF_FFFF_FFFF_FFFF
-    out = bytearray()
-    while number > 0x7F:
-        out.append(number & 0x7F | 0x80)
-        number >>= 7
-    out.append(number)
-    return bytes(out)
+    return _MORE[number & 0x7F] + _MORE[number >> 7 & 0x7F] + _MORE[number >> 14 & 0x7F] + varint(number >> 21)
