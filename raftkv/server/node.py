@@ -200,7 +200,8 @@ async def _serve(config: NodeConfig, tls: NodeTls, systemd: Systemd, join_info: 
         await node.peer_server.start()
         node.start()
         node.tasks.spawn(tls.reload_periodically(), "certificates")
-        node.tasks.spawn(process_tuning.reclaim_memory_periodically(), "memory")
+        reclaiming = process_tuning.reclaim_memory_periodically(lambda: storage.machine.index.keys_in_memory)
+        node.tasks.spawn(reclaiming, "memory")
         node.tasks.spawn(report_lost_writes(node.api), "lost-writes")
         await node.client_server.start()
         log.info(

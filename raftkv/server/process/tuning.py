@@ -7,6 +7,7 @@ import contextlib
 import ctypes
 import gc
 import sys
+from collections.abc import Callable
 
 SWITCH_INTERVAL_S = 1e-3
 """The GIL switch interval. The thread that writes the Raft log needs the GIL promptly after each fsync. With the
@@ -27,6 +28,7 @@ other. The GIL lets few threads allocate at the same time anyway."""
 RECLAIM_INTERVAL_S = 20.0
 COLLECTED_BLOCKS_MAX = 500_000
 """With more allocated blocks, a full garbage collection could take over 15 ms. A node starts with about 250,000."""
+_DISCOUNTED_KEYS_MAX = 400_000  # all that fit into the default index
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -2, -3, -8  # `mallopt` parameters from <malloc.h>
 
 
@@ -45,15 +47,16 @@ def tune() -> None:
         mallopt(_M_ARENA_MAX, ARENAS_MAX)
 
 
-def reclaim_memory() -> None:
+def reclaim_memory(indexed_keys: int = 0) -> None:
     """Free the reference cycles that closed connections and streams leave, and return free pages to the system."""
-    if sys.getallocatedblocks() <= COLLECTED_BLOCKS_MAX:
+    # Each key in the index has two blocks, but adds only 50 ns to a collection.
+    if sys.getallocatedblocks() - 2 * min(indexed_keys, _DISCOUNTED_KEYS_MAX) <= COLLECTED_BLOCKS_MAX:
         gc.collect()
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).malloc_trim(0)  # by itself, glibc returns only the top of the heap
 
 
-async def reclaim_memory_periodically() -> None:
+async def reclaim_memory_periodically(indexed_keys: Callable[[], int]) -> None:
     while True:
         await asyncio.sleep(RECLAIM_INTERVAL_S)
-        reclaim_memory()
+        reclaim_memory(indexed_keys())

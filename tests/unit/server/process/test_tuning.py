@@ -33,7 +33,11 @@ del cycle
 large_heap = [object() for _ in range(tuning.COLLECTED_BLOCKS_MAX)]
 tuning.reclaim_memory()
 assert old(), "a large heap was collected"
-del large_heap
+tuning.reclaim_memory(indexed_keys=len(large_heap) // 2)
+assert not old(), "the keys of the index have kept the heap from being collected"
+old = weakref.ref(cycle := Cycle())
+gc.collect()
+del large_heap, cycle
 
 buffers = [b"x" * (64 << 10) + bytes([n % 256]) for n in range(1000)]
 buffers = buffers[::50] + buffers[-1:]
