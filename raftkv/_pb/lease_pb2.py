@@ -17,41 +17,41 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/lease.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"y\n\x11LeaseGrantRequest\x12\x0b\n\x03TTL\x18\x01 \x01(\x03\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\x12\x11\n\tlock_name\x18\x65 \x01(\x0c\x12\x12\n\nlock_value\x18\x66 \x01(\x0c\x12\x14\n\x0clock_if_free\x18g \x01(\x08\"\x96\x01\n\x12LeaseGrantResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\x12\r\n\x05\x66\x65nce\x18\x65 \x01(\x03\x12\x0e\n\x06joined\x18\x66 \x01(\x0c\" \n\x12LeaseRevokeRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"@\n\x13LeaseRevokeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"4\n\x0fLeaseCheckpoint\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x15\n\rremaining_TTL\x18\x02 \x01(\x03\"I\n\x16LeaseCheckpointRequest\x12/\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1a.raftkv.v1.LeaseCheckpoint\"D\n\x17LeaseCheckpointResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"#\n\x15LeaseKeepAliveRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"l\n\x16LeaseKeepAliveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\"2\n\x16LeaseTimeToLiveRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x0c\n\x04keys\x18\x02 \x01(\x08\"\x8f\x01\n\x17LeaseTimeToLiveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x12\n\ngrantedTTL\x18\x04 \x01(\x03\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\"\x14\n\x12LeaseLeasesRequest\"\x19\n\x0bLeaseStatus\x12\n\n\x02ID\x18\x01 \x01(\x03\"h\n\x13LeaseLeasesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06leases\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.LeaseStatus2\xa3\x03\n\x05Lease\x12I\n\nLeaseGrant\x12\x1c.raftkv.v1.LeaseGrantRequest\x1a\x1d.raftkv.v1.LeaseGrantResponse\x12L\n\x0bLeaseRevoke\x12\x1d.raftkv.v1.LeaseRevokeRequest\x1a\x1e.raftkv.v1.LeaseRevokeResponse\x12Y\n\x0eLeaseKeepAlive\x12 .raftkv.v1.LeaseKeepAliveRequest\x1a!.raftkv.v1.LeaseKeepAliveResponse(\x01\x30\x01\x12X\n\x0fLeaseTimeToLive\x12!.raftkv.v1.LeaseTimeToLiveRequest\x1a\".raftkv.v1.LeaseTimeToLiveResponse\x12L\n\x0bLeaseLeases\x12\x1d.raftkv.v1.LeaseLeasesRequest\x1a\x1e.raftkv.v1.LeaseLeasesResponseP\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/lease.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\x90\x01\n\x11LeaseGrantRequest\x12\x0b\n\x03TTL\x18\x01 \x01(\x03\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\x12\x11\n\tlock_name\x18\x65 \x01(\x0c\x12\x12\n\nlock_value\x18\x66 \x01(\x0c\x12\x14\n\x0clock_if_free\x18g \x01(\x08\x12\x15\n\rnever_renewed\x18h \x01(\x08\"\x96\x01\n\x12LeaseGrantResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\r\n\x05\x65rror\x18\x04 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\x12\r\n\x05\x66\x65nce\x18\x65 \x01(\x03\x12\x0e\n\x06joined\x18\x66 \x01(\x0c\" \n\x12LeaseRevokeRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"@\n\x13LeaseRevokeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"4\n\x0fLeaseCheckpoint\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x15\n\rremaining_TTL\x18\x02 \x01(\x03\"I\n\x16LeaseCheckpointRequest\x12/\n\x0b\x63heckpoints\x18\x01 \x03(\x0b\x32\x1a.raftkv.v1.LeaseCheckpoint\"D\n\x17LeaseCheckpointResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\"#\n\x15LeaseKeepAliveRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\"l\n\x16LeaseKeepAliveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\"2\n\x16LeaseTimeToLiveRequest\x12\n\n\x02ID\x18\x01 \x01(\x03\x12\x0c\n\x04keys\x18\x02 \x01(\x08\"\x8f\x01\n\x17LeaseTimeToLiveResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\n\n\x02ID\x18\x02 \x01(\x03\x12\x0b\n\x03TTL\x18\x03 \x01(\x03\x12\x12\n\ngrantedTTL\x18\x04 \x01(\x03\x12\x0c\n\x04keys\x18\x05 \x03(\x0c\x12\x0e\n\x06ttl_ms\x18\x64 \x01(\x03\"\x14\n\x12LeaseLeasesRequest\"\x19\n\x0bLeaseStatus\x12\n\n\x02ID\x18\x01 \x01(\x03\"h\n\x13LeaseLeasesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12&\n\x06leases\x18\x02 \x03(\x0b\x32\x16.raftkv.v1.LeaseStatus2\xa3\x03\n\x05Lease\x12I\n\nLeaseGrant\x12\x1c.raftkv.v1.LeaseGrantRequest\x1a\x1d.raftkv.v1.LeaseGrantResponse\x12L\n\x0bLeaseRevoke\x12\x1d.raftkv.v1.LeaseRevokeRequest\x1a\x1e.raftkv.v1.LeaseRevokeResponse\x12Y\n\x0eLeaseKeepAlive\x12 .raftkv.v1.LeaseKeepAliveRequest\x1a!.raftkv.v1.LeaseKeepAliveResponse(\x01\x30\x01\x12X\n\x0fLeaseTimeToLive\x12!.raftkv.v1.LeaseTimeToLiveRequest\x1a\".raftkv.v1.LeaseTimeToLiveResponse\x12L\n\x0bLeaseLeases\x12\x1d.raftkv.v1.LeaseLeasesRequest\x1a\x1e.raftkv.v1.LeaseLeasesResponseP\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftkv.v1.lease_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_LEASEGRANTREQUEST']._serialized_start=60
-  _globals['_LEASEGRANTREQUEST']._serialized_end=181
-  _globals['_LEASEGRANTRESPONSE']._serialized_start=184
-  _globals['_LEASEGRANTRESPONSE']._serialized_end=334
-  _globals['_LEASEREVOKEREQUEST']._serialized_start=336
-  _globals['_LEASEREVOKEREQUEST']._serialized_end=368
-  _globals['_LEASEREVOKERESPONSE']._serialized_start=370
-  _globals['_LEASEREVOKERESPONSE']._serialized_end=434
-  _globals['_LEASECHECKPOINT']._serialized_start=436
-  _globals['_LEASECHECKPOINT']._serialized_end=488
-  _globals['_LEASECHECKPOINTREQUEST']._serialized_start=490
-  _globals['_LEASECHECKPOINTREQUEST']._serialized_end=563
-  _globals['_LEASECHECKPOINTRESPONSE']._serialized_start=565
-  _globals['_LEASECHECKPOINTRESPONSE']._serialized_end=633
-  _globals['_LEASEKEEPALIVEREQUEST']._serialized_start=635
-  _globals['_LEASEKEEPALIVEREQUEST']._serialized_end=670
-  _globals['_LEASEKEEPALIVERESPONSE']._serialized_start=672
-  _globals['_LEASEKEEPALIVERESPONSE']._serialized_end=780
-  _globals['_LEASETIMETOLIVEREQUEST']._serialized_start=782
-  _globals['_LEASETIMETOLIVEREQUEST']._serialized_end=832
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_start=835
-  _globals['_LEASETIMETOLIVERESPONSE']._serialized_end=978
-  _globals['_LEASELEASESREQUEST']._serialized_start=980
-  _globals['_LEASELEASESREQUEST']._serialized_end=1000
-  _globals['_LEASESTATUS']._serialized_start=1002
-  _globals['_LEASESTATUS']._serialized_end=1027
-  _globals['_LEASELEASESRESPONSE']._serialized_start=1029
-  _globals['_LEASELEASESRESPONSE']._serialized_end=1133
-  _globals['_LEASE']._serialized_start=1136
-  _globals['_LEASE']._serialized_end=1555
+  _globals['_LEASEGRANTREQUEST']._serialized_start=61
+  _globals['_LEASEGRANTREQUEST']._serialized_end=205
+  _globals['_LEASEGRANTRESPONSE']._serialized_start=208
+  _globals['_LEASEGRANTRESPONSE']._serialized_end=358
+  _globals['_LEASEREVOKEREQUEST']._serialized_start=360
+  _globals['_LEASEREVOKEREQUEST']._serialized_end=392
+  _globals['_LEASEREVOKERESPONSE']._serialized_start=394
+  _globals['_LEASEREVOKERESPONSE']._serialized_end=458
+  _globals['_LEASECHECKPOINT']._serialized_start=460
+  _globals['_LEASECHECKPOINT']._serialized_end=512
+  _globals['_LEASECHECKPOINTREQUEST']._serialized_start=514
+  _globals['_LEASECHECKPOINTREQUEST']._serialized_end=587
+  _globals['_LEASECHECKPOINTRESPONSE']._serialized_start=589
+  _globals['_LEASECHECKPOINTRESPONSE']._serialized_end=657
+  _globals['_LEASEKEEPALIVEREQUEST']._serialized_start=659
+  _globals['_LEASEKEEPALIVEREQUEST']._serialized_end=694
+  _globals['_LEASEKEEPALIVERESPONSE']._serialized_start=696
+  _globals['_LEASEKEEPALIVERESPONSE']._serialized_end=804
+  _globals['_LEASETIMETOLIVEREQUEST']._serialized_start=806
+  _globals['_LEASETIMETOLIVEREQUEST']._serialized_end=856
+  _globals['_LEASETIMETOLIVERESPONSE']._serialized_start=859
+  _globals['_LEASETIMETOLIVERESPONSE']._serialized_end=1002
+  _globals['_LEASELEASESREQUEST']._serialized_start=1004
+  _globals['_LEASELEASESREQUEST']._serialized_end=1024
+  _globals['_LEASESTATUS']._serialized_start=1026
+  _globals['_LEASESTATUS']._serialized_end=1051
+  _globals['_LEASELEASESRESPONSE']._serialized_start=1053
+  _globals['_LEASELEASESRESPONSE']._serialized_end=1157
+  _globals['_LEASE']._serialized_start=1160
+  _globals['_LEASE']._serialized_end=1579
 # @@protoc_insertion_point(module_scope)

@@ -35,6 +35,7 @@ class LeaseGrantRequest(_message.Message):
     LOCK_NAME_FIELD_NUMBER: _builtins.int
     LOCK_VALUE_FIELD_NUMBER: _builtins.int
     LOCK_IF_FREE_FIELD_NUMBER: _builtins.int
+    NEVER_RENEWED_FIELD_NUMBER: _builtins.int
     TTL: _builtins.int
     ID: _builtins.int
     """0 lets the server choose."""
@@ -48,6 +49,10 @@ class LeaseGrantRequest(_message.Message):
     """The value of the lock's key; not of etcd."""
     lock_if_free: _builtins.bool
     """Join only if the queue is empty; not of etcd."""
+    never_renewed: _builtins.bool
+    """No renewal is planned, so the leader records the remaining time from the start, and a new leader does not begin the
+    TTL anew. A renewal still works; not of etcd.
+    """
     def __init__(
         self,
         *,
@@ -57,10 +62,11 @@ class LeaseGrantRequest(_message.Message):
         lock_name: _builtins.bytes = ...,
         lock_value: _builtins.bytes = ...,
         lock_if_free: _builtins.bool = ...,
+        never_renewed: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "lock_if_free", b"lock_if_free", "lock_name", b"lock_name", "lock_value", b"lock_value", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ID", b"ID", "TTL", b"TTL", "lock_if_free", b"lock_if_free", "lock_name", b"lock_name", "lock_value", b"lock_value", "never_renewed", b"never_renewed", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -338,7 +338,7 @@ class KV:
 
         Args:
             key, value: text is encoded as UTF-8.
-            ttl: delete the key after this many seconds, or up to 2% later. It is never less than the cluster's
+            ttl: delete the key after this many seconds, or up to 4% later. It is never less than the cluster's
                 minimum for leases. Keys that are written at about the same time share a lease.
             lease: bind the key to this lease, given as an object or an id; 0 unbinds it from its current lease.
             prev: also return what the key held before.
@@ -416,7 +416,7 @@ class KV:
                 leases.clear()
             leases[ttl_s] = ExpiryLeases(ttl_s, min(ttl_s * TTL_SLACK_FRACTION, TTL_MAX_S - ttl_s))
         return await leases[ttl_s].write(
-            lambda lease_ttl_s: grant(context, lease_ttl_s, budget),
+            lambda lease_ttl_s: grant(context, lease_ttl_s, budget, never_renewed=True),
             lambda lease: put(lease=lease.id, timeout=budget.remaining()),
             budget.total_s or TTL_MAX_S,
         )

@@ -380,7 +380,8 @@ class _Client:
         prefix = b"lock/%d/" % random.randrange(shared.config.locks)
         lease = _ClientLease(shared.new_lease_id(), random.choice(shared.config.ttls_ms), deadline_s=0.0)
         sent_s, ttl_s = cluster.now_s, lease.ttl_ms / 1000
-        answer = yield GrantLease(lease.id, lease.ttl_ms)
+        # Some leases are granted as never renewed, and renewed all the same.
+        answer = yield GrantLease(lease.id, lease.ttl_ms, never_renewed=lease.id % 4 == 0)
         if answer is None:
             return
         shared.checker.record_grant(lease.id, sent_s, ttl_s)

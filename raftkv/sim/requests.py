@@ -57,6 +57,7 @@ class GrantLease:
 
     lease: int
     ttl_ms: int
+    never_renewed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,7 +125,8 @@ def encode(request: Request) -> tuple[CommandKind, bytes]:
 
 def _encode_mutation(mutation: Mutation) -> tuple[CommandKind, bytes]:
     if isinstance(mutation, GrantLease):
-        return CommandKind.LEASE_GRANT, LeaseGrantRequest(ID=mutation.lease, ttl_ms=mutation.ttl_ms).SerializeToString()
+        grant = LeaseGrantRequest(ID=mutation.lease, ttl_ms=mutation.ttl_ms, never_renewed=mutation.never_renewed)
+        return CommandKind.LEASE_GRANT, grant.SerializeToString()
     if isinstance(mutation, RevokeLease):
         return CommandKind.LEASE_REVOKE, LeaseRevokeRequest(ID=mutation.lease).SerializeToString()
     if isinstance(mutation, SimPut):

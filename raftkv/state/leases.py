@@ -63,6 +63,8 @@ class LeaseChange(enum.Enum):
     """What happened to a lease. CHECKPOINTED is also reported when a renewal clears a checkpoint."""
 
     GRANTED = enum.auto()
+    GRANTED_NEVER_RENEWED = enum.auto()
+    """Only this event shows the request's `never_renewed`. The state is the same as in versions that ignore it."""
     REVOKED = enum.auto()
     EXPIRED = enum.auto()
     CHECKPOINTED = enum.auto()
@@ -142,7 +144,8 @@ class Leases:
         if lease in self.records:
             return RefusalCode.LEASE_EXISTS
         ttl_ms = granted_ttl_ms(request)
-        self._store_record(overlay, lease, LeaseRecord(ttl_ms, remaining_ms=0), LeaseChange.GRANTED)
+        change = LeaseChange.GRANTED_NEVER_RENEWED if request.never_renewed else LeaseChange.GRANTED
+        self._store_record(overlay, lease, LeaseRecord(ttl_ms, remaining_ms=0), change)
         self._lease_keys.add_lease(lease)
         response = LeaseGrantResponse(ID=lease, TTL=ttl_ms // 1000, ttl_ms=ttl_ms)
         response.header.revision = overlay.revision

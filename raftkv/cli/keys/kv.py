@@ -95,7 +95,7 @@ def _grant_lease(settings: Settings, ttl_s: float) -> int:
 
     async def grant() -> int:
         async with create_client(settings) as client:
-            return (await client.grant_lease(ttl_s)).id
+            return (await client.grant_lease(ttl_s, never_renewed=True)).id
 
     try:
         return run_coroutine(grant())

@@ -381,9 +381,13 @@ class BlockingCoordination(Wrapper, twin=AsyncClient):
         """Take over an existing lease. See `AsyncClient.keep_alive`."""
         return BlockingLease(self._wrapped.keep_alive(id, timeout=timeout), self._loop_thread)
 
-    def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
+    def grant_lease(
+        self, ttl: Duration, *, id: int = 0, never_renewed: bool = False, timeout: TimeoutArg = DEFAULT
+    ) -> LeaseGrant:
         """Grant a lease without keeping it alive. See `AsyncClient.grant_lease`."""
-        return self._loop_thread.run(self._wrapped.grant_lease(ttl, id=id, timeout=timeout))
+        return self._loop_thread.run(
+            self._wrapped.grant_lease(ttl, id=id, never_renewed=never_renewed, timeout=timeout)
+        )
 
     def revoke_lease(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> None:
         """See `AsyncClient.revoke_lease`."""

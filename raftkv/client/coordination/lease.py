@@ -143,12 +143,16 @@ class LeaseCalls:
             raise ConfigError("id", "must not be 0")
         return Lease(self._context, ttl_s=0.0, keep_alive=True, timeout=timeout, id=lease_id_of(id))
 
-    async def grant_lease(self, ttl: Duration, *, id: int = 0, timeout: TimeoutArg = DEFAULT) -> LeaseGrant:
+    async def grant_lease(
+        self, ttl: Duration, *, id: int = 0, never_renewed: bool = False, timeout: TimeoutArg = DEFAULT
+    ) -> LeaseGrant:
         """Grant a lease without keeping it alive.
 
         Args:
             ttl: seconds.
             id: the lease's id; 0 lets the SDK choose.
+            never_renewed: the lease serves as a timer, which a new leader continues instead of starting it again. It
+                can still be renewed. etcd ignores this.
         Raises:
             ConditionFailed: `id` is taken (code LEASE_EXISTS).
             Unavailable: no lease was granted.
@@ -159,7 +163,7 @@ class LeaseCalls:
         ttl = check_ttl(ttl)
         # A `TimeoutBudget` is one timeout that several consecutive calls share.
         budget = TimeoutBudget(timeout_from(timeout, self._context.timeout))
-        return await grant(self._context, ttl, budget, id)
+        return await grant(self._context, ttl, budget, id, never_renewed=never_renewed)
 
     async def revoke_lease(self, id: LeaseArg, *, timeout: TimeoutArg = DEFAULT) -> None:
         """Revoke a lease and delete its keys, in one revision.
@@ -566,11 +570,19 @@ def _ttl_s_of(response: lease_pb2.LeaseGrantResponse) -> float:
     return response.ttl_ms / 1000 if response.ttl_ms else float(response.TTL)
 
 
-async def grant(context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0) -> LeaseGrant:
-    """Grant a lease that nobody renews. An `id` of 0 chooses a random one."""
+async def grant(
+    context: ClientContext, ttl_s: float, budget: TimeoutBudget, id: int = 0, *, never_renewed: bool = False
+) -> LeaseGrant:
+    """Grant a lease without keeping it alive. An `id` of 0 chooses a random one."""
     with track_unknown_outcomes() as unknown_outcomes:
         response = await _request_grant(
-            context, ttl_s, budget, id or _random_id(), unknown_outcomes, is_id_fixed=id != 0
+            context,
+            ttl_s,
+            budget,
+            id or _random_id(),
+            unknown_outcomes,
+            is_id_fixed=id != 0,
+            never_renewed=never_renewed,
         )
     return LeaseGrant(response.ID, _ttl_s_of(response))
 
@@ -583,6 +595,7 @@ async def _request_grant(
     unknown_outcomes: list[OutcomeUnknown],
     *,
     is_id_fixed: bool = False,
+    never_renewed: bool = False,
     lock: LockToJoin | None = None,
 ) -> lease_pb2.LeaseGrantResponse:
     """Grant a lease. A request with an unknown outcome is retried.
@@ -596,6 +609,8 @@ async def _request_grant(
         request = lease_pb2.LeaseGrantRequest(TTL=math.ceil(ttl_s), ID=lease_id, ttl_ms=math.ceil(ttl_s * 1000))
     except ValueError as error:
         raise encoding_error(error) from None
+    if never_renewed:
+        request.never_renewed = True
     if lock is not None:
         request.lock_name, request.lock_value, request.lock_if_free = lock
     for _ in range(ATTEMPTS_MAX):

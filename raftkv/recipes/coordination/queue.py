@@ -162,7 +162,7 @@ class Queue(Named):
         """Add an item. Return its id.
 
         Args:
-            delay: hand out the item only after this many seconds, or up to 2% later. The minimum is that of leases.
+            delay: hand out the item only after this many seconds, or up to 4% later. The minimum is that of leases.
         Raises:
             OutcomeUnknown: the item may have been added. A retry could duplicate it.
             Unavailable, InvalidRequest: the item was not added.

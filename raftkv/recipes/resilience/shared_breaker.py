@@ -87,7 +87,8 @@ class _BreakerLink:
             self._opened.clear()
             while open_s := self._breaker.retry_after():  # seconds for which the breaker stays open
                 try:
-                    lease = await self._client.grant_lease(min(max(open_s, LEASE_MIN_S), LEASE_MAX_S))
+                    ttl_s = min(max(open_s, LEASE_MIN_S), LEASE_MAX_S)
+                    lease = await self._client.grant_lease(ttl_s, never_renewed=True)
                     await self._client.put(self._key, self._id, lease=lease.id)
                 except Closed:  # the client is closed, so give up on this trip
                     pass

@@ -125,5 +125,6 @@ class RetentionLeases:
         """Return the result of `write`, which attaches its key to the given lease. It may be called twice."""
         if self._leases is None:
             return await write(NO_LEASE)
-        grant = partial(self._client.grant_lease, timeout=DEFAULT if timeout_s is None else timeout_s)
+        timeout = DEFAULT if timeout_s is None else timeout_s
+        grant = partial(self._client.grant_lease, never_renewed=True, timeout=timeout)
         return await self._leases.write(grant, write, timeout_s)

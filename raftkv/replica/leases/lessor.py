@@ -49,6 +49,11 @@ After a restart only time with a leader counts, and one leader must last a littl
   - If such a short term has left a checkpoint, the new leader *hurries*: it rewrites the checkpoint whenever its own
     time as leader has grown by half. Whenever its process ends, two thirds of that time are in the log.
 
+**A lease that serves as a timer keeps its progress.** If it was granted as *never renewed*, its first checkpoint is
+written at once, and the next ones often. This changes only when checkpoints are written, so the lease may be renewed
+like any other, and then becomes an ordinary lease. The state does not record the mark. Instead, a new leader treats
+each lease that has a checkpoint this way, because nobody has renewed it since.
+
 The leases are never scanned. Their timers are kept in a heap (`Deadlines`), and each lease costs about two heap
 operations per TTL.
 """
@@ -91,6 +96,8 @@ CHECKPOINT_INTERVAL_MAX_TTL_FRACTION = 1 / 16
 - The shortest interval is 5 s or a quarter of the time to live, whichever is shorter.
 - The longest interval is 300 s or a sixteenth of the time to live, whichever is longer.
 """
+NEVER_RENEWED_INTERVAL_TTL_FRACTION = 0.01
+"""The longest interval for a lease that is never renewed. A restart of all nodes delays its expiry by at most that."""
 HURRIED_INTERVAL_MIN_S = 0.2
 """The first and shortest interval between the checkpoints of a leader that hurries."""
 
@@ -156,12 +163,15 @@ class _LeaseTimer:
         "expiring",
         "grace_s",
         "hurried_since",
+        "never_renewed",
         "postponed_until",
         "queued",
         "ttl_s",
     )
 
-    def __init__(self, record: LeaseRecord, start: float, checkpoint_number: int, hurry_from: float | None) -> None:
+    def __init__(
+        self, record: LeaseRecord, start: float, checkpoint_number: int, hurry_from: float | None, never_renewed: bool
+    ) -> None:
         """
         Args:
             record: the lease's replicated record. Its `remaining_ms` is the time left in its checkpoint; 0 if it has no
@@ -169,6 +179,7 @@ class _LeaseTimer:
             start: the time from which the lease's remaining time is counted.
             checkpoint_number: the sequence number for the checkpoint in `record`, if there is one.
             hurry_from: the start of this leadership, if the previous term was too short for this lease.
+            never_renewed: the lease was granted as never renewed.
         """
         self.ttl_s = record.ttl_ms / 1000
         self.grace_s = max(GRACE_S, GRACE_TTL_FRACTION * self.ttl_s)
@@ -178,16 +189,19 @@ class _LeaseTimer:
         self.queued = False  # the deadline has passed, but the expiry is not proposed yet
         self.postponed_until = start  # see `Lessor.postpone_expiry`
         self.hurried_since = hurry_from if record.remaining_ms else None
+        self.never_renewed = never_renewed or record.remaining_ms > 0
         remaining_s = record.remaining_ms / 1000 or self.ttl_s
         self.deadline = start + remaining_s + self.grace_s  # when the lease expires
         if record.remaining_ms:
             self.checkpoint_at = self._next_checkpoint_at(start)  # when to propose the next checkpoint
+        elif never_renewed or hurry_from is not None:
+            self.checkpoint_at = start
         else:
-            self.checkpoint_at = start if hurry_from is not None else start + CHECKPOINT_TTL_FRACTION * self.ttl_s
+            self.checkpoint_at = start + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def renew(self, now: float) -> None:
         self.deadline = max(self.deadline, now + self.ttl_s + self.grace_s)
-        self.hurried_since = None
+        self.hurried_since, self.never_renewed = None, False
         self.checkpoint_at = now + CHECKPOINT_TTL_FRACTION * self.ttl_s
 
     def checkpoint_proposed(self, now: float, checkpoint_number: int) -> None:
@@ -207,6 +221,8 @@ class _LeaseTimer:
         remaining_s = self.remaining_s(now)
         shortest_s = min(CHECKPOINT_INTERVAL_MIN_S, CHECKPOINT_INTERVAL_MIN_TTL_FRACTION * self.ttl_s)
         longest_s = max(CHECKPOINT_INTERVAL_MAX_S, CHECKPOINT_INTERVAL_MAX_TTL_FRACTION * self.ttl_s)
+        if self.never_renewed:
+            longest_s = min(longest_s, NEVER_RENEWED_INTERVAL_TTL_FRACTION * self.ttl_s)
         interval_s = max(shortest_s, min(remaining_s / 2, longest_s))
         if self.hurried_since is not None:
             interval_s = min(interval_s, max(HURRIED_INTERVAL_MIN_S, (now - self.hurried_since) / 2))
@@ -247,6 +263,7 @@ class Lessor:
 
         # Used in every role.
         self._checkpoint_applied_at: dict[int, float] = {}  # lease id -> when its current checkpoint was applied
+        self._never_renewed: set[int] = set()  # the leases granted as such, until their first checkpoint
         self._applied_term = 0  # the term of the last applied entry
         self._applied_term_at = clock()  # when the first entry of `_applied_term` was applied
         self._previous_term_s = float("inf")  # how long the term before `_applied_term` had its leader
@@ -268,7 +285,11 @@ class Lessor:
         if term != self._applied_term:
             self._previous_term_s = (self._leader_lost_at or now) - self._applied_term_at
             self._applied_term, self._applied_term_at, self._leader_lost_at = term, now, None
-        for _, lease in events:
+        for change, lease in events:
+            if change is LeaseChange.GRANTED_NEVER_RENEWED:
+                self._never_renewed.add(lease)
+            else:
+                self._never_renewed.discard(lease)
             record = leases.get(lease)
             if record is not None and record.remaining_ms:
                 self._checkpoint_applied_at[lease] = now
@@ -285,6 +306,7 @@ class Lessor:
     def state_replaced(self) -> None:
         """Forget the checkpoint times after a snapshot has replaced the state. A snapshot does not include them."""
         self._checkpoint_applied_at.clear()
+        self._never_renewed.clear()
 
     # Start and end of leadership.
 
@@ -317,6 +339,7 @@ class Lessor:
         if term not in self._renewed_early:
             self._renewed_early = {term: set()}
         self._renewed_early[term].add(lease)
+        self._never_renewed.discard(lease)
         return LeaseTimeLeft(lease, record.ttl_ms, record.ttl_ms)
 
     def demote(self) -> None:
@@ -339,7 +362,7 @@ class Lessor:
             return
         now = self._clock()
         for change, lease in lease_events:
-            if change is LeaseChange.GRANTED:
+            if change is LeaseChange.GRANTED or change is LeaseChange.GRANTED_NEVER_RENEWED:
                 self._stop_timer(lease)  # the id may have been revoked and granted again within these events
                 self._start_granted_lease(lease, now)
             elif change is not LeaseChange.CHECKPOINTED:
@@ -548,7 +571,7 @@ class Lessor:
 
     def _start_timer(self, lease: int, record: LeaseRecord, start: float, hurry_from: float | None) -> _LeaseTimer:
         self._last_checkpoint_number += 1
-        timer = _LeaseTimer(record, start, self._last_checkpoint_number, hurry_from)
+        timer = _LeaseTimer(record, start, self._last_checkpoint_number, hurry_from, lease in self._never_renewed)
         self._timers[lease] = timer
         self._wakeups.set(lease, timer.wake_at())
         return timer

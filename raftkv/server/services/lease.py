@@ -232,6 +232,7 @@ class LeaseService:
             ID=lease,
             TTL=request.TTL,
             ttl_ms=granted_ttl_ms(request, self._ttl_ms_min),
+            never_renewed=request.never_renewed,
         ).SerializeToString(deterministic=True)
 
     def build_lock_command(self, raw: bytes) -> bytes | None:

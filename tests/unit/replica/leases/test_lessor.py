@@ -36,9 +36,12 @@ class Bench:
         self.lessor.note_applied(term, [], self.leases)
         self.lessor.demote()
 
-    def grant(self, lease: int, ttl_s: float) -> None:
+    def grant(self, lease: int, ttl_s: float, *, never_renewed: bool = False) -> None:
         self.leases[lease] = LeaseRecord(int(ttl_s * 1000), 0)
-        self.lessor.update_timers([(LeaseChange.GRANTED, lease)], [])
+        events = [(LeaseChange.GRANTED_NEVER_RENEWED if never_renewed else LeaseChange.GRANTED, lease)]
+        if never_renewed:
+            self.lessor.note_applied(self.lessor._applied_term, events, self.leases)
+        self.lessor.update_timers(events, [])
 
     def remove(self, lease: int) -> None:
         del self.leases[lease]
@@ -305,6 +308,44 @@ def test_restarts_neither_keep_a_lease_alive_nor_end_it_early(
     assert led_s >= ttl_s
 
 
+@pytest.mark.parametrize("elapsed", [0.003, 0.2, 0.45, 0.7, 0.95])
+@pytest.mark.parametrize("restarts", [0, 1, 2])
+def test_a_restart_delays_a_lease_that_is_never_renewed_by_at_most_a_hundredth(
+    bench: Bench, elapsed: float, restarts: int
+) -> None:
+    ttl_s = 1_000
+    bench.lead(1)
+    bench.grant(1, ttl_s, never_renewed=True)
+    granted_at = bench.now
+    for term in range(2, 3 + max(0, restarts - 1)):
+        bench.pass_time(elapsed * ttl_s / max(1, restarts), step_s=0.4)
+        if restarts:
+            bench.lessor = Lessor(lambda: bench.now)
+        bench.lead(term)
+    assert not bench.pass_time(granted_at + 1.019 * ttl_s - bench.now, step_s=0.4).expired_leases
+    assert bench.pass_time(2 + restarts * 0.01 * ttl_s, step_s=0.4).expired_leases == [1]
+
+
+def test_a_new_leader_records_a_lease_that_is_never_renewed_if_the_one_before_did_not(bench: Bench) -> None:
+    """An older version ignores the mark."""
+    bench.follow(1)
+    bench.grant(1, 100, never_renewed=True)
+    bench.grant(2, 100)
+    bench.now += 60
+    bench.lead(2)
+    assert [lease for lease, _ in bench.pass_time(1).checkpoints] == [1]
+
+
+def test_a_renewal_makes_a_lease_that_is_never_renewed_an_ordinary_one(bench: Bench) -> None:
+    bench.lead()
+    bench.grant(1, 1_000, never_renewed=True)
+    assert len(bench.pass_time(95, step_s=0.4).checkpoints) == 10
+    bench.lessor.renew(1)
+    assert bench.lessor.checkpoint_to_clear(1)
+    assert not bench.pass_time(499, step_s=0.4).checkpoints
+    assert len(bench.pass_time(100, step_s=0.4).checkpoints) == 1
+
+
 def test_a_renewal_ends_the_hurry(bench: Bench) -> None:
     bench.leases[1] = LeaseRecord(60_000, 50_000)
     bench.follow(1)
@@ -392,7 +433,7 @@ def test_no_lease_ends_before_the_time_last_granted(seed: int) -> None:
         choice = rng.random()
         lease = rng.randrange(1, 40)
         if choice < 0.1 and lease not in bench.leases:
-            bench.grant(lease, rng.choice((2, 5, 10, 30, 100)))
+            bench.grant(lease, rng.choice((2, 5, 10, 30, 100)), never_renewed=lease % 2 == 0)
             safe_until[lease] = bench.now + bench.leases[lease].ttl_ms / 1000
         elif choice < 0.35:
             if bench.lessor.renew(lease).granted_ms:
