@@ -13,6 +13,7 @@ The *state* is the state machine's data. A node's data directory contains:
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
+    revision-ages   revision_ages    How old some revisions are at least, for automatic compaction. Optional.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
     snapshots/      SnapshotSpool    The snapshot that is being sent to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.

@@ -25,6 +25,7 @@ from typing import Final
 import structlog
 
 from raftkv._pb.kv_pb2 import CompactionRequest
+from raftkv.server.disk import revision_ages
 from raftkv.server.disk.budget import reserve_bytes
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoRoom, RequestError, Stopping
@@ -112,7 +113,10 @@ class SpaceManager:
         self._tick_s = config.tick_ms / 1000
         self._quota_bytes = config.quota_backend_bytes
         retention = parse_retention(config.auto_compaction_mode, config.auto_compaction_retention)
-        self._auto_compaction = None if retention is None else AutoCompaction(retention, self._clock())
+        self._auto_compaction = None
+        if retention is not None:
+            ages = revision_ages.load(storage.directory, storage.store.id, storage.machine.revision)
+            self._auto_compaction = AutoCompaction(retention, self._clock(), ages)
         self._compaction_lock = asyncio.Lock()  # held by `make_room`
         self._next_table_check_at = 0.0  # monotonic time
         self._next_early_compaction_bytes = 0  # the state size at which the leader compacts early again
@@ -180,6 +184,8 @@ class SpaceManager:
             revision = self._auto_compaction.due_revision(now, machine.revision, is_leader=is_leader)
             if revision is not None:
                 self._start_auto_compaction(self._auto_compaction, revision)
+            if ages := self._auto_compaction.ages_to_save(now):
+                self._executor.submit(revision_ages.save, self._storage.directory, self._storage.store.id, ages)
         if machine.deleted_keys - self._deleted_keys >= TOMBSTONES_MAX:
             self._spawn(self._drop_tombstones(), "drop-tombstones")
         self._deleted_keys = machine.deleted_keys

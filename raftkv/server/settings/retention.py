@@ -9,12 +9,16 @@ Depending on `--auto-compaction-mode`, the value of `--auto-compaction-retention
 
 Only the leader compacts, but every node samples revisions so that a new leader can continue the schedule. Compaction is
 skipped if the target revision has not changed.
+
+A node saves the ages of its samples, so that a restart does not begin the period again. It cannot know how long it was
+down without trusting the wall clock, so that time does not count: history is kept longer, never shorter.
 """
 
 from __future__ import annotations
 
 import re
 from collections import deque
+from collections.abc import Iterable
 from typing import Final, Literal, NamedTuple
 
 from raftkv.durations import parse_seconds
@@ -27,6 +31,10 @@ SAMPLES_PER_PERIOD: Final = 10
 """The number of revision samples per period, or per hour if the period is longer than an hour."""
 REVISION_MODE_INTERVAL_S: Final = 300.0
 """The time between compactions in "revision" mode."""
+NEW_LEADER_WAIT_S: Final = 10.0
+"""How long a new leader waits before it compacts, so that the watches of a stopped node can resume first."""
+SAVED_SAMPLES_MAX: Final = 200
+SAVE_INTERVAL_MIN_S: Final = 1.0
 _SETTING_NAME = "auto_compaction_retention"
 _PERIOD_MIN_S: Final = 1.0
 _REVISIONS_MAX: Final = 1 << 62
@@ -66,6 +74,13 @@ def parse_retention(mode: Mode, text: str) -> Retention | None:
     return Retention(mode, seconds)
 
 
+class RevisionAge(NamedTuple):
+    """A revision that was written at least `age_s` seconds ago."""
+
+    age_s: float
+    revision: int
+
+
 class _Sample(NamedTuple):
     taken_at: float  # monotonic time
     revision: int
@@ -74,11 +89,12 @@ class _Sample(NamedTuple):
 class AutoCompaction:
     """Decides when to compact, and to which revision."""
 
-    def __init__(self, retention: Retention, now: float) -> None:
+    def __init__(self, retention: Retention, now: float, ages: Iterable[RevisionAge] = ()) -> None:
         """
         Args:
             retention: how much history to keep.
             now: monotonic time in seconds.
+            ages: the last result of `ages_to_save` before a restart.
         """
         self._mode, self._amount = retention  # the amount is in seconds or revisions, depending on the mode
         self._interval_s = min(self._amount, HOUR_S)  # between two compactions, in "periodic" mode
@@ -86,9 +102,9 @@ class AutoCompaction:
             REVISION_MODE_INTERVAL_S if self._mode == "revision" else self._interval_s / SAMPLES_PER_PERIOD
         )
         # The samples for "periodic" mode. They cover the last period, plus one older sample.
-        self._samples: deque[_Sample] = deque()
-        self._next_check_at = now
-        self._next_compaction_at = now + self._amount  # in "periodic" mode
+        self._samples: deque[_Sample] = deque(_Sample(now - age_s, revision) for age_s, revision in ages)
+        self._started_at = self._next_sample_at = self._next_save_at = self._next_check_at = now
+        self._next_compaction_at = now  # in "periodic" mode
         self._compacted_revision = 0  # the revision of the last compaction
 
     def due_revision(self, now: float, revision: int, *, is_leader: bool) -> int | None:
@@ -100,15 +116,35 @@ class AutoCompaction:
         Returns:
             The revision to compact to, or None if no compaction is due or this node is not the leader.
         """
-        if not self._amount or now < self._next_check_at:
+        if not self._amount:
+            return None
+        if self._mode == "periodic" and now >= self._next_sample_at:
+            self._next_sample_at = now + self._check_every_s
+            self._samples.append(_Sample(now, revision))
+            self._drop_old_samples(now)
+        if not is_leader:
+            self._next_check_at = now + min(NEW_LEADER_WAIT_S, self._check_every_s)
+        if now < self._next_check_at:
             return None
         self._next_check_at = now + self._check_every_s
-        if self._mode == "periodic":
-            self._samples.append(_Sample(now, revision))
-            if now < self._next_compaction_at:
-                return None
+        if self._mode == "periodic" and now < self._next_compaction_at:
+            return None
         target = self.compactable(now, revision)
-        return target if is_leader and 0 < target != self._compacted_revision else None
+        return target if 0 < target != self._compacted_revision else None
+
+    def ages_to_save(self, now: float) -> list[RevisionAge] | None:
+        """Return the samples, oldest first, if it is time to save them.
+
+        That is the case with each new sample, and more often soon after a start, so that even short runs add up.
+        """
+        if not self._amount or self._mode != "periodic" or now < self._next_save_at:
+            return None
+        self._next_save_at = now + min(self._check_every_s, max(SAVE_INTERVAL_MIN_S, (now - self._started_at) / 4))
+        ages: list[RevisionAge] = []
+        for taken_at, revision in self._samples:
+            if not ages or ages[-1].age_s - (now - taken_at) >= self._amount / SAVED_SAMPLES_MAX:
+                ages.append(RevisionAge(now - taken_at, revision))
+        return ages
 
     def compactable(self, now: float, revision: int) -> int:
         """Return the revision up to which history may be compacted now, or 0 if all history must be kept."""
@@ -116,10 +152,13 @@ class AutoCompaction:
             return 0
         if self._mode == "revision":
             return max(0, revision - int(self._amount))
+        self._drop_old_samples(now)
         samples = self._samples
-        while len(samples) > 1 and samples[1].taken_at <= now - self._amount:
-            samples.popleft()
         return samples[0].revision if samples and samples[0].taken_at <= now - self._amount else 0
+
+    def _drop_old_samples(self, now: float) -> None:
+        while len(self._samples) > 1 and self._samples[1].taken_at <= now - self._amount:
+            self._samples.popleft()
 
     def record_compaction(self, now: float, revision: int) -> None:
         """Record a successful compaction to `revision`. Until this call, `due_revision` treats it as still due."""

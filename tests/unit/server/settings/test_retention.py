@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from raftkv.server.errors import ConfigError
-from raftkv.server.settings.retention import HOUR_S, AutoCompaction, Mode, Retention, parse_retention
+from raftkv.server.settings.retention import (
+    HOUR_S,
+    NEW_LEADER_WAIT_S,
+    SAVED_SAMPLES_MAX,
+    AutoCompaction,
+    Mode,
+    Retention,
+    parse_retention,
+)
 
 
 @pytest.mark.parametrize(
@@ -89,6 +97,33 @@ def test_nothing_is_compacted_twice_nor_by_followers() -> None:
         revision = next(each for each in found if each)
         auto.record_compaction(3000, revision)
         assert not any(auto.due_revision(now, 50, is_leader=True) for now in range(3000, 6000))
+
+
+@pytest.mark.parametrize("run_s", [15, 200, 2_000, 9_000])
+def test_runs_that_are_shorter_than_the_period_add_up(run_s: int) -> None:
+    """The revision is the number of seconds that the node has run. Each run has its own clock, and ends in a crash."""
+    period_s, saved, revision, compactions = 3 * HOUR_S, [], 0, []
+    while not compactions:
+        assert revision < 1.5 * period_s
+        began = 7.0 * revision % 1000
+        auto = AutoCompaction(Retention("periodic", period_s), began, saved)
+        for second in range(run_s):
+            revision += 1
+            if target := auto.due_revision(began + second, revision, is_leader=second > 0):
+                compactions.append(revision - target)
+            saved = auto.ages_to_save(began + second) or saved
+    assert min(compactions) >= period_s
+
+
+def test_revisions_are_compacted_by_a_node_that_restarts_every_minute() -> None:
+    auto = AutoCompaction(Retention("revision", 100), 0.0)
+    assert [now for now in range(60) if auto.due_revision(now, 500, is_leader=now > 0)] == [NEW_LEADER_WAIT_S]
+
+
+def test_few_ages_are_saved_of_a_long_period() -> None:
+    auto = AutoCompaction(Retention("periodic", 1000 * HOUR_S), 0.0)
+    run(auto, 1500 * HOUR_S, step=360)
+    assert 150 < len(auto.ages_to_save(1500 * HOUR_S)) <= SAVED_SAMPLES_MAX + 1
 
 
 def test_one_that_failed_is_tried_again_soon() -> None:

@@ -52,7 +52,7 @@ class Node:
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
         self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)
         config = SimpleNamespace(
-            tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention="0"
+            tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention=""
         )
         self.space = space.SpaceManager(config, self, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
         raft = SimpleNamespace(conf_at=lambda _: META.conf)

@@ -1,0 +1,41 @@
+"""Keeps the samples of `AutoCompaction` across restarts, in a file whose loss only postpones a compaction."""
+
+from __future__ import annotations
+
+import contextlib
+import struct
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from raftkv.server.settings.retention import RevisionAge
+
+_NAME = "revision-ages"
+_CHECKSUM = struct.Struct(">I")
+_AGE = struct.Struct(">dq")
+
+
+def load(data_dir: Path, store_id: int, revision: int) -> list[RevisionAge]:
+    """Return the saved ages, unless they are damaged or were saved for other data, as before a restore.
+
+    Args:
+        revision: that of the state. A power cut may have set it back, and no result exceeds it.
+    """
+    with contextlib.suppress(OSError, struct.error):
+        data = (data_dir / _NAME).read_bytes()
+        if data.startswith(_checksum(store_id, body := data[_CHECKSUM.size :])):
+            return [RevisionAge(age_s, min(saved, revision)) for age_s, saved in _AGE.iter_unpack(body)]
+    return []
+
+
+def save(data_dir: Path, store_id: int, ages: Sequence[RevisionAge]) -> None:
+    """Replace the saved ages. On a full disk, the earlier ones stay, and understate the ages."""
+    body = b"".join(_AGE.pack(*each) for each in ages)
+    unfinished = data_dir / f"{_NAME}.tmp"
+    with contextlib.suppress(OSError):
+        unfinished.write_bytes(_checksum(store_id, body) + body)
+        unfinished.replace(data_dir / _NAME)
+
+
+def _checksum(store_id: int, body: bytes) -> bytes:
+    return _CHECKSUM.pack(zlib.crc32(b"%d " % store_id + body))
