@@ -21,3 +21,9 @@ def is_connected(descriptor: int) -> bool:
 def prefix(descriptor: int, level: str) -> str:
     """Return the prefix for a line of this level, or "" if the descriptor does not lead to the journal."""
     return PREFIXES[level] if is_connected(descriptor) else ""
+
+
+def as_error(text: str) -> str:
+    """Return text for stderr whose lines have the priority of an error, if stderr leads to the journal."""
+    start = prefix(2, "error")
+    return "".join(start + line for line in text.splitlines(keepends=True))

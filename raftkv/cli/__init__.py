@@ -8,6 +8,7 @@ A command's module is imported only when the command is used, so that `raftkv --
 
 from __future__ import annotations
 
+import io
 import logging
 import os
 import sys
@@ -16,7 +17,7 @@ from typing import Any, NoReturn
 
 import click
 
-from raftkv import __version__, process_title, standard_streams
+from raftkv import __version__, journal, process_title, standard_streams
 from raftkv.cli.common import environment
 from raftkv.cli.common.errors import print_error, refuse_on_windows
 from raftkv.cli.common.options import SuggestingGroup, client_options, write_options
@@ -186,7 +187,8 @@ def run(arguments: list[str] | None = None) -> int:
         sys.stdout.flush()
         return outcome if isinstance(outcome, int) else 0
     except click.UsageError as error:
-        error.show()
+        error.show(usage := io.StringIO())
+        click.echo(journal.as_error(usage.getvalue()), err=True, nl=False)
         return 2
     except click.ClickException as error:
         print_error(error.format_message())

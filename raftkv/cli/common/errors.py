@@ -10,13 +10,15 @@ from importlib.util import find_spec
 
 import click
 
+from raftkv import journal
+
 
 def print_error(reason: str) -> None:
     """Print the reason on stderr, as one line."""
     line = " ".join(filter(None, map(str.strip, reason.splitlines())))  # the spaces in a quoted path must stay
     if sys.stderr.isatty():  # the reason may quote a key
         line = re.sub("[\x00-\x1f\x7f-\x9f]", lambda match: "".join(map("\\x{:02x}".format, match[0].encode())), line)
-    click.echo(f"Error: {line}", err=True)
+    click.echo(journal.as_error(f"Error: {line}"), err=True)
 
 
 def refuse_on_windows(command: str) -> None:
