@@ -17,7 +17,7 @@ from . import common_pb2 as raftkv_dot_v1_dot_common__pb2
 
 from .common_pb2 import *
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/watch.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\xce\x01\n\x0cWatchRequest\x12\x37\n\x0e\x63reate_request\x18\x01 \x01(\x0b\x32\x1d.raftkv.v1.WatchCreateRequestH\x00\x12\x37\n\x0e\x63\x61ncel_request\x18\x02 \x01(\x0b\x32\x1d.raftkv.v1.WatchCancelRequestH\x00\x12;\n\x10progress_request\x18\x03 \x01(\x0b\x32\x1f.raftkv.v1.WatchProgressRequestH\x00\x42\x0f\n\rrequest_union\"\xfc\x01\n\x12WatchCreateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x03 \x01(\x03\x12\x17\n\x0fprogress_notify\x18\x04 \x01(\x08\x12\x39\n\x07\x66ilters\x18\x05 \x03(\x0e\x32(.raftkv.v1.WatchCreateRequest.FilterType\x12\x0f\n\x07prev_kv\x18\x06 \x01(\x08\x12\x10\n\x08watch_id\x18\x07 \x01(\x03\x12\x10\n\x08\x66ragment\x18\x08 \x01(\x08\"%\n\nFilterType\x12\t\n\x05NOPUT\x10\x00\x12\x0c\n\x08NODELETE\x10\x01\"&\n\x12WatchCancelRequest\x12\x10\n\x08watch_id\x18\x01 \x01(\x03\"\x16\n\x14WatchProgressRequest\"\xe5\x01\n\rWatchResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x10\n\x08watch_id\x18\x02 \x01(\x03\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x18\n\x10\x63ompact_revision\x18\x05 \x01(\x03\x12\x15\n\rcancel_reason\x18\x06 \x01(\t\x12\x10\n\x08\x66ragment\x18\x07 \x01(\x08\x12 \n\x06\x65vents\x18\x0b \x03(\x0b\x32\x10.raftkv.v1.Event\x12\x0f\n\x07history\x18\x64 \x01(\x04\x32G\n\x05Watch\x12>\n\x05Watch\x12\x17.raftkv.v1.WatchRequest\x1a\x18.raftkv.v1.WatchResponse(\x01\x30\x01P\x00\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15raftkv/v1/watch.proto\x12\traftkv.v1\x1a\x16raftkv/v1/common.proto\"\xce\x01\n\x0cWatchRequest\x12\x37\n\x0e\x63reate_request\x18\x01 \x01(\x0b\x32\x1d.raftkv.v1.WatchCreateRequestH\x00\x12\x37\n\x0e\x63\x61ncel_request\x18\x02 \x01(\x0b\x32\x1d.raftkv.v1.WatchCancelRequestH\x00\x12;\n\x10progress_request\x18\x03 \x01(\x0b\x32\x1f.raftkv.v1.WatchProgressRequestH\x00\x42\x0f\n\rrequest_union\"\x94\x02\n\x12WatchCreateRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x11\n\trange_end\x18\x02 \x01(\x0c\x12\x16\n\x0estart_revision\x18\x03 \x01(\x03\x12\x17\n\x0fprogress_notify\x18\x04 \x01(\x08\x12\x39\n\x07\x66ilters\x18\x05 \x03(\x0e\x32(.raftkv.v1.WatchCreateRequest.FilterType\x12\x0f\n\x07prev_kv\x18\x06 \x01(\x08\x12\x10\n\x08watch_id\x18\x07 \x01(\x03\x12\x10\n\x08\x66ragment\x18\x08 \x01(\x08\x12\x16\n\x0ekeep_resumable\x18\x64 \x01(\x08\"%\n\nFilterType\x12\t\n\x05NOPUT\x10\x00\x12\x0c\n\x08NODELETE\x10\x01\"&\n\x12WatchCancelRequest\x12\x10\n\x08watch_id\x18\x01 \x01(\x03\"\x16\n\x14WatchProgressRequest\"\xe5\x01\n\rWatchResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftkv.v1.ResponseHeader\x12\x10\n\x08watch_id\x18\x02 \x01(\x03\x12\x0f\n\x07\x63reated\x18\x03 \x01(\x08\x12\x10\n\x08\x63\x61nceled\x18\x04 \x01(\x08\x12\x18\n\x10\x63ompact_revision\x18\x05 \x01(\x03\x12\x15\n\rcancel_reason\x18\x06 \x01(\t\x12\x10\n\x08\x66ragment\x18\x07 \x01(\x08\x12 \n\x06\x65vents\x18\x0b \x03(\x0b\x32\x10.raftkv.v1.Event\x12\x0f\n\x07history\x18\x64 \x01(\x04\x32G\n\x05Watch\x12>\n\x05Watch\x12\x17.raftkv.v1.WatchRequest\x1a\x18.raftkv.v1.WatchResponse(\x01\x30\x01P\x00\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,15 +27,15 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_WATCHREQUEST']._serialized_start=61
   _globals['_WATCHREQUEST']._serialized_end=267
   _globals['_WATCHCREATEREQUEST']._serialized_start=270
-  _globals['_WATCHCREATEREQUEST']._serialized_end=522
-  _globals['_WATCHCREATEREQUEST_FILTERTYPE']._serialized_start=485
-  _globals['_WATCHCREATEREQUEST_FILTERTYPE']._serialized_end=522
-  _globals['_WATCHCANCELREQUEST']._serialized_start=524
-  _globals['_WATCHCANCELREQUEST']._serialized_end=562
-  _globals['_WATCHPROGRESSREQUEST']._serialized_start=564
-  _globals['_WATCHPROGRESSREQUEST']._serialized_end=586
-  _globals['_WATCHRESPONSE']._serialized_start=589
-  _globals['_WATCHRESPONSE']._serialized_end=818
-  _globals['_WATCH']._serialized_start=820
-  _globals['_WATCH']._serialized_end=891
+  _globals['_WATCHCREATEREQUEST']._serialized_end=546
+  _globals['_WATCHCREATEREQUEST_FILTERTYPE']._serialized_start=509
+  _globals['_WATCHCREATEREQUEST_FILTERTYPE']._serialized_end=546
+  _globals['_WATCHCANCELREQUEST']._serialized_start=548
+  _globals['_WATCHCANCELREQUEST']._serialized_end=586
+  _globals['_WATCHPROGRESSREQUEST']._serialized_start=588
+  _globals['_WATCHPROGRESSREQUEST']._serialized_end=610
+  _globals['_WATCHRESPONSE']._serialized_start=613
+  _globals['_WATCHRESPONSE']._serialized_end=842
+  _globals['_WATCH']._serialized_start=844
+  _globals['_WATCH']._serialized_end=915
 # @@protoc_insertion_point(module_scope)

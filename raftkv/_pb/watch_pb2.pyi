@@ -79,6 +79,7 @@ class WatchCreateRequest(_message.Message):
     PREV_KV_FIELD_NUMBER: _builtins.int
     WATCH_ID_FIELD_NUMBER: _builtins.int
     FRAGMENT_FIELD_NUMBER: _builtins.int
+    KEEP_RESUMABLE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     range_end: _builtins.bytes
     start_revision: _builtins.int
@@ -90,6 +91,10 @@ class WatchCreateRequest(_message.Message):
     """0 lets the server choose."""
     fragment: _builtins.bool
     """Split what is too large for one message."""
+    keep_resumable: _builtins.bool
+    """Also report the revision after each compaction, and before the node stops, so that a watch of quiet keys does not
+    resume from a compacted revision; not of etcd.
+    """
     @_builtins.property
     def filters(self) -> _containers.RepeatedScalarFieldContainer[Global___WatchCreateRequest.FilterType.ValueType]: ...
     def __init__(
@@ -103,10 +108,11 @@ class WatchCreateRequest(_message.Message):
         prev_kv: _builtins.bool = ...,
         watch_id: _builtins.int = ...,
         fragment: _builtins.bool = ...,
+        keep_resumable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "fragment", b"fragment", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "start_revision", b"start_revision", "watch_id", b"watch_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["filters", b"filters", "fragment", b"fragment", "keep_resumable", b"keep_resumable", "key", b"key", "prev_kv", b"prev_kv", "progress_notify", b"progress_notify", "range_end", b"range_end", "start_revision", b"start_revision", "watch_id", b"watch_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -64,7 +64,7 @@ async def show_events(
     """Print events until interrupted, calling `on_event` after each event. SDK errors propagate to the caller."""
     # Always request progress notifications, even if they are not printed. They advance the revision from which the
     # watch resumes after a reconnect. Without them, an idle watch might try to resume from a compacted revision.
-    request.progress_notify = True
+    request.progress_notify = request.keep_resumable = True
     request.watch_id = WATCH_ID  # a constant id suffices, because each SDK stream carries only one watch
     async with create_client(settings) as client:
         context = client._context  # the SDK's internals: its connection pool and its key prefix (`namespace`)

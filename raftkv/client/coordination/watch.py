@@ -90,6 +90,7 @@ class WatchCalls:
                 # Always request progress reports, because they advance the revision from which the watch resumes.
                 # Without them, a watch on keys that never change would resume from an old revision.
                 progress_notify=True,
+                keep_resumable=True,
                 filters=[FILTERS[name] for name in filters],
                 prev_kv=prev,
                 watch_id=WATCH_ID,

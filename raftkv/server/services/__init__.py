@@ -116,6 +116,7 @@ class Services:
     def _on_applied(self) -> None:
         self._access.on_applied()  # must run first, so that a watch that has lost its permission gets no changes
         self.watches.deliver_changes()
+        self.watch_service.on_applied()
 
     def _on_out_of_service(self, reason: str) -> None:
         self._streams.end_data_streams(reason)

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Hashable
+import itertools
+from collections.abc import Callable, Hashable, Iterator
 from functools import partial
 
 from raftkv._pb.watch_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
@@ -40,6 +41,8 @@ KEY_BYTES_MAX = 256 * MIB
 """The node rejects new watches once the total length of all watched keys reaches this limit."""
 
 MANY_WATCHES = 1_000
+REPORTS_PER_STEP = 100
+"""When all resumable watches get a progress report, other work runs after about this many."""
 FILTERS_MAX = 16
 
 INVALID_ID = -1
@@ -66,6 +69,32 @@ class WatchService:
         self._header_cache: dict[tuple[int, int, int], bytes] = {}  # encoded headers, by (revision, term, leader)
         self.streams = CallPool("watch_streams", STREAMS_MAX)
         self.watches = CallPool("watches", WATCHES_MAX, KEY_BYTES_MAX)
+        self._open: dict[_Watches, None] = {}  # those of each stream; used as an ordered set
+        self._compact_revision = node.machine.compact_revision  # as of the last round of reports
+        self._reports: Iterator[int] | None = None  # what is left of the current round
+
+    def on_applied(self) -> None:
+        """After a compaction, move the resumable watches past it."""
+        if self._node.machine.compact_revision != self._compact_revision:
+            self._compact_revision = self._node.machine.compact_revision
+            self._begin_reports()
+
+    async def before_stop(self) -> None:
+        """Tell the resumable watches how far they have got, before their clients leave the node."""
+        self._begin_reports()
+        await asyncio.sleep(self._node.config.tick_ms / 1000 if self._open else 0)  # the streams write meanwhile
+
+    def _begin_reports(self) -> None:
+        if self._reports is None:
+            asyncio.get_running_loop().call_soon(self._report_step)
+        self._reports = itertools.chain.from_iterable(watches.report_to_resumable() for watches in list(self._open))
+
+    def _report_step(self) -> None:
+        assert self._reports is not None
+        if self._hub.is_sorting or list(itertools.islice(self._reports, REPORTS_PER_STEP)):
+            asyncio.get_running_loop().call_soon(self._report_step)
+        else:
+            self._reports = None
 
     def service(self) -> Service:
         """Return the service definition to register with the server."""
@@ -99,6 +128,7 @@ class WatchService:
             caller.rate_limit_key,
             self._node.history_id,
         )
+        self._open[watches] = None
         try:
             # Whenever users or roles change, cancel the watches that the caller is no longer allowed to have.
             with self._access.on_auth_change(partial(watches.cancel_forbidden, caller)):
@@ -109,6 +139,7 @@ class WatchService:
         except BaseExceptionGroup as errors:
             raise errors.exceptions[0] from None
         finally:
+            del self._open[watches]
             watches.close()
             buffer.close()
 
@@ -179,6 +210,7 @@ class _Watches:
         self._bounds: tuple[bytes, bytes | None] = (b"", None)  # a range that contains those of all watches
         self._next_id = 0
         self._with_progress_notify: set[int] = set()  # ids of watches with progress_notify
+        self._resumable: dict[int, int] = {}  # id of a watch with keep_resumable -> the revision last reported for that
         self._timer: asyncio.TimerHandle | None = None  # for the next progress report
         buffer.on_cancelled = self._on_cancelled  # the buffer cancels a watch whose next revision is compacted
 
@@ -231,6 +263,7 @@ class _Watches:
         self._pool.calls.add(self._holder, -len(self._by_id))
         self._pool.bytes.add(self._holder, -sum(map(_key_bytes, self._by_id.values())))
         self._by_id.clear()
+        self._resumable.clear()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -266,6 +299,8 @@ class _Watches:
         if request.progress_notify:
             self._with_progress_notify.add(watch_id)
             self._schedule_progress_report()
+        if request.keep_resumable:
+            self._resumable[watch_id] = 0
 
     def _count(self, watch: Watcher, sign: int) -> None:
         self._pool.calls.add(self._holder, sign)
@@ -313,6 +348,18 @@ class _Watches:
     def _on_cancelled(self, watch_id: int) -> None:
         self._count(self._by_id.pop(watch_id), -1)
         self._with_progress_notify.discard(watch_id)
+        self._resumable.pop(watch_id, None)
+
+    def report_to_resumable(self) -> Iterator[int]:
+        """Report the progress of the watches with `keep_resumable`. Yields after each, so that it can be paused."""
+        for watch_id in list(self._resumable):
+            revision = self._revision()
+            is_due = self._resumable.get(watch_id, revision) < revision and self._buffer.free_bytes() > 0
+            if is_due and self._hub.is_up_to_date(self._by_id[watch_id]):
+                self._resumable[watch_id] = revision
+                self._buffer.close_open_responses()  # newer events must not overtake the report
+                self._buffer.respond(revision, watch_id=watch_id)
+            yield watch_id
 
     def _schedule_progress_report(self) -> None:
         if self._timer is None and self._with_progress_notify:

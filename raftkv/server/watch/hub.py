@@ -250,6 +250,11 @@ class WatchHub:
         """Return the state machine's revision. Unlike `revision`, it is current even when there are no watches."""
         return self._get_machine().revision
 
+    @property
+    def is_sorting(self) -> bool:
+        """Whether the hub is still finding out which watches a large change concerns. None is up to date meanwhile."""
+        return self._sorting is not None
+
     def is_up_to_date(self, watch: Watcher) -> bool:
         """Return whether the watch is up to date with `self.revision`, so that a progress report may be sent.
 

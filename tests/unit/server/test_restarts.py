@@ -1,0 +1,118 @@
+"""A restart forgets no progress: that of delays, of the retention period, and of quiet watches."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftkv.client import AsyncClient
+from raftkv.recipes import Queue
+from raftkv.server.disk import revision_ages
+from raftkv.server.settings.retention import RevisionAge
+from tests.support.virtual.cluster import Cluster, Member
+
+TTL_S = 40
+
+
+async def restart(members: list[Member], ending: str = "stop") -> None:
+    for member in members:
+        await getattr(member, ending)()
+    for member in members:
+        member.start()
+
+
+async def wait_until_gone(client: AsyncClient, key: str) -> None:
+    while await client.get(key):  # noqa: ASYNC110 - in virtual time
+        await asyncio.sleep(0.25)
+
+
+@pytest.mark.parametrize(("count", "ending", "late_s"), [(3, "stop", 3), (3, "crash", 3), (1, "crash", 8)])
+async def test_a_ttl_and_a_delay_run_on(virtual: Cluster, count: int, ending: str, late_s: float) -> None:
+    await virtual.start(count)
+    async with virtual.client() as client:
+        queue, began = Queue(client, "reminders"), virtual.scheduler.now
+        await queue.put("call back", delay=TTL_S)
+        await client.put("trial", "on", ttl=TTL_S)
+        await asyncio.sleep(0.45 * TTL_S)
+        await restart(virtual.leaders(), ending)
+
+        async def seconds_until(waiting: object) -> float:
+            await waiting
+            return virtual.scheduler.now - began
+
+        for seconds in await asyncio.gather(*map(seconds_until, (queue.get(), wait_until_gone(client, "trial")))):
+            assert TTL_S <= seconds <= TTL_S + late_s
+
+
+async def test_a_lease_that_is_renewed_after_all_gets_its_whole_time(virtual: Cluster) -> None:
+    await virtual.start(3)
+    async with virtual.client() as client:
+        lease = await client.grant_lease(10, never_renewed=True)
+        await client.put("k", "v", lease=lease.id)
+        await asyncio.sleep(4)
+        [leader] = virtual.leaders()
+        assert leader.node.api.machine.leases[lease.id].remaining_ms
+        renewed_at = virtual.scheduler.now
+        (await client.keep_alive(lease.id).grant()).let_run_out()
+        await leader.crash()
+        await wait_until_gone(client, "k")
+        assert virtual.scheduler.now - renewed_at >= 10
+
+
+@pytest.mark.parametrize("down_s", [0, 100])
+async def test_a_node_that_restarts_often_compacts_but_never_early(
+    virtual: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, down_s: float
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "n1").mkdir()
+    [member] = await virtual.start(auto_compaction_retention="30s")
+    written_at, up_s = {}, 0.0
+    for _ in range(5):
+        async with virtual.client() as client:
+            for _ in range(10):
+                written_at[(await client.put("k", "v")).revision] = up_s
+                await asyncio.sleep(1)
+                up_s += 1
+                assert up_s - written_at.get(member.node.api.machine.compact_revision, -30) >= 28
+        await member.crash()
+        await asyncio.sleep(down_s)
+        member.start()
+    assert member.node.api.machine.compact_revision > 5
+
+
+def test_saved_ages_count_only_for_the_same_data(tmp_path: Path) -> None:
+    ages = [RevisionAge(90.0, 5), RevisionAge(30.0, 20)]
+    assert revision_ages.load(tmp_path, 7, 20) == []
+    revision_ages.save(tmp_path, 7, ages)
+    assert revision_ages.load(tmp_path, 7, 20) == ages
+    assert revision_ages.load(tmp_path, 7, 12) == [(90, 5), (30, 12)]
+    assert revision_ages.load(tmp_path, 8, 20) == []
+    [path] = tmp_path.iterdir()
+    data = path.read_bytes()
+    for damaged in (b"", data[:-16], data[:4] + b"\x7f" + data[5:]):
+        path.write_bytes(damaged)
+        assert revision_ages.load(tmp_path, 7, 20) == []
+
+
+@pytest.mark.parametrize(("ending", "compacts_while_down"), [("stop", False), ("crash", False)])
+async def test_a_quiet_watch_outlives_a_compaction_and_a_restart(
+    virtual: Cluster, ending: str, compacts_while_down: bool
+) -> None:
+    members = await virtual.start(3)
+    follower = next(member for member in members if member not in virtual.leaders())
+    writer, reader = virtual.client(*virtual.leaders()), virtual.client(follower)
+    async with writer, reader, reader.watch("quiet") as watch:
+        for _ in range(3):
+            revision = (await writer.put("busy", "v")).revision
+        if not compacts_while_down:
+            await writer.compact(revision)
+        await asyncio.sleep(0.2)
+        await getattr(follower, ending)()
+        if compacts_while_down:
+            await writer.compact(revision)
+        follower.start()
+        await asyncio.sleep(5)
+        await writer.put("quiet", "news")
+        assert (await anext(aiter(watch))).item.text == "news"
