@@ -458,16 +458,20 @@ class SnapshotRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     WILL_CONFIRM_FIELD_NUMBER: _builtins.int
+    COMPACT_FIELD_NUMBER: _builtins.int
     will_confirm: _builtins.bool
     """The backup counts as the node's last only after ConfirmSnapshot, instead of once it is sent; not of etcd."""
+    compact: _builtins.bool
+    """Leave out the history and the sessions, which a restore discards; not of etcd."""
     def __init__(
         self,
         *,
         will_confirm: _builtins.bool = ...,
+        compact: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["will_confirm", b"will_confirm"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compact", b"compact", "will_confirm", b"will_confirm"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

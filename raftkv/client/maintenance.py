@@ -121,13 +121,16 @@ class Maintenance:
             raise encoding_error(error) from None
         await self._context.call(ALARM, request, RoutingPurpose.WRITE, timeout)
 
-    async def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> AsyncIterator[bytes]:
+    async def snapshot(
+        self, *, endpoint: str | None = None, timeout: TimeoutArg = None, compact: bool = False
+    ) -> AsyncIterator[bytes]:
         """Stream a snapshot of one node's state. The chunks form a snapshot file, which ends with its checksum.
 
         Args:
             endpoint: the node to read from. None uses any connected node.
             timeout: seconds for the whole snapshot. The default, None, means no limit. Logging in and connecting are
                 then still limited by the timeout that the client was created with.
+            compact: leave out the history, which a restore discards. etcd and nodes before 0.6.0 ignore this.
         Raises:
             SnapshotDamaged: the stream ended early, a checksum does not match, or the snapshot has no state. Discard
                 what was yielded.
@@ -135,18 +138,18 @@ class Maintenance:
 
         Same as etcd v3 `Snapshot`. A raftkv node sends its own format, which `raftkv snapshot export` converts.
         """
-        async with contextlib.aclosing(self._snapshot_parts(endpoint, timeout)) as parts:
+        async with contextlib.aclosing(self._snapshot_parts(endpoint, timeout, compact=compact)) as parts:
             async for part in parts:
                 yield part.blob
 
     async def _snapshot_parts(
-        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False
+        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False, compact: bool = False
     ) -> AsyncGenerator[maintenance_pb2.SnapshotResponse, None]:
         """Yield the responses of the Snapshot RPC. Each has a chunk of data and the number of bytes still to come."""
         target = None if endpoint is None else self._context.pool.select(endpoint)[0]
         stream = await prepare_stream(self._context, target, timeout)  # logs in, and picks a node if `target` is None
         check = SnapshotCheck()
-        request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm)
+        request = maintenance_pb2.SnapshotRequest(will_confirm=will_confirm, compact=compact)
         async with contextlib.aclosing(stream.responses(SNAPSHOT, request)) as parts:
             async for part in parts:
                 if part.blob:
@@ -156,11 +159,16 @@ class Maintenance:
             raise SnapshotDamaged(f"the snapshot {fault}", endpoint=stream.endpoint.address, attempts=1)
 
     async def save_snapshot(
-        self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: TimeoutArg = None
+        self,
+        path: str | os.PathLike[str],
+        *,
+        endpoint: str | None = None,
+        timeout: TimeoutArg = None,
+        compact: bool = False,
     ) -> SavedSnapshot:
         """Save a snapshot to a file that only its owner can read. The file appears once it is complete and on disk.
 
-        On Windows, the file has the permissions of its directory instead.
+        On Windows, the file has the permissions of its directory instead. The options are those of `snapshot`.
 
         Raises:
             FileExistsError: `path` exists already; nothing is overwritten.
@@ -171,7 +179,7 @@ class Maintenance:
         digest = hashlib.sha256()  # of the whole file, including the checksum at its end
         size_bytes = 0
         try:
-            async for blob in self.snapshot(endpoint=endpoint, timeout=timeout):
+            async for blob in self.snapshot(endpoint=endpoint, timeout=timeout, compact=compact):
                 digest.update(blob)
                 size_bytes += len(blob)
                 await asyncio.to_thread(file.write, blob)

@@ -40,8 +40,15 @@ def _check_target(ctx: click.Context, param: click.Parameter, value: str) -> Pat
     type=Size(),
     help="With --keep, leave this much of the disk free.  [default: 1G, or a third of a small disk]",
 )
+@click.option(
+    "--compact",
+    is_flag=True,
+    help="Leave out the history, which a restore discards. etcd and nodes before 0.6.0 send it anyway.",
+)
 @client_command
-def save(settings: Settings, file: Path, overwrite: bool, keep: int | None, min_free: int | None) -> None:
+def save(
+    settings: Settings, file: Path, overwrite: bool, keep: int | None, min_free: int | None, compact: bool
+) -> None:
     """Save the state of the first endpoint to FILE. A failed save leaves no partial file.
 
     If FILE is "-", /dev/stdout or a named pipe, the backup is streamed to it, as in `raftkv snapshot save - | gzip >
@@ -61,16 +68,16 @@ def save(settings: Settings, file: Path, overwrite: bool, keep: int | None, min_
     with exit_on_signals():
         if keep is None:
             with file_writer(file, overwrite=overwrite) as write:
-                _receive(settings, write)
+                _receive(settings, compact, write)
         else:
-            file = _save_in_directory(settings, file, keep, min_free)
+            file = _save_in_directory(settings, file, keep, min_free, compact)
     # etcd and older nodes do not know this call. If it fails otherwise, the backup is still good.
     _call_node(settings, CONFIRM_SNAPSHOT, ConfirmSnapshotRequest())
     if not is_stream(file):
         click.echo(f"{journal.prefix(1, 'info')}Snapshot saved at {file}")
 
 
-def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int | None) -> Path:
+def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int | None, compact: bool) -> Path:
     from raftkv._pb.kv_pb2 import RangeRequest
     from raftkv.cli.admin.backup_directory import BackupDirectory
     from raftkv.cli.printing.file_output import file_writer
@@ -82,7 +89,7 @@ def _save_in_directory(settings: Settings, path: Path, keep: int, min_free: int 
         if error := _call_node(settings, RANGE, RangeRequest(key=b"health", count_only=True)):
             raise click.ClickException(f"{settings.endpoints[0]}: {error.message}; nothing was saved")
         with file_writer(directory.new_file, overwrite=True) as write:
-            _receive(settings, write, directory.make_room)
+            _receive(settings, compact, write, directory.make_room)
         directory.keep(keep)
     return directory.new_file
 
@@ -97,7 +104,10 @@ def _call_node(settings: Settings, method: Method[RequestT, ResponseT], request:
 
 
 def _receive(
-    settings: Settings, write: Callable[[bytes], None], make_room: Callable[[int], None] = lambda size: None
+    settings: Settings,
+    compact: bool,
+    write: Callable[[bytes], None],
+    make_room: Callable[[int], None] = lambda size: None,
 ) -> None:
     """Receive the snapshot from the first endpoint.
 
@@ -118,7 +128,7 @@ def _receive(
         (endpoint,) = client.endpoints
         received_bytes = 0
         try:
-            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None, will_confirm=True):
+            for chunk in client.maintenance._snapshot_parts(endpoint, timeout=None, will_confirm=True, compact=compact):
                 make_room(len(chunk.blob) + chunk.remaining_bytes)
                 write(chunk.blob)
                 received_bytes += len(chunk.blob)

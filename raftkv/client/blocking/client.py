@@ -149,21 +149,32 @@ class BlockingMaintenance(Wrapper, twin=Maintenance):
         """See `Maintenance.disarm`."""
         return self._loop_thread.run(self._wrapped.disarm(alarms, timeout=timeout))
 
-    def snapshot(self, *, endpoint: str | None = None, timeout: TimeoutArg = None) -> Iterator[bytes]:
+    def snapshot(
+        self, *, endpoint: str | None = None, timeout: TimeoutArg = None, compact: bool = False
+    ) -> Iterator[bytes]:
         """See `Maintenance.snapshot`."""
-        return self._loop_thread.iterate(self._wrapped.snapshot(endpoint=endpoint, timeout=timeout))
+        return self._loop_thread.iterate(self._wrapped.snapshot(endpoint=endpoint, timeout=timeout, compact=compact))
 
     def _snapshot_parts(
-        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False
+        self, endpoint: str | None, timeout: TimeoutArg, *, will_confirm: bool = False, compact: bool = False
     ) -> Iterator[maintenance_pb2.SnapshotResponse]:
         """See `Maintenance._snapshot_parts`."""
-        return self._loop_thread.iterate(self._wrapped._snapshot_parts(endpoint, timeout, will_confirm=will_confirm))
+        return self._loop_thread.iterate(
+            self._wrapped._snapshot_parts(endpoint, timeout, will_confirm=will_confirm, compact=compact)
+        )
 
     def save_snapshot(
-        self, path: str | os.PathLike[str], *, endpoint: str | None = None, timeout: TimeoutArg = None
+        self,
+        path: str | os.PathLike[str],
+        *,
+        endpoint: str | None = None,
+        timeout: TimeoutArg = None,
+        compact: bool = False,
     ) -> SavedSnapshot:
         """See `Maintenance.save_snapshot`."""
-        return self._loop_thread.run(self._wrapped.save_snapshot(path, endpoint=endpoint, timeout=timeout))
+        return self._loop_thread.run(
+            self._wrapped.save_snapshot(path, endpoint=endpoint, timeout=timeout, compact=compact)
+        )
 
 
 class _Connectivity(Connectivity):

@@ -205,7 +205,7 @@ class MaintenanceService:
         request = SnapshotRequest.FromString(raw)
         node = self._node
         caller = self._access.caller(context)
-        async with node.open_backup(portable=_expects_etcd_format(context)) as backup:
+        async with node.open_backup(portable=_expects_etcd_format(context), compact=request.compact) as backup:
             caller.check_root()  # the permission may have been revoked since the call began
             digest = hashlib.sha256()
             while backup.remaining_bytes:

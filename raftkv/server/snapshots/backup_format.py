@@ -12,20 +12,23 @@ from typing import Final
 
 from raftkv.raft.types import SnapshotMeta
 from raftkv.server.snapshots.checked import CheckedRecords
+from raftkv.server.snapshots.compacted import CompactedRecords
 from raftkv.server.snapshots.portable import plan_portable
 from raftkv.storage.snapshots.format import ByteCount, Records, write_snapshot
 
 SIZE: Final = struct.Struct(">Q")
 
 
-def write_backup(descriptor: int, state: Records, meta: SnapshotMeta, *, portable: bool) -> None:
+def write_backup(descriptor: int, state: Records, meta: SnapshotMeta, *, portable: bool, compact: bool = False) -> None:
     """Write the stream to `descriptor`, which stays open. A `portable` backup is in etcd's format.
+
+    A `compact` backup has no history.
 
     Raises:
         StateInconsistent: the state contradicts itself. Nothing was written.
     """
     # etcd would take a compacted record that a storage fault has brought back for a live key.
-    state = CheckedRecords(state, drops_compacted=portable)
+    state = CompactedRecords(state) if compact else CheckedRecords(state, drops_compacted=portable)
     with open(descriptor, "wb", buffering=256 << 10, closefd=False) as stream:
         if portable:
             size_bytes, write = plan_portable(state, meta)

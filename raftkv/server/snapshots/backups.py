@@ -78,8 +78,8 @@ class Backups:
         self._has_worker = False  # there is one at most; a stalled client must not keep other backups waiting
 
     @contextlib.asynccontextmanager
-    async def open(self, *, portable: bool) -> AsyncIterator[BackupStream]:
-        """Yield a backup of the current state. A `portable` one is in etcd's format.
+    async def open(self, *, portable: bool, compact: bool = False) -> AsyncIterator[BackupStream]:
+        """Yield a backup of the current state. A `portable` one is in etcd's format, a `compact` one has no history.
 
         Raises:
             NoBackup, NoRoom, Stopping, NodeFatal: also from the stream's `read`.
@@ -89,19 +89,21 @@ class Backups:
         self._check_sound()
         async with contextlib.AsyncExitStack() as stack:
             try:
-                stream = await self._start(stack, portable, may_use_worker=True)
+                stream = await self._start(stack, portable, compact, may_use_worker=True)
             except (NoBackup, NoRoom) as error:
                 self._check_sound()
                 structlog.get_logger().warning("snapshot_written_here", reason=str(error))
                 await stack.aclose()
-                stream = await self._start(stack, portable, may_use_worker=False)
+                stream = await self._start(stack, portable, compact, may_use_worker=False)
             yield stream
 
     def _check_sound(self) -> None:
         if self._storage.machine.is_unsound:
             raise NoBackup(_UNSOUND)
 
-    async def _start(self, stack: contextlib.AsyncExitStack, portable: bool, *, may_use_worker: bool) -> BackupStream:
+    async def _start(
+        self, stack: contextlib.AsyncExitStack, portable: bool, compact: bool, *, may_use_worker: bool
+    ) -> BackupStream:
         ours, theirs = socket.socketpair()
         outcome: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
 
@@ -110,10 +112,10 @@ class Backups:
             failure: Exception | None = None
             try:
                 if may_use_worker and not self._has_worker and storage.budget.room() >= copy_bytes(storage):
-                    await self._produce_in_worker(theirs, portable)
+                    await self._produce_in_worker(theirs, portable, compact)
                 else:
                     async with storage.budget.long_reads.interruptible("this attempt at a backup"):
-                        await self._produce_in_thread(theirs, portable)
+                        await self._produce_in_thread(theirs, portable, compact)
             except StateInconsistent as error:
                 note_damage(machine, str(error))
                 failure = NoBackup(_UNSOUND)
@@ -137,7 +139,7 @@ class Backups:
         await stream.begin()
         return stream
 
-    async def _produce_in_worker(self, output: socket.socket, portable: bool) -> None:
+    async def _produce_in_worker(self, output: socket.socket, portable: bool, compact: bool) -> None:
         storage, worker = self._storage, WorkerProcess()
         self._has_worker = True
         try:
@@ -147,12 +149,13 @@ class Backups:
             ):
                 meta = current_meta(storage, self._raft)
                 await self._in_own_thread(
-                    worker.cancel, lambda: worker.write_backup(copy, version_record, output.fileno(), meta, portable)
+                    worker.cancel,
+                    lambda: worker.write_backup(copy, version_record, output.fileno(), meta, portable, compact),
                 )
         finally:
             self._has_worker = False
 
-    async def _produce_in_thread(self, output: socket.socket, portable: bool) -> None:
+    async def _produce_in_thread(self, output: socket.socket, portable: bool, compact: bool) -> None:
         meta = current_meta(self._storage, self._raft)
         with contextlib.closing(self._storage.machine.view()) as view:
             records = StoppableRecords(view)
@@ -162,7 +165,9 @@ class Backups:
                 with contextlib.suppress(OSError):  # the other end is closed already
                     output.shutdown(socket.SHUT_RDWR)  # ends a blocked write
 
-            await self._in_own_thread(stop, lambda: write_backup(output.fileno(), records, meta, portable=portable))
+            await self._in_own_thread(
+                stop, lambda: write_backup(output.fileno(), records, meta, portable=portable, compact=compact)
+            )
 
     async def _in_own_thread(self, stop: Callable[[], None], call: Callable[[], None]) -> None:
         """Like `in_stoppable_thread`, but outside the shared pool, because a client can block `call` for ever."""

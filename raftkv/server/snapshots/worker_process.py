@@ -90,11 +90,19 @@ class WorkerProcess:
         return unpack_meta(bytes.fromhex(result["meta"])), bytes.fromhex(result["digest"])
 
     def write_backup(
-        self, copy: StateCopy, version_record: tuple[bytes, bytes], descriptor: int, meta: SnapshotMeta, portable: bool
+        self,
+        copy: StateCopy,
+        version_record: tuple[bytes, bytes],
+        descriptor: int,
+        meta: SnapshotMeta,
+        portable: bool,
+        compact: bool = False,
     ) -> None:
         """Run `backup_format.write_backup` on a copy. The other arguments and the errors are those of `write`."""
         arguments = _copy_arguments(copy, version_record, meta)
-        self._run("backup", _WRITER, (descriptor,), descriptor=descriptor, portable=portable, **arguments)
+        self._run(
+            "backup", _WRITER, (descriptor,), descriptor=descriptor, portable=portable, compact=compact, **arguments
+        )
 
     def cancel(self) -> None:
         """Cancel the job by killing the worker process."""

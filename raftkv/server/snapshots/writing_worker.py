@@ -21,11 +21,11 @@ def _write(path: str, meta: str, **copy: Any) -> dict[str, object]:
     return {"size": size, "digest": digest.hex()}
 
 
-def _backup(descriptor: int, portable: bool, meta: str, **copy: Any) -> dict[str, object]:
+def _backup(descriptor: int, portable: bool, compact: bool, meta: str, **copy: Any) -> dict[str, object]:
     from raftkv.server.snapshots.backup_format import write_backup  # a snapshot need not wait for etcd's formats
 
     with snapshot_worker.open_copy(**copy) as state:
-        write_backup(descriptor, state, unpack_meta(bytes.fromhex(meta)), portable=portable)
+        write_backup(descriptor, state, unpack_meta(bytes.fromhex(meta)), portable=portable, compact=compact)
     return {}
 
 

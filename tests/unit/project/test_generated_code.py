@@ -133,6 +133,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         100,
     ) | {
         "Member.joining": 101,
+        "SnapshotRequest.compact": 101,
         "LeaseGrantRequest.lock_name": 101,
         "LeaseGrantRequest.lock_value": 102,
         "LeaseGrantRequest.lock_if_free": 103,
