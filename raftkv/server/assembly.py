@@ -313,6 +313,7 @@ class Node:
 
     async def stop(self) -> None:
         """Report NOT_SERVING, transfer leadership, end the open calls, and cancel all tasks."""
+        await self.services.watch_service.before_stop()
         self.tasks.stopping = True
         self.health.update()
         await self._hand_over_leadership()

@@ -24,6 +24,7 @@ import uvloop
 
 # First, because Homebrew's LevelDB brings tcmalloc, which is known to abort if it is loaded after other C++ libraries.
 import raftkv.storage.leveldb.binding  # noqa: F401
+from raftkv import journal
 from raftkv.server.assembly import OUTDATED, Node
 from raftkv.server.disk.node_storage import (
     EXIT_FATAL,
@@ -110,7 +111,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = (), notes: Sequence[str] =
         return exit_code
     except (StoreUnusable, StateDamaged, NodeFatal, listeners.BindError, JoinRefused) as error:
         # If the message suggests the command `member replace NAME`, put this node's name in place of NAME.
-        print(f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}", file=sys.stderr)
+        text = f"raftkv: {config.name}: {fill_in_node_name(str(error), config.name)}"
+        print(journal.as_error(text), file=sys.stderr)
         return 1
     except Exception as error:
         if not isinstance(error, ExceptionGroup) and exceptions.has_safe_message(error):

@@ -23,6 +23,7 @@ from typing import Any
 
 import structlog
 
+from raftkv import journal
 from raftkv._pb import raft_pb2
 from raftkv.raft.types import ConfState, NodeId, Store
 from raftkv.replica.effects import Apply
@@ -405,6 +406,7 @@ def exit_fatal(error: BaseException, name: str) -> None:
     location = "" if isinstance(error, NodeFatal) else f" at {location_of(error)}"
     text = fill_in_node_name(safe_message_of(error), name)  # the message is withheld unless it is safe to log
     try:
-        os.write(sys.stderr.fileno(), f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n".encode())
+        line = f"raftkv: fatal: {kind}: {type(error).__name__}{location}: {text}\n"
+        os.write(sys.stderr.fileno(), journal.as_error(line).encode())
     finally:  # the write may fail too, if stderr is a file on the failing disk
         os._exit(EXIT_FATAL)

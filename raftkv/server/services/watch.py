@@ -43,6 +43,8 @@ KEY_BYTES_MAX = 256 * MIB
 MANY_WATCHES = 1_000
 REPORTS_PER_STEP = 100
 """When all resumable watches get a progress report, other work runs after about this many."""
+STOP_REPORTS_S = 0.05
+"""How long a node that is to stop lets its streams write those reports."""
 FILTERS_MAX = 16
 
 INVALID_ID = -1
@@ -81,8 +83,9 @@ class WatchService:
 
     async def before_stop(self) -> None:
         """Tell the resumable watches how far they have got, before their clients leave the node."""
-        self._begin_reports()
-        await asyncio.sleep(self._node.config.tick_ms / 1000 if self._open else 0)  # the streams write meanwhile
+        if self._open:
+            self._begin_reports()
+            await asyncio.sleep(STOP_REPORTS_S)
 
     def _begin_reports(self) -> None:
         if self._reports is None:

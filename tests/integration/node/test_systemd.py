@@ -74,6 +74,23 @@ def test_log_lines_have_priorities_only_in_the_journal(tmp_path, monkeypatch, is
     assert found == {("<4>" * is_journal, "warning"), ("<6>" * is_journal, "info")}
 
 
+@pytest.mark.parametrize(
+    ("flags", "said", "is_journal"),
+    [((), "was interrupted", True), (("--tick-ms=0",), "--tick-ms", True), ((), "was interrupted", False)],
+)
+def test_the_error_that_stops_a_start_has_a_priority(tmp_path, monkeypatch, is_journal, flags, said):
+    (tmp_path / "n1.log").touch()
+    (tmp_path / "n1").mkdir()
+    (tmp_path / "n1" / "restore-unfinished").touch()
+    stream = (tmp_path / "n1.log" if is_journal else tmp_path).stat()
+    monkeypatch.setenv("JOURNAL_STREAM", f"{stream.st_dev}:{stream.st_ino}")
+    with Nodes(tmp_path, 1) as nodes:
+        nodes.start("n1", *flags)
+        assert nodes.processes["n1"].wait(60)
+    assert said in nodes.log("n1")
+    assert {line.startswith("<3>") for line in nodes.log("n1").splitlines()} == {is_journal}
+
+
 def run(address, then=""):
     program = f"from raftkv.server.process.systemd import Systemd; systemd = Systemd(); systemd.on_stopping(); {then}"
     environment = {**os.environ, "NOTIFY_SOCKET": address}

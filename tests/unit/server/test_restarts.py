@@ -96,7 +96,7 @@ def test_saved_ages_count_only_for_the_same_data(tmp_path: Path) -> None:
         assert revision_ages.load(tmp_path, 7, 20) == []
 
 
-@pytest.mark.parametrize(("ending", "compacts_while_down"), [("stop", False), ("crash", False)])
+@pytest.mark.parametrize(("ending", "compacts_while_down"), [("stop", False), ("crash", False), ("stop", True)])
 async def test_a_quiet_watch_outlives_a_compaction_and_a_restart(
     virtual: Cluster, ending: str, compacts_while_down: bool
 ) -> None:
