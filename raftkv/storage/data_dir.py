@@ -21,6 +21,7 @@ from raftkv.storage.watermark import Watermark
 
 LAST_BACKUP_NAME = "last-backup"
 UNFINISHED_RESTORE_NAME = "restore-unfinished"
+RECOVERED_FROM_NAME = "recovered-from"
 
 _STATE_DIR_PATTERN = re.compile(r"state-(\d+)(\.tmp)?")
 """A state directory. A name that ends with .tmp means that the directory is unfinished."""
@@ -36,7 +37,7 @@ SCRATCH_PATTERNS = ("state-[0-9]*.tmp", "comparing", "snapshots/*.snap", "snapsh
 
 _NODE_FILE_PATTERN = re.compile(
     rf"log|log\.watermark|{log_marker.NAME_PATTERN.pattern}|store(\.spare)?|snapshots|incoming|state-\d+(\.tmp)?"
-    rf"|{BALLAST_NAME}|rejoining-[0-9a-f]+"
+    rf"|{BALLAST_NAME}|{RECOVERED_FROM_NAME}|rejoining-[0-9a-f]+"
 )
 """The name of a file or directory that a node writes. The docstring of `raftkv.storage` says what each one is."""
 
@@ -142,7 +143,7 @@ def next_state_name(data_dir: Path) -> str:
 
 
 def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
-    """Remove all state directories except `state_name`. Return the removed names.
+    """Remove all state directories except `state_name`, and the note of a recovery. Return the directories' names.
 
     The caller must have the Raft log open, which locks `data_dir`. The directories to remove must not be in use.
 
@@ -150,6 +151,7 @@ def remove_leftovers(data_dir: Path, state_name: str) -> list[str]:
         data_dir: the node's data directory.
         state_name: the name of the current state directory.
     """
+    (data_dir / RECOVERED_FROM_NAME).unlink(missing_ok=True)
     removed = []
     for path in sorted(data_dir.iterdir()):
         if _STATE_DIR_PATTERN.fullmatch(path.name) and path.name != state_name:

@@ -4,6 +4,7 @@
     DIR/restore-unfinished        exists while files are moved; a node refuses to start beside it
     DIR/restore-unfinished.old/   the old files that have been moved so far; the next run puts them back
     DIR/replaced-<time>-…/        all the old data, as a data directory of its own; never deleted
+    DIR/recovered-from            which replaced-… directory the new files were recovered from, until a node runs
 
 The old data is not touched until the new files are complete. After an interruption, the same command runs again.
 """
@@ -14,7 +15,6 @@ import contextlib
 import fcntl
 import os
 import re
-import secrets
 import shutil
 import tempfile
 import time
@@ -22,9 +22,17 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from raftkv.file_sync import sync_directory
-from raftkv.storage.data_dir import BALLAST_NAME, LAST_BACKUP_NAME, UNFINISHED_RESTORE_NAME, node_files
+from raftkv.storage import store_identity
+from raftkv.storage.data_dir import (
+    BALLAST_NAME,
+    LAST_BACKUP_NAME,
+    RECOVERED_FROM_NAME,
+    UNFINISHED_RESTORE_NAME,
+    node_files,
+)
 from raftkv.storage.errors import StoreLocked
 from raftkv.storage.leveldb.engine import is_locked
+from raftkv.storage.log_marker import marked_batches
 
 _STAGING_PREFIX = "raftkv-restoring-"  # such directories are deleted, so the name must not be one that a person picks
 _STAGING_PATTERN = re.compile(rf"{_STAGING_PREFIX}\w{{8}}")
@@ -86,13 +94,40 @@ def move_into(target: Path, staging_dir: Path) -> Path | None:
             os.chown(moved, owner.st_uid, owner.st_gid)
         sync_directory(target)
         _move(old_data, target, moved)
-        replaced = target / f"replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}"
+        replaced = target / f"replaced-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{_id_of(staging_dir)}"
         moved.rename(replaced)
         sync_directory(target)
     _move(staging_dir.iterdir(), staging_dir, target)
     marker.unlink()
     sync_directory(target)
     return replaced
+
+
+def note_sources(target: Path, staging_dir: Path, sources: Iterable[Path]) -> None:
+    """If a recovery into `target` reads that directory's own data, record for `original_source` where it will be."""
+    target = target.resolve()
+    for source in map(Path.resolve, sources):
+        if source == target or (source.parent == target and source.name.startswith("replaced-")):
+            (staging_dir / RECOVERED_FROM_NAME).write_text(_id_of(staging_dir if source == target else source))
+
+
+def original_source(directory: Path) -> Path:
+    """Return the data that a recovery has replaced in `directory`, if no node has run there since. Or else `directory`.
+
+    A recovery of the recovered data would raise the revision again, and so begin another history.
+    """
+    with contextlib.suppress(OSError, ValueError):
+        replaced_id = (directory / RECOVERED_FROM_NAME).read_text()
+        # Older versions leave the file when they start.
+        identity_files = (directory / store_identity.FILE_NAME, directory / store_identity.SPARE_NAME)
+        if not (any(map(Path.exists, identity_files)) or marked_batches(directory)):
+            return next((path for path in directory.glob("replaced-*") if _id_of(path) == replaced_id), directory)
+    return directory
+
+
+def _id_of(directory: Path) -> str:
+    """Return the random end of a name. A replaced-… directory shares it with the staging directory of that run."""
+    return directory.name.rpartition("-")[2]
 
 
 def _move(paths: Iterable[Path], source: Path, destination: Path) -> None:

@@ -121,6 +121,8 @@ def _next_steps(survivor: OldClusterSummary, config: RestoreConfig) -> Iterator[
     peers = [name for name in config.initial_cluster if name != config.name]
     if peers:
         yield f"2. Run this command for {', '.join(peers)} too, with their --name and --data-dir. Then start all nodes."
+        if survivor.path.name.startswith("replaced-"):
+            yield f"   As OLD_DIR, give them {shlex.quote(str(survivor.path))} or a copy of it."
     yield f"{3 if peers else 2}. Start this node with these options instead of its old ones; keep its other options:"
     yield f"   {shlex.join(_start_command(survivor, config))}"
 

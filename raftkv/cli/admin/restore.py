@@ -252,7 +252,8 @@ def recover(
 
     OLD_DIR is the data directory of a surviving node, which must be stopped. OLD_DIR is not modified; the recovered
     data is written to --data-dir. If you pass several directories, the directory with the most up-to-date log is used.
-    With --replace, --data-dir may be OLD_DIR itself, as on a dedicated data disk.
+    With --replace, --data-dir may be OLD_DIR itself, as on a dedicated data disk. Until its node starts, OLD_DIR then
+    still stands for the old data, so the command can be repeated.
 
     Writes that never reached the surviving node are lost. If a majority of the nodes can still be started, start them
     instead, which loses nothing.
@@ -278,10 +279,13 @@ def recover(
             salvage=salvage,
             replace=replace,
         )
-        if sys.stderr.isatty():  # reading a large data directory can take a minute
-            click.echo(f"Reading {', '.join(map(str, directories))} (read-only) …", err=True)
-        recovered = recover_node(directories, config)
+        recovered = recover_node(directories, config, _show_step)
     click.echo(report(recovered))
+
+
+def _show_step(step: str) -> None:
+    if sys.stderr.isatty():
+        click.echo(f"{step} …", err=True)
 
 
 @contextlib.contextmanager

@@ -47,6 +47,7 @@ from raftkv.storage.leveldb.engine import error_text
 from raftkv.storage.log.keys import Identity
 from raftkv.storage.log.opening import FIRST_STATE_NAME
 from raftkv.storage.restoring import copy_owner, create_log, new_data_dir, restore_data_dir
+from raftkv.storage.restoring_in_place import note_sources, original_source
 from raftkv.storage.snapshots.backup import Backup, ShowProgress
 from raftkv.storage.state_store import StateStore
 
@@ -264,13 +265,17 @@ def _restore_from_etcd(snapshot: BoltReader, config: RestoreConfig) -> Restored:
     return _restored(config, header.revision, imported.revision, replaced, imported)
 
 
-def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
+def recover(
+    directories: Sequence[Path], config: RecoverConfig, on_step: Callable[[str], None] = lambda step: None
+) -> Recovered:
     """Create one node's data directory from the directories of a lost cluster. The result is durable on return.
 
     Args:
         directories: the data directories of stopped nodes of one cluster. The one with the most up-to-date log is used.
-            None of them is modified, unless `config.replace` moves its files aside.
+            None of them is modified, unless `config.replace` moves its files aside. Until a node has run there,
+            such a directory still stands for those files.
         config: describes the node that will use the new directory.
+        on_step: called with a description of each long step as it begins.
     Raises:
         ConfigError: a setting is missing, and the directories do not contain its value.
         RestoreFailed: a source is in use, damaged or not a data directory, the target directory is not empty, or the
@@ -290,7 +295,8 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
     ):
         # `new_data_dir` renames `staging_dir` to the data directory if this block succeeds.
         # `recover_state` rebuilds the old state in `staging_dir / FIRST_STATE_NAME`.
-        old_cluster = recover_state(directories, staging_dir, FIRST_STATE_NAME)
+        sources = list(dict.fromkeys(map(original_source, directories)))
+        old_cluster = recover_state(sources, staging_dir, FIRST_STATE_NAME, on_step)
         if old_cluster.damage and not config.salvage:
             raise RestoreFailed(
                 f"{'; '.join(old_cluster.damage)}. The readable data ends with log entry {old_cluster.last_index}: "
@@ -304,6 +310,8 @@ def recover(directories: Sequence[Path], config: RecoverConfig) -> Recovered:
             headers.append(convert_for_new_cluster(state, config.bump_revision))
             return headers[0].applied_index, headers[0].applied_term
 
+        on_step(f"Writing {config.data_dir}")
+        note_sources(config.data_dir, staging_dir, sources)
         # `create_log` calls `convert_state`, and creates a Raft log that begins after the returned (index, term).
         create_log(staging_dir, restore_config.identity, restore_config.conf, convert_state)
         # Give the new directory the old one's owner, so that the node can open it even if root ran the recovery.

@@ -12,7 +12,7 @@ nodes. Applying a write that was never acknowledged is harmless.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -129,13 +129,16 @@ class _OpenedSurvivor:
         )
 
 
-def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: str) -> OldClusterSummary:
+def recover_state(
+    directories: Sequence[Path], staging_dir: Path, state_name: str, on_step: Callable[[str], None] = lambda step: None
+) -> OldClusterSummary:
     """Rebuild the state of the most up-to-date survivor in the directory `staging_dir / state_name`.
 
     Args:
         directories: data directories of nodes of one cluster; none is changed.
         staging_dir: the data directory being built. Temporary copies made there are removed before returning.
         state_name: the name of the new state's subdirectory, which must not exist yet.
+        on_step: called with a description of each long step as it begins.
     Raises:
         StoreUnusable: a directory is in use, is not a data directory, or is too damaged to read, or the directories
             belong to different clusters.
@@ -149,12 +152,13 @@ def recover_state(directories: Sequence[Path], staging_dir: Path, state_name: st
         # `lock_survivor` locks a directory for reading.
         survivors = [stack.enter_context(lock_survivor(path)) for path in directories]
         _check_disk_space(survivors, staging_dir)
+        on_step(f"Reading {', '.join(map(str, directories))} (read-only)")
         candidates = [
             _open_survivor(survivor, scratch_dir / str(number), stack) for number, survivor in enumerate(survivors)
         ]
         _check_comparable(candidates)
         best = candidates[recovery.furthest([candidate.facts for candidate in candidates])]
-        report = _rebuild_state(best, candidates, staging_dir / state_name)
+        report = _rebuild_state(best, candidates, staging_dir / state_name, on_step)
     shutil.rmtree(scratch_dir)
     return report
 
@@ -203,7 +207,9 @@ def _check_comparable(candidates: Sequence[_OpenedSurvivor]) -> None:
     raise StoreUnusable(path, f"cannot be compared with the others: {'; '.join(one.damage)}", advice)
 
 
-def _rebuild_state(best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor], target: Path) -> OldClusterSummary:
+def _rebuild_state(
+    best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor], target: Path, on_step: Callable[[str], None]
+) -> OldClusterSummary:
     """Copy the state of `best` to `target`, and apply the log of `best` to it.
 
     If the state is damaged but the log was never compacted, the state is rebuilt from the log alone.
@@ -218,7 +224,9 @@ def _rebuild_state(best: _OpenedSurvivor, candidates: Sequence[_OpenedSurvivor],
     try:
         if state_name is None:
             raise StoreDamaged(survivor.path, "contains no state", RECOVERY_ADVICE)
+        on_step("Copying the state")
         survivor.copy_state(state_name, target)
+        on_step("Checking the state and applying the log")
         return _replay(best, candidates, target, survivor.path / state_name, notes)
     except StoreDamaged as error:
         if log is None:

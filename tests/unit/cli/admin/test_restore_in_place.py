@@ -1,11 +1,13 @@
 """Restores and recoveries into a directory that must stay: a mount point, or one that holds a node's data."""
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from raftkv.state.restoring import BUMP_MIN
 from raftkv.storage.data_dir import check_usable
 from raftkv.storage.errors import StoreUnusable
 from tests.support.ports import own_port
@@ -95,7 +97,7 @@ def interrupted_runs(tmp_path, command):
             check_usable(data)
         yield data
         check_usable(data)
-        assert {name for name in names(data) if not name.startswith("replaced-")} == NEW_FILES
+        assert {name for name in names(data) if not name.startswith(("replaced-", "recovered-from"))} == NEW_FILES
         assert old_names in [names(path) for path in data.glob("replaced-*")]
     assert allowed == len(old_names) + 1 + len(NEW_FILES)
 
@@ -124,8 +126,48 @@ def test_a_recovery_can_replace_its_own_source(data):
     done = run("recover", data, "--data-dir", data, "--replace", members)
     [replaced] = data.glob("replaced-*")
     assert f"Found in {replaced}," in done.stdout
-    assert names(data) == {*NEW_FILES, "lost+found", replaced.name}
+    assert names(data) == {*NEW_FILES, "lost+found", "recovered-from", replaced.name}
     assert "keys             55" in run("recover", data, "--data-dir", data.with_name("check"), members).stdout
+
+
+def recover_in_place(name, target, *sources):
+    """Return the report, and the revision at which the new node begins."""
+    members = ",".join(f"{name}={address}" for name, address in CLUSTER.items())
+    done = run("recover", *sources, "--replace", "--name", name, "--data-dir", target, "--initial-cluster", members)
+    assert done.returncode == 0, done.stderr
+    return done.stdout, int(re.search(r"at revision (\d+)", done.stdout)[1])
+
+
+def test_a_recovery_in_place_gives_the_same_state_for_every_node_and_every_repetition(data):
+    report, revision = recover_in_place("n3", data, data)
+    [replaced] = data.glob("replaced-*")
+    assert f"As OLD_DIR, give them {replaced} " in report
+    for name, source in (("n3", data), ("n3", data), ("n1", data), ("n3", replaced), ("n2", data), ("n2", replaced)):
+        report, again = recover_in_place(name, data if name == "n3" else data.with_name(name), source)
+        assert (again, report.partition(",")[0]) == (revision, f"Found in {replaced}")
+
+
+def test_two_survivors_are_recovered_in_place_one_after_the_other(data, tmp_path):
+    shorter = survivor(tmp_path / "n1", "n1", history("n1", 20), applied=10, commit=10)
+    targets = {"n1": shorter, "n3": data, "n2": tmp_path / "n2"}
+    assert {recover_in_place(name, path, shorter, data)[1] for name, path in targets.items()} == {BUMP_MIN + 56}
+
+
+@pytest.mark.parametrize("version", ["this one", "an older one"])
+def test_once_its_node_has_run_a_recovered_directory_stands_for_itself(data, version):
+    _, revision = recover_in_place("n3", data, data)
+    note = (data / "recovered-from").read_text()
+    with started(data, "n3"):
+        assert "recovered-from" not in names(data)
+    if version == "an older one":
+        (data / "recovered-from").write_text(note)
+    assert recover_in_place("n3", data, data)[1] == revision + BUMP_MIN
+
+
+def test_a_restored_directory_does_not_stand_for_the_data_that_it_has_replaced(backup, data):
+    recover_in_place("n3", data, data)
+    assert run(*words(backup, data), "--replace").returncode == 0
+    assert recover_in_place("n1", data.with_name("n1"), data)[0].startswith(f"Found in {data},")
 
 
 def in_own_mounts(script, *arguments):
