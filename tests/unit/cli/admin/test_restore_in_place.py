@@ -77,7 +77,7 @@ def test_a_directory_of_the_operator_is_not_taken_for_a_leftover(backup, data):
     assert backup.exists()
 
 
-def interrupted_runs(tmp_path, command):
+def interrupted_runs(tmp_path, command, new_files=NEW_FILES):
     """Yield a data directory for each rename at which `command(data)` can be interrupted."""
     rename = Path.rename
     for allowed in range(100):
@@ -97,9 +97,9 @@ def interrupted_runs(tmp_path, command):
             check_usable(data)
         yield data
         check_usable(data)
-        assert {name for name in names(data) if not name.startswith(("replaced-", "recovered-from"))} == NEW_FILES
+        assert {name for name in names(data) if not name.startswith("replaced-")} == new_files
         assert old_names in [names(path) for path in data.glob("replaced-*")]
-    assert allowed == len(old_names) + 1 + len(NEW_FILES)
+    assert allowed == len(old_names) + 1 + len(new_files)
 
 
 def test_after_any_interrupted_move_no_node_starts_until_the_command_is_repeated(backup, tmp_path):
@@ -112,7 +112,7 @@ def test_an_interrupted_recovery_of_its_own_source_can_be_finished(tmp_path):
     def command(data, source=None):
         return ["recover", source or data, "--data-dir", data, "--replace", "--initial-cluster=n3=127.0.0.1:1"]
 
-    for data in interrupted_runs(tmp_path, command):
+    for data in interrupted_runs(tmp_path, command, {*NEW_FILES, "recovered-from"}):
         if (done := run(*command(data))).returncode:
             [replaced] = data.glob("replaced-*")
             assert f"specify its earlier data: {replaced}" in done.stderr
