@@ -708,20 +708,24 @@ class RaftHeartbeat(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     commit: _builtins.int
     token: _builtins.int
     """0 is a mere notice of the commit index; any other is to be sent back."""
+    verdict: _builtins.int
+    """1: the receiver's disk is full, but a majority has room. 2: so it gets no entries. 3: writes must stop."""
     def __init__(
         self,
         *,
         term: _builtins.int = ...,
         commit: _builtins.int = ...,
         token: _builtins.int = ...,
+        verdict: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "term", b"term", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "term", b"term", "token", b"token", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -735,13 +739,16 @@ class RaftHeartbeatReply(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     EAGER_FIELD_NUMBER: _builtins.int
     DISK_TICKS_FIELD_NUMBER: _builtins.int
+    SPACE_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     token: _builtins.int
-    """0 answers nothing: somebody at the sender has just begun to wait."""
+    """0 answers nothing: somebody at the sender has just begun to wait, or `space` has changed."""
     eager: _builtins.bool
     """Somebody at the sender waits to hear what is committed."""
     disk_ticks: _builtins.int
     """How many ticks a write takes at the sender."""
+    space: _builtins.int
+    """The sender's disk has no room for 1: a snapshot to send, 2: writes, 3: a backlog of entries."""
     def __init__(
         self,
         *,
@@ -749,10 +756,11 @@ class RaftHeartbeatReply(_message.Message):
         token: _builtins.int = ...,
         eager: _builtins.bool = ...,
         disk_ticks: _builtins.int = ...,
+        space: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_ticks", b"disk_ticks", "eager", b"eager", "term", b"term", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_ticks", b"disk_ticks", "eager", b"eager", "space", b"space", "term", b"term", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

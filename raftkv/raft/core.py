@@ -60,6 +60,7 @@ from raftkv.raft.progress import Progress, ProgressState
 from raftkv.raft.reads import ReadIndexQueue
 from raftkv.raft.ready import EVENT_KINDS, RaftEvent, Ready
 from raftkv.raft.ready_builder import ReadyBuilder
+from raftkv.raft.room import Room
 from raftkv.raft.status import RaftStatus, status_of
 from raftkv.raft.thrifty import ThriftyReplication
 from raftkv.raft.types import (
@@ -170,6 +171,7 @@ class Raft:
 
         # Used in every role.
         self.disk_latencies = DiskLatencies(self)  # disk write latencies of this node and its peers
+        self.room = Room(self)  # the free space of this node's disk and of its peers' disks
         self.reads = ReadIndexQueue(self)  # linearizable reads that are not confirmed yet
         self.ready_builder = ReadyBuilder(self)  # the content of the next Ready
 
@@ -398,8 +400,8 @@ class Raft:
 
         Raises:
             NotLeader: this node is not the leader.
-            InvalidTransferee: the target is not a voter, its store is not on record, or the cluster is still being
-                formed.
+            InvalidTransferee: the target is not a voter, its store is not on record, its disk is full, or the cluster
+                is still being formed.
         """
         transfer.start(self, target)
 
@@ -487,10 +489,10 @@ class Raft:
         Each heartbeat reply carries the flag to the leader. When the flag is turned on, a follower also sends an extra
         reply at once, because a client may be waiting for an entry that the leader has already committed.
         """
-        if wanted and not self.wants_commit_notice and self.role is Role.FOLLOWER and self.leader:
+        was_wanted, self.wants_commit_notice = self.wants_commit_notice, wanted
+        if wanted and not was_wanted and self.role is Role.FOLLOWER and self.leader:
             # No heartbeat round has the token 0, so the leader can tell that this reply is unsolicited.
-            self.send(self.leader, HeartbeatReply(self.term, token=0, wants_commit_notice=True))
-        self.wants_commit_notice = wanted
+            self.send(self.leader, self.room.heartbeat_reply(token=0))
 
     def request_heartbeat(self) -> None:
         """If this node is the leader, send a heartbeat to all followers without waiting for a tick."""
@@ -584,6 +586,7 @@ class Raft:
             if leader not in (0, self.node_id):
                 stores.remember_promise(self, self.sender_store.id, self.term, 0)  # a leader's term is durable (R14)
             self.reads.drop()
+            self.room.leader_changed()
             self.event("leader_changed")
 
     def become_follower(self, term: Term, leader: NodeId, why: str) -> None:

@@ -38,6 +38,7 @@ def tick(raft: Raft) -> None:
         return
     raft.heartbeat_due = True  # the heartbeats go out with Raft's next batch of messages
     transfer.send_timeout_now(raft)  # during a transfer, resend TimeoutNow in case it was lost
+    raft.room.tick()
     automatic_changes.tick(raft)  # proposes conf changes that are due, such as promoting a learner
 
 

@@ -133,11 +133,14 @@ class Heartbeat:
     The follower echoes `token`, the sequence number of the heartbeat round. A heartbeat with token 0 is a *commit
     notice*: the leader sends it as soon as the commit index has advanced, and expects no reply. Most heartbeats of an
     idle leader have that token too (see `raftkv.raft.quiet`).
+
+    `verdict` is a `raftkv.raft.room.Verdict`. It counts only together with a token.
     """
 
     term: Term
     commit: Index
     token: int
+    verdict: int = 0
 
 
 @value_class
@@ -145,16 +148,17 @@ class HeartbeatReply:
     """The response to a `Heartbeat`. It proves that the follower still accepted this leader during round `token`.
 
     `wants_commit_notice` is set while a client of the follower is waiting for commits. `disk_ticks` is the follower's
-    disk write latency.
+    disk write latency, and `space` is a `raftkv.raft.room.Space`.
 
-    A follower may also send this message without having received a heartbeat. The token is then 0, and the message asks
-    the leader for an immediate commit notice.
+    A follower may also send this message without having received a heartbeat. The token is then 0, and the message
+    reports a change of `space`, or asks the leader for an immediate commit notice.
     """
 
     term: Term
     token: int
     wants_commit_notice: bool = False
     disk_ticks: int = 0
+    space: int = 0
 
 
 @value_class

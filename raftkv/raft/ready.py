@@ -54,6 +54,8 @@ EVENT_KINDS = frozenset(
         "leader_doubted",
         "quorum_lost",  # the leader has lost contact with a majority
         "disk_stalled",  # a local disk write is stuck; `detail` gives the duration
+        "follower_left_out",  # node `peer` gets no more entries, because its disk is full; see `raftkv.raft.room`
+        "follower_included",  # node `peer` gets entries again
         "transfer_started",  # a leadership transfer to node `peer` started
         "transfer_aborted",  # a leadership transfer to node `peer` was aborted
         "conf_changed",  # `detail` is the new membership

@@ -79,8 +79,8 @@ def send_append(
         return _send_snapshot(raft, peer, progress)
     log, config, inflights = raft.log, raft.config, progress.inflights
     assert progress.match < progress.next <= log.last + 1  # R15
-    if inflights.full:
-        bytes_max = 0  # the in-flight window is full, so only an empty append is allowed
+    if inflights.full or peer in raft.room.left_out:
+        bytes_max = 0  # the in-flight window or the follower's disk is full, so only an empty append is allowed
     else:
         bytes_max = min(config.append_bytes_max, config.inflight_bytes_max - inflights.bytes)
     append, size = shared.get((progress.next, bytes_max), (None, 0)) if shared is not None else (None, 0)
@@ -108,6 +108,8 @@ def _send_snapshot(raft: Raft, peer: NodeId, progress: Progress) -> bool:
     """Request a snapshot transfer to `peer` in the next Ready. Return whether the transfer was requested."""
     if raft.now - progress.last_reply_tick >= raft.config.election_ticks:
         return False  # the follower is unresponsive
+    if peer in raft.room.left_out:
+        return False
     # The snapshot must include the latest conf change. An older snapshot might not list this follower as a member.
     index = max(raft.log.first - 1, raft.conf_history.latest_index)
     progress.become_snapshot(index)
@@ -134,7 +136,7 @@ def broadcast_heartbeat(raft: Raft, *, to_all: bool) -> None:
             # Cap the commit index at `match`, because the follower's log is known to equal ours only up to there (R9).
             commit = min(progress.match, raft.log.commit)
             progress.commit_sent = max(progress.commit_sent, commit)
-            raft.send(peer, Heartbeat(raft.term, commit, raft.heartbeat_token))
+            raft.send(peer, Heartbeat(raft.term, commit, raft.heartbeat_token, raft.room.verdict_for(peer)))
     raft.reads.begin_round(raft.heartbeat_token)
 
 
@@ -234,6 +236,7 @@ def on_heartbeat_reply(raft: Raft, sender: NodeId, message: HeartbeatReply) -> N
         return
     progress.last_reply_tick = raft.now
     progress.wants_commit_notice = message.wants_commit_notice
+    raft.room.record_peer(sender, message.space)
     if message.wants_commit_notice and not message.token:
         # Without a token, the message answers no heartbeat. The follower sent it because one of its clients, such as a
         # watcher, has just started waiting for commits.
@@ -358,6 +361,5 @@ def on_heartbeat(raft: Raft, sender: NodeId, message: Heartbeat) -> None:
                 sender, AppendReply(raft.term, message.commit, rejected=True, hint_index=hint, hint_term=hint_term)
             )
     if message.token:
-        raft.send(
-            sender, HeartbeatReply(raft.term, message.token, raft.wants_commit_notice, raft.disk_latencies.write_ticks)
-        )
+        raft.room.verdict = message.verdict
+        raft.send(sender, raft.room.heartbeat_reply(message.token))

@@ -30,6 +30,8 @@ class ProgressStatus:
     """The identity of the follower's data directory."""
     on_record: bool
     """Whether the membership lists `store`. If not, the follower's votes and acknowledgements do not count."""
+    is_left_out: bool = False
+    """Whether the follower gets no entries, because its disk is full."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,7 @@ def status_of(raft: Raft) -> RaftStatus:
             learner=not raft.conf.is_voter(peer),
             store=follower.store,
             on_record=follower.on_record,
+            is_left_out=peer in raft.room.left_out,
         )
         for peer, follower in raft.progress.items()
     }

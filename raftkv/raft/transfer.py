@@ -51,6 +51,8 @@ def start(raft: Raft, target: NodeId) -> None:
     # Any other store may lack votes and entries that the voter has promised to keep.
     if not raft.progress[target].on_record:
         raise InvalidTransferee(target, "cannot lead: its store is not the one on record")
+    if target in raft.room.left_out:
+        raise InvalidTransferee(target, "cannot lead: its disk is full")
     if raft.lead_transferee:
         abort(raft)
     raft.lead_transferee = target

@@ -58,12 +58,13 @@ class RaftView:
         return bool(self._raft.store_records)
 
     def active_members(self) -> Collection[NodeId]:
-        """Return this node and the peers that have been active within the last election timeout."""
+        """Return this node and the peers that have been active within the last election timeout, and get entries."""
         raft = self._raft
         active_peers = [
             peer
             for peer, progress in raft.progress.items()
             if raft.now - progress.last_reply_tick < raft.config.election_ticks  # `now` is the current tick
+            and peer not in raft.room.left_out
         ]
         return [self.node_id, *active_peers]
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from raftkv.raft.conf_changes import history_from
 from raftkv.raft.describe import conf_change as describe_change
 from raftkv.raft.errors import RaftRefused
+from raftkv.raft.room import Space
 from raftkv.raft.types import ConfChange, ConfChangeKind, EntryKind, NodeId, Role
 from raftkv.sim.clock import UNITS_PER_TICK
 from raftkv.sim.network import SNAPSHOT_TICKS, Link, NetworkConditions
@@ -65,6 +66,8 @@ class FaultMix:
     """Entries from the leader travel slowly and delay the messages behind them."""
     firewall: float = 0.0
     """Some streams to one node are reset and new ones are refused, as if its process were gone."""
+    full_disk: float = 0.0
+    """A node reports that its disk is short of space, for some time or until it restarts."""
 
     # The remaining fields are settings, not kinds of fault.
 
@@ -82,7 +85,7 @@ class FaultMix:
         """Return a random mix."""
         mix = cls()
         for item in fields(cls):
-            if item.name not in _SETTINGS and random.random() < 0.45:
+            if item.name not in (*_SETTINGS, "full_disk") and random.random() < 0.45:
                 setattr(mix, item.name, random.choice((0.2, 1.0, 3.0)))
         mix.interval_ticks = random.choice((8.0, 20.0, 50.0))
         conditions = mix.conditions
@@ -98,6 +101,7 @@ class FaultMix:
         conditions.snapshot_ticks = random.choice((SNAPSHOT_TICKS, SNAPSHOT_TICKS, 60, 200))
         mix.clock_spread = random.choice((0.0, 0.0, 0.2, 1.0))
         mix.crash_detection_chance = random.choice((0.0, 0.5, 1.0))
+        mix.full_disk = Random(repr(mix)).choice((0.0, 0.0, 0.0, 1.0, 3.0))  # leaves the other draws of a seed alone
         return mix
 
 
@@ -150,6 +154,8 @@ class Faults:
                 cluster.start_node(node.id)
             elif node.paused:
                 node.resume()
+            if self.mix.full_disk:
+                self._set_space(node.id, Space.AMPLE)
         self._readmit_all()
 
     def _readmit_all(self) -> None:
@@ -322,6 +328,16 @@ class Faults:
         self._trace(f"stall the disk of {node.id}")
         node.disk.set_stalled(True)
         self._after(self._random_duration_ticks(), lambda: node.disk.set_stalled(False))
+
+    def _full_disk(self) -> None:
+        node_id = self._random.choice((self._leader_or_random_node(), self._random_node()))
+        self._set_space(node_id, self._random.choice((Space.LOW, Space.SHORT, Space.SHORT, Space.EXHAUSTED)))
+        self._after(2 * self._random_duration_ticks(), lambda: self._set_space(node_id, Space.AMPLE))
+
+    def _set_space(self, node_id: NodeId, space: Space) -> None:
+        node = self._cluster.nodes[node_id]
+        self._trace(f"the space of {node_id} is {space.name.lower()}")
+        node.post_event(lambda: node.raft.room.set_own(space))
 
     def _break_stream(self) -> None:
         nodes = sorted(self._cluster.nodes)

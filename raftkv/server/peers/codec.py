@@ -62,6 +62,8 @@ def _encode_heartbeat(out: pb.PeerMessage, message: raft_messages.Heartbeat) -> 
     heartbeat.term = message.term
     heartbeat.commit = message.commit
     heartbeat.token = message.token  # the sequence number of the heartbeat round, which the reply echoes
+    if message.verdict:
+        heartbeat.verdict = message.verdict
 
 
 def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.HeartbeatReply) -> None:
@@ -72,6 +74,8 @@ def _encode_heartbeat_reply(out: pb.PeerMessage, message: raft_messages.Heartbea
         reply.eager = True
     if message.disk_ticks:  # the sender's disk write latency, in Raft ticks
         reply.disk_ticks = message.disk_ticks
+    if message.space:
+        reply.space = message.space
 
 
 def _encode_pre_vote(out: pb.PeerMessage, message: raft_messages.PreVote) -> None:
@@ -264,9 +268,9 @@ _FROM_WIRE: dict[str, Callable[[Any], PeerMessage]] = {
     "append_reply": lambda proto: raft_messages.AppendReply(
         proto.term, proto.index, proto.rejected, proto.hint_index, proto.hint_term
     ),
-    "heartbeat": lambda proto: raft_messages.Heartbeat(proto.term, proto.commit, proto.token),
+    "heartbeat": lambda proto: raft_messages.Heartbeat(proto.term, proto.commit, proto.token, proto.verdict),
     "heartbeat_reply": lambda proto: raft_messages.HeartbeatReply(
-        proto.term, proto.token, proto.eager, proto.disk_ticks
+        proto.term, proto.token, proto.eager, proto.disk_ticks, proto.space
     ),
     "pre_vote": lambda proto: raft_messages.PreVote(proto.term, proto.last_index, proto.last_term),
     "pre_vote_reply": lambda proto: raft_messages.PreVoteReply(

@@ -1,0 +1,237 @@
+"""Keeps a full disk from stopping the cluster while a majority has room.
+
+Followers report their `Space` in heartbeat replies, and the leader answers with a `Verdict` in its heartbeats.
+
+- While a majority has room, the leader *leaves out* the short followers: it sends them neither entries nor snapshots.
+  They still vote, confirm reads, and acknowledge what they have stored.
+- Without such a majority, writes that need space must stop. The short followers then get entries again, because deletes
+  and compactions are what frees their disks. One whose backlog would not fit stays out, unless a commit needs it.
+- A short leader transfers its leadership to a voter with room.
+
+This only changes when the leader sends and when it transfers, so no rule of Raft's safety depends on it. A node of an
+older version reports nothing and counts as having room. As a leader it leaves nobody out, and gives no verdict.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from raftkv.raft import stores, transfer
+from raftkv.raft.messages import HeartbeatReply
+from raftkv.raft.progress import ProgressState
+from raftkv.raft.types import Index, NodeId, Role
+
+if TYPE_CHECKING:
+    from raftkv.raft.core import Raft
+
+TRANSFER_PAUSE_FACTOR = 5
+"""Transfers begin at least this many election timeouts apart, because no command is proposed during one."""
+
+
+class Space(enum.IntEnum):
+    """How much of a node's disk is free. The numbers are sent to peers."""
+
+    AMPLE = 0
+    LOW = 1
+    """No room to send a snapshot."""
+    SHORT = 2
+    """No room for writes, except those that make room."""
+    EXHAUSTED = 3
+    """No room for a backlog of entries either."""
+
+
+class Verdict(enum.IntEnum):
+    """What the leader tells a follower. The numbers are sent to peers."""
+
+    NONE = 0
+    ENOUGH = 1
+    """This follower is short and still gets entries, but a majority has room."""
+    LEFT_OUT = 2
+    LACKING = 3
+    """No majority has room, or the leader has none and stays."""
+
+
+class Room:
+    """What one node knows about the free space of the cluster's disks."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self.own = Space.AMPLE
+        self.verdict: int = Verdict.NONE
+        """The latest verdict on this node. A leader's own is LACKING or NONE."""
+        self.has_alarm = False
+        """Whether an alarm stops the writes that need space. The driver keeps this current."""
+        self._reported_at = 0  # the tick at which this follower last had news for its leader
+
+        # Used only by a leader.
+        self.left_out: frozenset[NodeId] = frozenset()
+        self._peers: dict[NodeId, int] = {}  # the reports other than AMPLE
+        self._stopped_at: Index | None = None  # the end of the log when writes stopped
+        # The end of the log one to two election timeouts ago, and the sample that will replace it.
+        self._due_index: Index = 0
+        self._next_due_index: Index = 0
+        self._next_sample_at = self._next_transfer_at = 0
+        self._last_successor: NodeId = 0
+
+    # Queries.
+
+    @property
+    def is_left_out(self) -> bool:
+        """Whether this node gets no entries, so that its data is stale and its commands have no result."""
+        return self.verdict == Verdict.LEFT_OUT and self.own >= Space.SHORT
+
+    @property
+    def is_lacking(self) -> bool:
+        """Whether the writes that need space must stop."""
+        raft = self._raft
+        if self.verdict == Verdict.NONE and self.own >= Space.SHORT and raft.leader not in (0, raft.node_id):
+            return raft.now - self._reported_at >= raft.config.election_ticks  # an older leader would fill this disk
+        return self.verdict == Verdict.LACKING
+
+    @property
+    def is_enough(self) -> bool:
+        """Whether writes may go on, as far as this node knows."""
+        if not self._raft.leader or self.verdict == Verdict.LACKING:
+            return False
+        return self.own < Space.SHORT or self.verdict != Verdict.NONE
+
+    def verdict_for(self, peer: NodeId) -> int:
+        """Return the verdict for the next heartbeat to `peer`."""
+        if not self._peers:
+            return self.verdict
+        if peer in self.left_out:
+            return Verdict.LEFT_OUT
+        return self.verdict or (Verdict.ENOUGH if self._peers.get(peer, 0) >= Space.SHORT else Verdict.NONE)
+
+    # Inputs.
+
+    def set_own(self, space: Space) -> None:
+        """Record the state of this node's disk."""
+        if space != self.own:
+            if self.own < Space.SHORT:
+                self._reported_at = self._raft.now
+            self.own = space
+            self._announce()
+
+    def leader_changed(self) -> None:
+        """Start afresh as a leader, or report to a new leader before it sends a backlog."""
+        raft = self._raft
+        self.left_out, self._peers, self._stopped_at = frozenset(), {}, None
+        self._due_index = self._next_due_index = self._next_sample_at = self._next_transfer_at = 0
+        self._reported_at = raft.now
+        if raft.role is Role.LEADER:
+            self.verdict = Verdict.NONE
+        elif self.own:
+            self._announce()
+
+    def record_peer(self, peer: NodeId, space: int) -> None:
+        """Record a follower's report."""
+        if space != self._peers.get(peer, 0):
+            if space:
+                self._peers[peer] = space
+            else:
+                del self._peers[peer]
+            self._tell_followers()
+            self._review()
+
+    def tick(self) -> None:
+        """Review the verdicts. A leader calls this once per heartbeat interval."""
+        raft = self._raft
+        if raft.now >= self._next_sample_at:
+            self._next_sample_at = raft.now + raft.config.election_ticks
+            self._due_index, self._next_due_index = self._next_due_index, raft.log.last
+        if self.own or self._peers or self.verdict:
+            self._review()
+
+    def cannot_send_snapshot(self) -> None:
+        """Leave a snapshot for which this leader has no room to a voter that has."""
+        if self._raft.role is Role.LEADER:
+            self._transfer(Space.AMPLE)
+
+    def _announce(self) -> None:
+        raft = self._raft
+        if raft.role is Role.LEADER:
+            self._review()
+        elif raft.leader:
+            raft.send(raft.leader, self.heartbeat_reply(token=0))
+
+    def heartbeat_reply(self, token: int) -> HeartbeatReply:
+        """Return this follower's reply to a heartbeat. With the token 0, it answers none."""
+        raft = self._raft
+        return HeartbeatReply(raft.term, token, raft.wants_commit_notice, raft.disk_latencies.write_ticks, self.own)
+
+    # The leader's decisions.
+
+    def _review(self) -> None:
+        raft, short, is_short = self._raft, self._short_peers(), self.own >= Space.SHORT
+        if is_short:
+            self._transfer(Space.LOW)
+        is_lacking = (is_short or bool(short)) and not self._can_commit_without(short, counts_itself=not is_short)
+        is_lacking |= is_short and not raft.lead_transferee and not self._awaits_reports()
+        left_out = short
+        if is_lacking or self.has_alarm:
+            if self._stopped_at is None:
+                self._stopped_at = raft.log.last
+            left_out = frozenset(
+                peer
+                for peer in short
+                if self._peers[peer] >= Space.EXHAUSTED and raft.progress[peer].next <= self._stopped_at
+            )
+            if left_out and not self._can_commit_without(left_out, counts_itself=True):
+                left_out = frozenset()
+        else:
+            self._stopped_at = None
+        verdict = Verdict.LACKING if is_lacking else Verdict.NONE
+        if (left_out, verdict) != (self.left_out, self.verdict):
+            self._tell_followers()
+        for peer in sorted(left_out ^ self.left_out):
+            raft.event("follower_left_out" if peer in left_out else "follower_included", peer=peer)
+            raft.append_due = True
+        self.left_out, self.verdict = left_out, verdict
+
+    def _tell_followers(self) -> None:
+        self._raft.heartbeat_due = True
+        self._raft.last_full_round = (0, 0)  # a quiet heartbeat carries no verdict
+
+    def _short_peers(self) -> frozenset[NodeId]:
+        progress = self._raft.progress
+        return frozenset(peer for peer, space in self._peers.items() if space >= Space.SHORT and peer in progress)
+
+    def _keeps_up(self, peer: NodeId) -> bool:
+        """Return whether a follower replies, and stores entries. A stalled disk does not keep it from replying."""
+        raft = self._raft
+        progress = raft.progress[peer]
+        return raft.now - progress.last_reply_tick < raft.config.election_ticks and progress.match >= self._due_index
+
+    def _can_commit_without(self, peers: Collection[NodeId], *, counts_itself: bool) -> bool:
+        raft = self._raft
+        flags = {peer: int(peer not in peers and self._keeps_up(peer)) for peer in raft.progress}
+        return not raft.conf.copies_needed and stores.value_reached_by_quorum(raft, int(counts_itself), flags) == 1
+
+    def _awaits_reports(self) -> bool:
+        """Return whether this leader is too new to know its possible successors."""
+        raft = self._raft
+        is_new = raft.now - raft.leader_since < raft.config.election_ticks
+        return is_new and not all(progress.acked_token and progress.match for progress in raft.progress.values())
+
+    def _transfer(self, space_max: Space) -> None:
+        raft = self._raft
+        if raft.lead_transferee or raft.conf.founders or raft.now < self._next_transfer_at:
+            return
+        successors = [
+            (peer == self._last_successor, self._peers.get(peer, 0), -progress.match, peer)
+            for peer, progress in raft.progress.items()
+            if peer in raft.conf.voters
+            and progress.on_record
+            and progress.acked_token  # it has reported
+            and self._peers.get(peer, 0) <= space_max
+            and peer not in self.left_out
+            and progress.state is ProgressState.REPLICATE
+            and self._keeps_up(peer)
+        ]
+        if successors:
+            self._last_successor = min(successors)[-1]
+            self._next_transfer_at = raft.now + TRANSFER_PAUSE_FACTOR * raft.config.election_ticks
+            transfer.start(raft, self._last_successor)
