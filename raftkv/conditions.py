@@ -43,8 +43,8 @@ _ROWS: Final = (
     # Alarms. Every member reports them.
     Condition(
         "nospace", "critical", "The NOSPACE alarm is active, so the cluster refuses writes that need space.",
-        f"Free disk space, raise --quota-backend-bytes, or delete keys and run {_COMPACT}. "
-        "Then run `raftkv alarm disarm`.",
+        "If disks are full, free space on them, and the alarm ends by itself. Otherwise raise --quota-backend-bytes, "
+        f"or delete keys and run {_COMPACT}. Then run `raftkv alarm disarm`.",
         "out-of-space", alarm="NOSPACE",
     ),
     Condition(
@@ -154,10 +154,10 @@ _ROWS: Final = (
         "the-scrub-has-stopped",
     ),
     Condition(
-        "disk_full", "critical", "The node's disk is full, so the node refuses writes that need space.",
-        f"Free space on the disk, or delete keys and run {_COMPACT}, then `raftkv defrag --cluster`. "
-        "Then run `raftkv alarm disarm`.",
-        "out-of-space",
+        "disk_full", "critical", "The node's disk is full, so writes depend on a majority of the others.",
+        "Free space on the disk or enlarge it, and the node resumes by itself. If NOSPACE is active, you can also "
+        f"delete keys and run {_COMPACT}, then `raftkv defrag --cluster`.",
+        "out-of-space", reason="disk full",
     ),
     Condition(
         "disk_low", "warning", "The node's disk is running out of space.",

@@ -10,19 +10,20 @@ import time
 from pathlib import Path
 from typing import Any
 
+from raftkv.raft.room import Room, Space
 from raftkv.storage.leveldb.engine import Engine
 
 _SLEEP_STEP_S = 0.02  # short steps let a delayed sync finish soon after the fault is removed
 
 
 class Disk:
-    """Monkey-patches `Engine.write` (raftkv's LevelDB wrapper), `os.fsync` and `shutil.disk_usage`."""
+    """Monkey-patches `Engine.write` (raftkv's LevelDB wrapper), `os.fsync`, `shutil.disk_usage` and `Room`."""
 
     def __init__(self) -> None:
         self._sync_delay_s = 0.0
         self._is_full = False
         self._journal: _SyncJournal | None = None  # records which data would survive a power cut
-        engine_write, os_fsync, disk_usage = Engine.write, os.fsync, shutil.disk_usage
+        engine_write, os_fsync, disk_usage, set_own = Engine.write, os.fsync, shutil.disk_usage, Room.set_own
 
         def write(engine: Engine, batch: Any, *, sync: bool) -> None:
             if self._journal is not None:
@@ -43,6 +44,11 @@ class Disk:
             real_usage = disk_usage(path)
             return real_usage._replace(used=real_usage.total, free=0) if self._is_full else real_usage
 
+        def set_space(room: Room, space: Space) -> None:
+            # The fault is there to raise the alarm, so the other nodes must not go on without this one.
+            set_own(room, Space.AMPLE if self._is_full else space)
+
+        Room.set_own = set_space  # type: ignore[method-assign, assignment]
         Engine.write = write  # type: ignore[method-assign, assignment]
         os.fsync = fsync  # type: ignore[assignment]
         shutil.disk_usage = usage

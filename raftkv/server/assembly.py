@@ -168,6 +168,7 @@ class Node:
         space = SpaceManager(
             config,
             storage,
+            raft.room,
             consensus.is_leader,
             consensus.propose,
             consensus.submit_as_leader,
@@ -336,6 +337,7 @@ class Node:
             (peer for peer in status.conf.voters if peer != self.api.node_id),
             key=lambda peer: (
                 status.progress[peer].on_record and status.progress[peer].active,
+                not status.progress[peer].is_left_out,
                 status.progress[peer].match,
             ),
         )

@@ -65,6 +65,11 @@ class DiskBudget:
         self.free_bytes = self.total_bytes = 0
         """As of the last `check`."""
 
+    @property
+    def lendable_bytes(self) -> int:
+        """What was free at the last `check`, beyond the half of the reserve that nobody may borrow."""
+        return self.free_bytes - reserve_bytes(self.total_bytes) // 2
+
     def room(self, *, makes_room: bool = False, may_borrow: bool = False) -> int:
         """Return how many bytes can be reserved now; see `reserve`. The result may be negative."""
         free_bytes, total_bytes = self._disk_space()

@@ -19,14 +19,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Final
 
 import structlog
 
 from raftkv._pb.kv_pb2 import CompactionRequest
+from raftkv.raft.room import Room
 from raftkv.server.disk import revision_ages
 from raftkv.server.disk.budget import reserve_bytes
+from raftkv.server.disk.disk_alarm import DiskAlarm, Propose
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoRoom, RequestError, Stopping
 from raftkv.server.load.limits import stored_results_max
@@ -88,8 +90,9 @@ class SpaceManager:
         self,
         config: NodeConfig,
         storage: NodeStorage,
+        room: Room,
         is_leader: Callable[[], bool],
-        propose: Callable[[CommandKind, bytes, float | None], Awaitable[Result]],
+        propose: Propose,
         submit_as_leader: Callable[[CommandKind, bytes], asyncio.Future[Result]],
         spawn: Spawn,
         clock: Clock,
@@ -99,12 +102,15 @@ class SpaceManager:
         Args:
             config: provides the quota and the retention settings.
             storage: the node's state and data directory.
+            room: is told how much of the disk is free.
             is_leader: returns whether this node is the leader.
             propose: takes (kind, payload, deadline), proposes that command, and waits until it is applied.
             submit_as_leader: proposes a command that is valid only during this node's current term as leader.
             spawn: starts background tasks.
         """
         self._storage = storage
+        self._room = room
+        self.alarm = DiskAlarm(storage, room, propose, spawn)
         self._is_leader = is_leader
         self._propose = propose
         self._submit_as_leader = submit_as_leader
@@ -330,6 +336,7 @@ class SpaceManager:
         budget.long_reads.check(now, state.memtable_number)
         budget.check(now, state.replaced_bytes, state.due_merge_bytes)
         self._unchecked_bytes = 0
+        self.alarm.update(now)
         is_full, free_bytes, total_bytes = budget.is_full, budget.free_bytes, budget.total_bytes
         if is_full and not self.disk_is_full:
             structlog.get_logger().error(
@@ -337,7 +344,7 @@ class SpaceManager:
                 free=free_bytes,
                 directory=str(self._storage.directory),
                 detail="this node is rejecting writes",
-                way_out="free some space on this disk, then run `raftkv alarm disarm`",
+                way_out="free some space on this disk; the node then resumes by itself",
             )
         self.disk_is_full, self.disk_free_bytes = is_full, free_bytes
         maintenance_bytes = reserve_bytes(total_bytes) + int(LOW_SNAPSHOTS * self._storage.snapshot_bytes())
@@ -375,7 +382,8 @@ class SpaceManager:
         if self._is_rewriting or machine.sweeping or not machine.size.known:
             return
         dead_bytes = self._disk_bytes - machine.size.bytes
-        if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, self._quota_bytes // 8):
+        allowed_bytes = 0 if self._room.is_left_out else self._quota_bytes // 8  # such a node refuses `defrag`
+        if dead_bytes - self._dead_bytes_after_rewrite > max(DEAD_MIN_BYTES, allowed_bytes):
             self._is_rewriting = True
             self._spawn(self._rewrite_tables(), "rewrite-tables")
 

@@ -11,6 +11,8 @@ from raftkv.raft.types import NodeId
 from raftkv.server.health.service import STOPPING
 from raftkv.server.tasks import Clock
 
+DISK_FULL = "disk full"
+"""The reason of a node that gets no entries until its disk has room; see `raftkv.raft.room`."""
 DISK_STALLED_S = 1.0
 """A disk write becomes *late* once it has taken several times as long as the average write. A node reports
 "disk stalled" when a write has been late for this long. `RaftLogWriter.late_since` computes when a write is late."""

@@ -14,6 +14,7 @@ from raftkv.replica.admission.gate import Gate
 from raftkv.replica.corruption_check import CorruptionCheck
 from raftkv.replica.levels import FEATURE_LEVEL
 from raftkv.rpc.server import Server
+from raftkv.server.health.serving_status import DISK_FULL
 from raftkv.server.node_api import ActiveCondition, NodeApi
 from raftkv.server.process.tls import EXPIRY_WARNING_PERIOD, NodeTls
 
@@ -54,7 +55,7 @@ class NodeConditions:
 
     def _health(self) -> Iterator[ActiveCondition]:
         own = self._gate.standing
-        for reason in sorted({*self._node.not_serving_reasons, own.reason} - {""}):
+        for reason in sorted({*self._node.not_serving_reasons, own.reason} - {"", DISK_FULL}):  # see `_resources`
             yield ActiveCondition(BY_REASON[reason].name, own.detail if reason == own.reason else "")
         if own == standing.WITHHOLDS_VOTE:
             yield ActiveCondition("election_withheld")
@@ -86,7 +87,7 @@ class NodeConditions:
             lag = status.commit - progress.match
             if not progress.active:
                 yield self._about("member_unreachable", peer, "does not reply")
-            elif progress.pending_snapshot or lag > node.config.apply_lag_max:
+            elif not progress.is_left_out and (progress.pending_snapshot or lag > node.config.apply_lag_max):
                 yield self._about("follower_behind", peer, f"lacks {lag} entries")
         for peer, level in sorted({caller.node: caller.greeting.level for caller in self._gate.callers}.items()):
             if level != FEATURE_LEVEL:

@@ -16,7 +16,7 @@ from raftkv.server.disk.log_writer import RaftLogWriter
 from raftkv.server.health.first_state import NO_STATE, FirstState
 from raftkv.server.health.leader_probe import LeaderProbe
 from raftkv.server.health.read_probe import ReadProbe
-from raftkv.server.health.serving_status import ServingStatus
+from raftkv.server.health.serving_status import DISK_FULL, ServingStatus
 from raftkv.server.logs.repeated import RateLimitedLog
 from raftkv.server.logs.slow import SlowLog
 from raftkv.server.members.gate_host import NodeGateHost
@@ -67,7 +67,8 @@ class NodeHealth:
         # The node is *restoring* while it installs a snapshot, or has far too many entries left to apply.
         restoring = driver.is_installing or (lag > node.config.apply_lag_max and not self._read_probe.is_excused)
         standing = self._gate_host.update()
-        self._set_out_of_service("" if standing.serves else standing.reason)
+        is_left_out = self._raft.room.is_left_out
+        self._set_out_of_service((DISK_FULL if is_left_out else "") if standing.serves else standing.reason)
         # `awaited_index` is the log index that must be applied before the next read can be served.
         self._read_probe.update(
             node.leader, node.machine.applied_index, self._replica.awaited_index, node.machine.is_applying
@@ -81,7 +82,7 @@ class NodeHealth:
             stopping=node.stopping,
             restoring=restoring,
             replica_problem=reason,
-            read_probe_problem=self._read_probe.reason,  # why the health check's read is failing, or ""
+            read_probe_problem="" if is_left_out else self._read_probe.reason,  # why the health check's read is failing
         )
 
     def _set_out_of_service(self, reason: str) -> None:

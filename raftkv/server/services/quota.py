@@ -1,8 +1,8 @@
 """Enforces the storage quota and the NOSPACE and CORRUPT alarms before a write is proposed.
 
-A write *fits* if the disk is not full, and the state and this node's in-flight requests together are smaller than the
-quota. A write that fits is proposed immediately. Other writes wait, in arrival order, while old revisions are
-compacted.
+A write *fits* if the state and this node's in-flight requests together are smaller than the quota. A write that fits is
+proposed immediately, unless disks are full (see `DiskAlarm`). Other writes wait, in arrival order, while old revisions
+are compacted.
 
 If a write still does not fit after the compaction, the node activates the NOSPACE alarm. Every node then rejects writes
 that need space, until an operator deactivates the alarm.
@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
+from raftkv._pb.maintenance_pb2 import NOSPACE
 from raftkv.server.errors import Corrupt, NoSpace, RequestTimeout
 from raftkv.server.load.limits import Inflight, stored_results_max
 from raftkv.server.node_api import NodeApi
-from raftkv.state.commands import CommandKind
 
 OVERHEAD_BYTES = 128
 """The approximate space that a put needs in addition to its request size, for metadata and a second copy of the key."""
@@ -59,6 +58,7 @@ class StorageQuota:
             size: the size of the request in bytes. The request must already be counted in `inflight`.
         Raises:
             Corrupt, NoSpace: the corresponding alarm is active, or this call has just activated NOSPACE.
+            OutOfService: this node's disk is full, and the others go on without it.
             RequestTimeout: space could not be freed in time; nothing was done.
         """
         if self.may_lack_space():
@@ -72,9 +72,10 @@ class StorageQuota:
         try:
             async with asyncio.timeout(self._node.config.request_timeout_s), self._queue_lock:
                 self._check_alarms()
+                await self._node.space.alarm.check()
                 await self._node.space.make_room(self._limit_bytes - needed_bytes)  # compacts down to this size
                 if not await self._fits(needed_bytes):
-                    await self._activate_alarm_and_refuse()
+                    await self._node.space.alarm.raise_and_refuse(for_disks=False)
         except TimeoutError:
             raise RequestTimeout(executed="no") from None  # tells the client that the write was not executed
         finally:
@@ -96,7 +97,7 @@ class StorageQuota:
         used_bytes = inflight.bytes + inflight.requests * OVERHEAD_BYTES
         if not machine.size.known or used_bytes + machine.size.bytes >= self._surely_fits_bytes:
             used_bytes += node.space.used_bytes()
-        return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.space.disk_is_full
+        return used_bytes >= self._limit_bytes or self._waiting_writes > 0 or node.space.alarm.may_refuse
 
     def _check_alarms(self) -> None:
         self.check_not_corrupt()
@@ -109,16 +110,8 @@ class StorageQuota:
         If the write would fit without the other in-flight requests but not with them, first wait for them to finish.
         """
         node, inflight = self._node, self._inflight
-        while (
-            not node.space.disk_is_full and (used_bytes := node.space.used_bytes() + needed_bytes) < self._limit_bytes
-        ):
+        while (used_bytes := node.space.used_bytes() + needed_bytes) < self._limit_bytes:
             if used_bytes + inflight.bytes - self._waiting_bytes < self._limit_bytes + IGNORED_INFLIGHT_BYTES:
                 return True
             await asyncio.sleep(APPLIED_POLL_S)
         return False
-
-    async def _activate_alarm_and_refuse(self) -> None:
-        """Activate the NOSPACE alarm, and then raise `NoSpace`."""
-        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=self._node.node_id, alarm=NOSPACE)
-        await self._node.propose(CommandKind.ALARM, alarm.SerializeToString(), None)  # no deadline
-        raise NoSpace

@@ -168,6 +168,7 @@ class SnapshotSender:
             note_damage(machine, str(error))
         except NoRoom as error:
             log.warning("snapshot_failed", index=snapshot_index, reason=str(error))
+            self._raft.room.cannot_send_snapshot()
             if not self._spool_lock.locked():
                 self._spool.discard()
             await asyncio.sleep(NO_ROOM_PAUSE_S)

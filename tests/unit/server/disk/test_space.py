@@ -26,10 +26,10 @@ def test_writes_leave_room_for_the_merge_that_they_make_due(tmp_path):
     with closing(StateStore.open(tmp_path, create=True)) as state:
         free_bytes = 63 * MIB
         budget = DiskBudget(lambda: (free_bytes, DISK_BYTES))
-        storage = mock.Mock(state=state, budget=budget, snapshot_bytes=int)
+        storage = mock.MagicMock(directory=tmp_path, state=state, budget=budget, snapshot_bytes=int)
         config = mock.Mock(NodeConfig, tick_ms=10, quota_backend_bytes=1 << 30, auto_compaction_retention="")
         config.auto_compaction_mode = "periodic"
-        space = SpaceManager(config, storage, *[mock.Mock()] * 4, float, mock.Mock())
+        space = SpaceManager(config, storage, *[mock.Mock()] * 5, float, mock.Mock())
         scrub = budget.long_reads.add(SCRUBBING, mock.Mock())
         budget.check(0, lambda: 8 * MIB)
         assert scrub.give_way.called

@@ -1,0 +1,115 @@
+"""Raises the NOSPACE alarm when the cluster's disks lack room (`raftkv.raft.room`), and ends it when they have room.
+
+The replicated alarm does not say why it was raised, and that of the quota must last until somebody disarms it. So the
+node that raises it for the disks remembers this in an empty file, and ends only its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+
+from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
+from raftkv.raft.room import Room, Space
+from raftkv.server.disk.node_storage import NodeStorage
+from raftkv.server.errors import NoSpace, OutOfService, RequestError
+from raftkv.server.health.serving_status import DISK_FULL
+from raftkv.server.tasks import Spawn
+from raftkv.state.commands import CommandKind
+from raftkv.state.results import Result
+
+FILE_NAME: Final = "disk-alarm"
+SETTLE_S: Final = 2.0
+"""How long the disks must have had room before the alarm ends, so that the end of one merge does not end it."""
+RETRY_S: Final = 10.0
+VERDICT_POLL_S: Final = 0.01
+
+Propose = Callable[[CommandKind, bytes, float | None], Awaitable[Result]]
+
+
+class DiskAlarm:
+    """One node's part in the alarm. Use it only on the event loop."""
+
+    def __init__(self, storage: NodeStorage, room: Room, propose: Propose, spawn: Spawn) -> None:
+        self._storage, self._room, self._propose, self._spawn = storage, room, propose, spawn
+        self._path = storage.directory / FILE_NAME
+        self._has_raised = os.path.lexists(self._path)
+        self._raises = 0  # tells `_end` whether the alarm was raised again meanwhile
+        self._end_at = math.inf
+        self._is_ending = False
+        self.may_refuse = False
+        """Whether a write that needs space must call `check` first."""
+
+    def update(self, now: float) -> None:
+        """Tell Raft what the budget's last check has found, and start ending the alarm if that is due."""
+        storage, room, budget = self._storage, self._room, self._storage.budget
+        room.has_alarm = any(kind == NOSPACE for _, kind in storage.machine.alarms)
+        if budget.is_full:
+            room.set_own(Space.SHORT if budget.lendable_bytes > 0 else Space.EXHAUSTED)
+        else:
+            room.set_own(Space.LOW if budget.lendable_bytes < storage.snapshot_bytes() else Space.AMPLE)
+        self.may_refuse = budget.is_full or room.is_lacking
+        if not self._has_raised or not room.is_enough or self._is_full_in_secret:
+            self._end_at = math.inf
+        elif now < self._end_at:
+            self._end_at = min(self._end_at, now + SETTLE_S)
+        elif not self._is_ending:
+            self._is_ending, self._end_at = True, now + RETRY_S
+            self._spawn(self._end(), "end-disk-alarm")
+
+    @property
+    def _is_full_in_secret(self) -> bool:
+        """The fault `full-disk` keeps its shortage from Raft, because it is meant to raise the alarm."""
+        return self._storage.budget.is_full and self._room.own < Space.SHORT
+
+    async def check(self) -> None:
+        """Return if the disks have room for a write through this node. This may wait for the leader's verdict.
+
+        Raises:
+            OutOfService: only this node lacks room.
+            NoSpace: this call has raised the alarm.
+        """
+        room = self._room
+        while not (room.is_lacking or self._is_full_in_secret):
+            if room.own < Space.SHORT:
+                return
+            if room.is_left_out:
+                raise OutOfService(DISK_FULL)
+            await asyncio.sleep(VERDICT_POLL_S)
+        await self.raise_and_refuse(for_disks=True)
+
+    async def raise_and_refuse(self, *, for_disks: bool) -> None:
+        """Raise the alarm, for the disks or for the quota, and then raise `NoSpace`."""
+        self._remember(for_disks)
+        self._raises, self._end_at = self._raises + 1, math.inf
+        await self._set(AlarmRequest.ACTIVATE)
+        raise NoSpace
+
+    async def _end(self) -> None:
+        raises = self._raises
+        was_active = (self._storage.identity.node_id, NOSPACE) in self._storage.machine.alarms
+        with contextlib.suppress(RequestError):  # `update` tries again
+            await self._set(AlarmRequest.DEACTIVATE)  # in any case, because this node's state may lag
+            if raises == self._raises:
+                self._remember(for_disks=False)
+            if was_active:
+                structlog.get_logger().info("disk_alarm_ended", detail="enough disks have room again")
+        self._is_ending = False
+
+    async def _set(self, action: AlarmRequest.AlarmAction.ValueType) -> None:
+        request = AlarmRequest(action=action, memberID=self._storage.identity.node_id, alarm=NOSPACE)
+        await self._propose(CommandKind.ALARM, request.SerializeToString(), None)  # no deadline
+
+    def _remember(self, for_disks: bool) -> None:
+        self._has_raised = for_disks
+        with contextlib.suppress(OSError):  # after a restart, the alarm then waits for an operator
+            if for_disks:
+                self._path.touch()
+            else:
+                self._path.unlink()
