@@ -193,7 +193,7 @@ groups:
         expr: raftkv_condition{job=~"raftkv.*", condition="disk_full"} == 1
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }}: The node's disk is full, so the node refuses writes that need space."
+          summary: "{{ $labels.instance }}: The node's disk is full, so writes depend on a majority of the others."
           runbook: docs/operate/troubleshooting.md#out-of-space
 
       - alert: RaftkvDiskLow

@@ -12,6 +12,7 @@ The *state* is the state machine's data. A node's data directory contains:
     log.reached-<n> LogMarker        An empty file. A number ahead of log/ reveals that an older copy was put back.
     state-<n>/      StateStore       A LevelDB with the state, synced periodically.
                                      Each received snapshot gets a new number <n>. log/ records which one is current.
+    disk-alarm      DiskAlarm        An empty file while a NOSPACE alarm lasts that this node has raised for full disks.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
     revision-ages   revision_ages    How old some revisions are at least, for automatic compaction. Optional.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.

@@ -14,8 +14,9 @@ import pytest
 import raftkv
 from raftkv.server.disk.node_storage import EXIT_FATAL
 from tests.support.clusters import Etcdctl
-from tests.support.commands import ask_raftkv
-from tests.support.nodes import OFTEN, Nodes, facts, votes
+from tests.support.commands import NODE, ask_raftkv
+from tests.support.nodes import OFTEN, Nodes, facts, votes, wait_voters
+from tests.support.released import LAST, unpack_once
 from tests.support.remedies import Operator
 from tests.support.waiting import until
 
@@ -187,8 +188,13 @@ def test_defragmenting_without_room_is_refused_with_the_bytes_needed(nodes, clie
 @pytest.mark.parametrize("way", ["other files", "keys"])
 def test_the_remedies_for_a_disk(nodes, client, disk, name, way):
     load(client, disk, 60)
-    disk.leave_free(RESERVE_MIB + 10 if name == "disk_low" else RESERVE_MIB - 3)
     operator = Operator(nodes.endpoints)
+
+    def is_reported():  # the node may still be returning the space of its log
+        disk.leave_free(RESERVE_MIB + 10 if name == "disk_low" else RESERVE_MIB - 3)
+        return name in operator.examine()
+
+    until(is_reported)
     operator.find(name)
     if name == "disk_full":
         with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
@@ -201,8 +207,6 @@ def test_the_remedies_for_a_disk(nodes, client, disk, name, way):
     else:
         operator.is_told("Free space on the disk")
         disk.free_other_files()
-    if name == "disk_full":
-        operator.run("alarm disarm")
     operator.sees_it_clear()
     assert client.get("tick").value == b"99"
     client.put("tick", "again")
@@ -229,7 +233,6 @@ def test_a_node_that_died_on_a_full_disk_starts_far_enough_to_make_room(nodes, c
             again.delete(f"data/{number:03}")
         operator.compact()
         operator.run("defrag")
-        operator.run("alarm disarm")
         operator.sees_it_clear("disk_low")
         again.put("tick", "again")
         check_data(nodes.client["n1"], range(40))
@@ -259,3 +262,34 @@ def test_a_snapshot_waits_for_room_and_doctor_has_warned(nodes, client, disk, di
     check_data(nodes.client["n2"], range(160))
     until(lambda: not any(each.copies() for each in both.values()), "the transfer's files are gone")
     check_takes_writes(nodes, client)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(("leader", "old"), [("n3", ""), ("n1", "n2"), ("n1", "n1")])
+def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
+    """The disk is that of n3. The member `old` runs the last release."""
+    disk = disks("n3")
+    with Nodes(tmp_path, 3) as nodes:
+        for name in nodes.names:
+            nodes.command = unpack_once(LAST, tmp_path_factory).command if name == old else NODE
+            nodes.start(name, "--election-ms=2000", *SHORT_LOG)
+        with raftkv.Client(nodes.endpoints, timeout=60) as client:
+            wait_voters(client, 3)
+            client.cluster.move_leader(leader)
+            disk.leave_free(20)
+            nodes.wait_logged("n3", "disk_nearly_full")
+            if old == leader:  # it would fill the disk
+                with raftkv.Client(nodes.client["n3"], timeout=60) as own:
+                    with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
+                        own.put("tick", "refused")
+                disk.free_other_files()
+                until(lambda: client.maintenance.alarms() == (), "the end of the alarm")
+            else:
+                Operator(nodes.endpoints).find("disk_full")
+            for number in range(60):  # more than is free
+                client.put(f"data/{number:03}", value(number))
+            assert client.maintenance.alarms() == ()
+            if old != leader:
+                disk.free_other_files()
+            check_data(nodes.client["n3"], range(60))
+            assert nodes.processes["n3"].poll() is None

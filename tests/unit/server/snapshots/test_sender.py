@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -31,7 +32,7 @@ class Leader:
         self._results = asyncio.Queue()
         self._sender = SnapshotSender(
             self,
-            SimpleNamespace(term=2, conf_at=lambda _: ConfState((1, 2))),
+            SimpleNamespace(term=2, conf_at=lambda _: ConfState((1, 2)), room=mock.Mock()),
             None,
             lambda coroutine, _: asyncio.create_task(coroutine),
             lambda peer, index, ok: self._results.put_nowait(ok),
