@@ -16,10 +16,10 @@ from typing import Final
 import structlog
 
 from raftkv._pb.maintenance_pb2 import NOSPACE, AlarmRequest
+from raftkv.conditions import CONDITIONS
 from raftkv.raft.room import Room, Space
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.errors import NoSpace, OutOfService, RequestError
-from raftkv.server.health.serving_status import DISK_FULL
 from raftkv.server.tasks import Spawn
 from raftkv.state.commands import CommandKind
 from raftkv.state.results import Result
@@ -80,7 +80,7 @@ class DiskAlarm:
             if room.own < Space.SHORT:
                 return
             if room.is_left_out:
-                raise OutOfService(DISK_FULL)
+                raise OutOfService(CONDITIONS["disk_full"].reason)
             await asyncio.sleep(VERDICT_POLL_S)
         await self.raise_and_refuse(for_disks=True)
 

@@ -279,9 +279,7 @@ def test_one_full_disk_of_three(tmp_path, tmp_path_factory, disks, leader, old):
             disk.leave_free(20)
             nodes.wait_logged("n3", "disk_nearly_full")
             if old == leader:  # it would fill the disk
-                with raftkv.Client(nodes.client["n3"], timeout=60) as own:
-                    with pytest.raises(raftkv.RaftkvError, match="space exceeded"):
-                        own.put("tick", "refused")
+                assert "space exceeded" in ask_raftkv(nodes.client["n3"], "put", "tick", "1", "--timeout=30s")[2]
                 disk.free_other_files()
                 until(lambda: client.maintenance.alarms() == (), "the end of the alarm")
             else:
