@@ -179,3 +179,17 @@ async def test_a_leader_without_room_for_a_snapshot_hands_over(cluster, monkeypa
     async with cluster.client(behind, timeout=30) as client:
         assert await client.get("bulk")
     assert cluster.leaders() == [other]
+
+
+@in_virtual_time
+async def test_the_alarm_also_ends_under_authentication(cluster):
+    [member] = await start(cluster, 1)
+    async with cluster.client() as client:
+        await client.auth.add_user("root", "secret")
+        await client.auth.grant_role("root", "root")
+        await client.auth.enable()
+    async with cluster.client(user="root", password="secret") as client:
+        await leave_free(100, member)
+        assert await is_refused(client)
+        await leave_free(AMPLE_MIB, member)
+        assert not await is_refused(client)
