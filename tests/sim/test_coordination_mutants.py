@@ -129,7 +129,7 @@ MUTANTS = {
     answers_are_forgotten_in_a_restart: 0,
     an_ended_session_goes_on: 6,
     renewals_are_not_remembered: 0,
-    a_new_leader_gives_leases_less_than_their_time: 25,
+    a_new_leader_gives_leases_less_than_their_time: 28,
     leases_that_are_gone_are_renewed: 9,
     nothing_expires: 1,
     guards_are_not_looked_at: 20,
