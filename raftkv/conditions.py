@@ -170,6 +170,11 @@ _ROWS: Final = (
         "out-of-space", 60,
     ),
     Condition(
+        "quota_filling", "warning", "At its present growth, the data will reach the storage quota within two weeks.",
+        "Find what grows with `raftkv ls --size`, and delete keys or limit them. Or raise --quota-backend-bytes.",
+        "the-data-keeps-growing", 600,
+    ),
+    Condition(
         "learner", "warning", "The node is a learner, which has no vote.",
         "Once it has caught up, run `raftkv member promote NAME`.",
         "a-member-has-no-vote", 3600,

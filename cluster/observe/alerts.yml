@@ -293,3 +293,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: The node has not finished a check of its stored data for three hours."
           runbook: docs/operate/troubleshooting.md#the-scrub-has-stopped
+
+      - alert: RaftkvQuotaFilling
+        # A node that has just joined has no forecast yet, so one node is enough.
+        expr: |
+          min by (job) (
+            raftkv_quota_full_timestamp_seconds
+            and on (job, instance) raftkv_condition{job=~"raftkv.*", condition="quota_filling"} == 1
+          )
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} will reach its quota at about {{ $value | humanizeTimestamp }}. Run raftkv doctor."
+          runbook: docs/operate/troubleshooting.md#the-data-keeps-growing

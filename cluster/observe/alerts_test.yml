@@ -87,6 +87,23 @@ tests:
               summary: a uses 97% of its quota. Delete keys or raise it.
               runbook: docs/operate/troubleshooting.md#out-of-space
 
+  - name: growth is one alert for the cluster, with the earliest date of a node that warns
+    interval: 5m
+    input_series:
+      - {series: 'raftkv_condition{job="raftkv", instance="a", condition="quota_filling"}', values: 0 1 1 1}
+      - {series: 'raftkv_condition{job="raftkv", instance="b", condition="quota_filling"}', values: 0 1 1 1}
+      - {series: 'raftkv_quota_full_timestamp_seconds{job="raftkv", instance="a"}', values: 864000+0x3}
+      - {series: 'raftkv_quota_full_timestamp_seconds{job="raftkv", instance="b"}', values: 950400+0x3}
+    alert_rule_test:
+      - {alertname: RaftkvQuotaFilling, eval_time: 14m}
+      - alertname: RaftkvQuotaFilling
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {job: raftkv, severity: warning}
+            exp_annotations:
+              summary: raftkv will reach its quota at about 1970-01-11 00:00:00 +0000 UTC. Run raftkv doctor.
+              runbook: docs/operate/troubleshooting.md#the-data-keeps-growing
+
   - name: lost writes are one alert for the cluster, until the alarm is cleared
     interval: 1m
     input_series:

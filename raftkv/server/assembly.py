@@ -353,6 +353,7 @@ class Node:
         self.runtime.close()
         self.log_writer.close()
         self.api.space.close()
+        self.api.growth.close()
         self._scrubber.close()
         self.storage.close()
 

@@ -20,6 +20,7 @@ from raftkv.replica.leases.lessor import LeaseTimeLeft
 from raftkv.replica.leases.manager import LeaseManager
 from raftkv.replica.scrub import Scrub
 from raftkv.server.consensus import Consensus
+from raftkv.server.disk.growth_meter import GrowthMeter
 from raftkv.server.disk.node_storage import NodeStorage
 from raftkv.server.disk.space import SpaceManager
 from raftkv.server.environment import Environment
@@ -138,6 +139,16 @@ class NodeApi:
         """Installing a snapshot replaces the state machine, so do not keep a reference across an `await`."""
         self.members, self.space, self.measures, self.freshness = members, space, measures, freshness
         self.last_backup = LastBackup(config.data_dir, config.backup_max_age, self.clock, environment.wall_clock)
+        self.growth = GrowthMeter(
+            config,
+            storage,
+            space.protected_share,
+            tasks.spawn,
+            environment.executor,
+            clock=self.clock,
+            wall_clock=environment.wall_clock,
+            thread_clock=environment.thread_clock,
+        )
         self.scrub = scrub
         self.local_readers = local_readers
         """Services report here that clients read or watch. The leader then announces each commit without delay."""

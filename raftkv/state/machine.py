@@ -899,7 +899,7 @@ class StateMachine:
         """
         if self._sweep_position is not None and not self.is_applying:
             step = sweep_step(self.store, self._sweep_position, self.compact_revision, budget)
-            self.size.bytes -= step.bytes  # the bytes that this step frees
+            self.size.free(step.bytes)
             puts, deletes = [(SIZE_KEY, self.size.encode(self.applied_index))], step.deletes
             if step.next_change is None:
                 deletes.append(SWEEP_KEY)

@@ -38,11 +38,11 @@ RECORD_STORE_KEY_BYTES = 1 + CHANGE_ID_BYTES
 class KeySpaceSize:
     """The size of one replica's key space."""
 
-    __slots__ = ("bytes", "known")
+    __slots__ = ("_freed_bytes", "bytes", "known")
 
     def __init__(self, store: KeyValueStore, applied_index: int) -> None:
         """Load the size from `store`. An empty store has size 0."""
-        self.bytes = 0
+        self.bytes = self._freed_bytes = 0
         self.known = not applied_index  # if nothing was applied yet, the store is empty
         """Whether `bytes` is the total size. If False, `bytes` is only the growth since the node started, and the key
         space has to be recounted.
@@ -52,6 +52,16 @@ class KeySpaceSize:
             index, size = INDEX_AND_SIZE.unpack(stored)
             if index == applied_index:
                 self.bytes, self.known = size, True
+
+    @property
+    def written_bytes(self) -> int:
+        """A counter that grows with each change, and that a compaction does not lower."""
+        return self.bytes + self._freed_bytes
+
+    def free(self, size: int) -> None:
+        """Account for compacted data that has been removed."""
+        self.bytes -= size
+        self._freed_bytes += size
 
     def encode(self, applied_index: int) -> bytes:
         """Return the value for `m/size`.

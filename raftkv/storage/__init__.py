@@ -15,6 +15,7 @@ The *state* is the state machine's data. A node's data directory contains:
     disk-alarm      DiskAlarm        An empty file while a NOSPACE alarm lasts that this node has raised for full disks.
     last-backup     LastBackup       When the last backup was taken from this node, in seconds since 1970. Optional.
     revision-ages   revision_ages    How old some revisions are at least, for automatic compaction. Optional.
+    growth-samples  GrowthMeter      The size of the keys in each hour of the last weeks. Optional.
     state-0.tmp/    StateCopy        A temporary copy of the state, for writing a snapshot.
     snapshots/      SnapshotSpool    The snapshot that is being sent to other nodes.
     incoming/       ReceivedFile     The snapshot that is being received. The transfer can be resumed.

@@ -19,6 +19,7 @@ from raftkv.storage import log_marker
 from raftkv.storage.errors import READ_ONLY_ADVICE, StoreMissing, StoreUnusable
 from raftkv.storage.watermark import Watermark
 
+GROWTH_NAME = "growth-samples"
 LAST_BACKUP_NAME = "last-backup"
 UNFINISHED_RESTORE_NAME = "restore-unfinished"
 RECOVERED_FROM_NAME = "recovered-from"

@@ -25,6 +25,7 @@ from raftkv.file_sync import sync_directory
 from raftkv.storage import store_identity
 from raftkv.storage.data_dir import (
     BALLAST_NAME,
+    GROWTH_NAME,
     LAST_BACKUP_NAME,
     RECOVERED_FROM_NAME,
     UNFINISHED_RESTORE_NAME,
@@ -37,7 +38,15 @@ from raftkv.storage.log_marker import marked_batches
 _STAGING_PREFIX = "raftkv-restoring-"  # such directories are deleted, so the name must not be one that a person picks
 _STAGING_PATTERN = re.compile(rf"{_STAGING_PREFIX}\w{{8}}")
 _MOVED_NAME = f"{UNFINISHED_RESTORE_NAME}.old"
-_ABOUT_OLD_DATA = ("differs", "rejoining", "comparing", "evidence-*", "preserved-*", LAST_BACKUP_NAME)
+_ABOUT_OLD_DATA = (
+    "differs",
+    "rejoining",
+    "comparing",
+    "evidence-*",
+    "preserved-*",
+    f"{GROWTH_NAME}*",
+    LAST_BACKUP_NAME,
+)
 
 
 def is_ignored(path: Path) -> bool:

@@ -20,6 +20,7 @@ from raftkv._pb import (
     maintenance_pb2,
     quota_pb2,
     session_pb2,
+    usage_pb2,
     watch_pb2,
 )  # fmt: skip
 from raftkv.state.keys import prefix_end
@@ -28,12 +29,12 @@ METHODS = {
     method.name: method
     for module in (
         auth_pb2, cluster_pb2, election_pb2, kv_pb2, lease_pb2, lock_pb2, maintenance_pb2, quota_pb2, session_pb2,
-        watch_pb2,
+        usage_pb2, watch_pb2,
     )
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }  # fmt: skip
-OURS_ONLY = {"QuotaSet", "QuotaDelete", "QuotaList", "Stream", "MemberReplace", "ConfirmSnapshot"}
+OURS_ONLY = {"QuotaSet", "QuotaDelete", "QuotaList", "Stream", "MemberReplace", "ConfirmSnapshot", "Sizes", "Largest"}
 _PACKAGES = {"Lock": "v3lockpb", "Election": "v3electionpb"}
 TIMEOUT_S = 30.0
 

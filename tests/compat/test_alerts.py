@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 import socket
 import subprocess
 from dataclasses import replace
@@ -28,6 +29,7 @@ from raftkv.conditions import CONDITIONS
 from raftkv.raft.messages import Append
 from raftkv.replica import scrub
 from raftkv.replica.admission.gate import Gate
+from raftkv.server.disk import growth
 from tests.support.alerts import ALERT_OF, RULES_FILE
 from tests.support.nodes import Nodes, http, metric
 from tests.support.remedies import Operator
@@ -562,6 +564,28 @@ def nodes(tmp_path):
 def assert_process_fires(nodes, name, address):
     until(lambda: metric(address, "raftkv_condition", condition=name), name)
     assert_fires(nodes.directory, name, {"n1": http(address, "/metrics")[1]})
+
+
+@tries("quota_filling")
+def test_the_data_keeps_growing(virtual, fires, operator, monkeypatch, name):
+    async def grow():
+        await start(virtual, quota_backend_bytes=20_000_000)
+        async with virtual.client() as client:
+            for number in range(60):
+                await client.put(f"orders/.saga/states/{number}", bytes(50_000))
+                await asyncio.sleep(0.25)
+
+    async def delete():
+        async with virtual.client() as client:
+            await client.delete("orders/", prefix=True)
+
+    monkeypatch.setattr(growth, "DAY_S", 10.0)
+    fires(grow())
+    details = " ".join(operator.find(name)["details"])
+    assert re.search(r"full in (8|9|10)\.\d days, at about 2027-01-15 .*Prefix orders/.saga/states/: .*keep=", details)
+    operator.is_told("delete keys")
+    virtual.run(delete())
+    operator.sees_it_clear()
 
 
 @tries("database_full", "nospace")

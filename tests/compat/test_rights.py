@@ -163,6 +163,10 @@ NOT_IN_3_4 = [
     Row("QuotaSet", {"prefix": b"q/", "max_keys": 1}, ROOT),
     Row("QuotaDelete", {"prefix": b"q/"}, ROOT),
     Row("QuotaList", {}, USERS),
+    Row("Sizes", PREFIX, READ),
+    Row("Sizes", KEY, READ | ONE),
+    Row("Sizes", {"key": b"app/", "range_end": b"app1"}, ALL_KEYS),
+    Row("Largest", {}, ROOT),
 ]
 STRICT = {"MemberList": USERS, "Status": USERS, "AuthStatus": ROOT, "LeaseLeases": ROOT}
 """Who is allowed with --strict-auth, which follows etcd 3.5.30, except for that version's bug in Status."""

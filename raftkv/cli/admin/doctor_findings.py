@@ -14,6 +14,8 @@ from collections.abc import Iterable, Iterator
 from raftkv._pb.activity_pb2 import NodeFacts
 from raftkv._pb.cluster_pb2 import Member
 from raftkv._pb.maintenance_pb2 import StatusResponse
+from raftkv._pb.usage_pb2 import LargestResponse
+from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA, largest_lines
 from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.client.cluster import version_text
 from raftkv.client.connections.addresses import is_loopback
@@ -44,6 +46,7 @@ class Answer:
     clock_offset_s: tuple[float, float] | None = None  # the least and the most that its clock is ahead of ours
     lacks_authentication: bool = False  # only for nodes that do not report their `exposure`
     has_client_certificate: bool = False
+    largest: LargestResponse | None = None  # only if the node reports a condition of `ABOUT_THE_QUOTA`
 
 
 @dataclasses.dataclass(frozen=True)
@@ -125,7 +128,17 @@ def diagnose(survey: Survey) -> list[Finding]:
         )
         for common, group in groups.items()
     )
-    return sorted(findings, key=lambda finding: SEVERITIES.index(finding.severity))
+    return _with_largest(sorted(findings, key=lambda finding: SEVERITIES.index(finding.severity)), survey)
+
+
+def _with_largest(findings: list[Finding], survey: Survey) -> list[Finding]:
+    """Add the largest folders to the first finding about the quota."""
+    for _, _, answer in survey.nodes:
+        for number, finding in enumerate(findings):
+            if answer.largest is not None and finding.name in ABOUT_THE_QUOTA:
+                details = (*finding.details, *largest_lines(answer.largest))
+                return [*findings[:number], dataclasses.replace(finding, details=details), *findings[number + 1 :]]
+    return findings
 
 
 # ---- what is wrong now ----

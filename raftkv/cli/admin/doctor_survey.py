@@ -12,7 +12,9 @@ from raftkv._pb.activity_pb2 import ActivityReport, FollowRequest
 from raftkv._pb.auth_pb2 import AuthStatusRequest
 from raftkv._pb.cluster_pb2 import MemberListRequest, MemberListResponse
 from raftkv._pb.maintenance_pb2 import StatusRequest
+from raftkv._pb.usage_pb2 import LargestRequest, LargestResponse
 from raftkv.cli.admin.doctor_findings import Answer, Survey
+from raftkv.cli.admin.doctor_space import ABOUT_THE_QUOTA
 from raftkv.cli.admin.node_health import timed_read
 from raftkv.cli.admin.node_tables import client_addresses
 from raftkv.cli.common.calls import NodeClient, endpoint_addresses, query_endpoints
@@ -24,6 +26,7 @@ from raftkv.client.status_errors import other_errors
 from raftkv.rpc.grpc_library import grpc
 
 _FOLLOW = Method("/raftkv.v1.Activity/Follow", FollowRequest.SerializeToString, ActivityReport.FromString)
+_LARGEST = Method("/raftkv.v1.Usage/Largest", LargestRequest.SerializeToString, LargestResponse.FromString)
 
 
 def survey_cluster(settings: Settings) -> Survey:
@@ -60,6 +63,10 @@ async def _ask(settings: Settings, node: NodeClient) -> Answer:
             break
     if status.raftkv_version:
         answer = await _with_facts(answer, node, settings.timeout_s)
+    if any(condition.name in ABOUT_THE_QUOTA for condition in status.conditions):
+        with contextlib.suppress(RaftkvError):  # an older node, or a caller who is not root
+            if (largest := await node.call(_LARGEST, LargestRequest())).HasField("total"):
+                answer = dataclasses.replace(answer, largest=largest)
     if other_errors(status.errors) or not status.leader or status.isLearner:
         return answer  # the status has the reason; a read would only wait for its timeout
     try:

@@ -27,21 +27,30 @@ Name = tuple[str, bytes]
 @click.command(cls=ClientCommand)
 @click.argument("folder", default="", shell_complete=complete_keys)
 @click.option("-r", "-R", "--recursive", is_flag=True, help="List every key below FOLDER.")
+@click.option("-s", "--size", is_flag=True, help="Show the keys and bytes in each, and the bytes of their history.")
 @client_command
-def ls(settings: Settings, folder: str, recursive: bool) -> None:
+def ls(settings: Settings, folder: str, recursive: bool, size: bool) -> None:
     """List the keys and folders in FOLDER, or at the top level.
 
     A folder is a prefix that ends with "/". Names are printed in full, in byte order, and as of one revision.
+
+    With --size, the bytes are those that count toward the storage quota, and deleted keys are listed while they have
+    history. Writes during the scan may or may not count.
     """
     from raftkv.cli.keys.pages import connect
+    from raftkv.cli.keys.sizes import print_sizes
     from raftkv.client import Compacted, PermissionDenied
 
     with connect(settings) as client:
         try:
-            pages = _list(client, argument_bytes(folder), recursive)
-            if not (first_page := next(pages)):
+            if size:
+                has_keys = print_sizes(settings, client, argument_bytes(folder), recursive)
+            else:
+                pages = _list(client, argument_bytes(folder), recursive)
+                has_keys = bool(first_page := next(pages))
+                _print(settings, itertools.chain([first_page], pages))
+            if not has_keys:
                 click.echo(f"there are no keys in {folder!r}" if folder else "there are no keys", err=True)
-            _print(settings, itertools.chain([first_page], pages))
         except Compacted:
             raise click.ClickException("the list is incomplete, because its revision was compacted; retry") from None
         except PermissionDenied as error:

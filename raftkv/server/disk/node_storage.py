@@ -35,7 +35,7 @@ from raftkv.server.settings.config import NodeConfig, address_of, founding_conf,
 from raftkv.state import unfinished
 from raftkv.state.machine import Results, StateMachine
 from raftkv.storage import ballast, set_aside, store_identity
-from raftkv.storage.data_dir import check_reachable, make_private, remove_leftovers, remove_node
+from raftkv.storage.data_dir import GROWTH_NAME, check_reachable, make_private, remove_leftovers, remove_node
 from raftkv.storage.errors import DAMAGED_STORE_ADVICE, NodeFatal, StoreDamaged, StoreForeign
 from raftkv.storage.leveldb.table_mapping import use_up_mappings
 from raftkv.storage.log.keys import Identity
@@ -341,6 +341,19 @@ class NodeStorage:
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         """Make the next start move the data to another directory, and rejoin the cluster that `facts` describe."""
         set_aside.mark(self.directory, facts)
+
+    def read_growth(self) -> str:
+        """Return what `write_growth` has written last, or "" if that is lost."""
+        try:
+            return (self.directory / GROWTH_NAME).read_text("ascii", "replace")
+        except OSError:
+            return ""
+
+    def write_growth(self, text: str) -> None:
+        """Keep the samples of the data's growth for the next start. Callable from any thread."""
+        unfinished_file = self.directory / f"{GROWTH_NAME}.tmp"
+        unfinished_file.write_text(text)
+        unfinished_file.replace(self.directory / GROWTH_NAME)
 
     def pins_max(self) -> int:
         """Return how many of the databases' files `FilePins` may keep open."""

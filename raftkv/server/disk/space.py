@@ -172,6 +172,14 @@ class SpaceManager:
         self._file_bytes_slack = self._file_bytes * REMEASURE_SHARE
         return self._file_bytes
 
+    def protected_share(self) -> float:
+        """Return the fraction of the history's revisions that --auto-compaction-retention keeps from compaction."""
+        if self._auto_compaction is None:
+            return 0.0
+        machine = self._storage.machine
+        compactable = self._auto_compaction.compactable(self._clock(), machine.revision)
+        return min(1.0, (machine.revision - compactable) / max(1, machine.revision - max(0, machine.compact_revision)))
+
     def _overhead_bytes(self) -> int:
         """Return what sessions, their stored results and leases add to the size of the keys."""
         machine = self._storage.machine

@@ -37,6 +37,7 @@ SERVICES_NEEDING_HEALTHY_NODE = (
     *("raftkv.v1.Election", "v3electionpb.Election"),
     "raftkv.v1.Session",
     "raftkv.v1.Quota",
+    "raftkv.v1.Usage",
     "raftkv.v1.Samples",
 )
 SERVICES_UP_UNTIL_SHUTDOWN = (

@@ -187,6 +187,17 @@ class Metrics:
             "Database size, excluding reclaimable space.",
             status.state_bytes_in_use,
         )
+        forecast = node.growth.forecast
+        yield _gauge(
+            "raftkv_uncompactable_bytes",
+            "The part of the quota that compaction cannot free.",
+            {} if forecast is None else forecast.kept_bytes,
+        )
+        yield _gauge(
+            "raftkv_quota_full_timestamp_seconds",
+            "When the quota will be full; absent without growth.",
+            {} if forecast is None or forecast.full_at is None else round(forecast.full_at),
+        )
         yield _histogram("etcd_disk_wal_fsync_duration_seconds", "Time to write and fsync the log.", measures.fsyncs)
         yield _histogram(
             "etcd_disk_backend_commit_duration_seconds", "Time to apply a batch of entries.", measures.applies

@@ -74,6 +74,8 @@ class NodeConditions:
             yield ActiveCondition(name, f"{free_mib} MiB are free, and writes and maintenance need {wanted_mib} MiB")
         if (used_bytes := self._node.status().state_bytes_in_use) > DATABASE_FULL * quota_bytes:
             yield ActiveCondition("database_full", f"{used_bytes} of {quota_bytes} bytes are in use")
+        if filling := self._node.growth.warning():
+            yield ActiveCondition("quota_filling", filling)
         if overdue := self._node.last_backup.overdue():
             yield ActiveCondition("backup_overdue", overdue)
         if server.connection_count >= server.connections_max:

@@ -477,6 +477,8 @@ class Runtime:
         self._node.space.work()  # starts any compaction or measurement that is due
         self._machine.index.trim()
         self._index_loader.work()
+        if not self._node.not_serving_reasons:  # catching up would look like growth
+            self._node.growth.work()
         self._tracer.drop_expired_timings()
         self._health.update()
 

@@ -32,6 +32,7 @@ from raftkv.server.services.methods import MethodCounts, MethodRegistry, Service
 from raftkv.server.services.prefix_quotas import PrefixQuotaService
 from raftkv.server.services.quota import StorageQuota
 from raftkv.server.services.session import SessionService
+from raftkv.server.services.usage import UsageService
 from raftkv.server.services.watch import WatchService
 from raftkv.server.settings.parsing import request_parser
 from raftkv.server.watch.history import LOOP_REVISIONS_MAX
@@ -96,6 +97,7 @@ class Services:
             election.service(),
             AuthService(node, access, self._passwords).service(),
             PrefixQuotaService(node, access).service(),
+            UsageService(node, access, self._background_reads, quota).service(),
             *(create_service(access) for create_service in service_factories),
         )
         for service in all_services:

@@ -268,6 +268,8 @@ WORST: dict[str, list[Callable[[Site, str], None]]] = {
         as_root(prefix=b"shop/many/", max_keys=1 << 40),
         as_root("INVALID_FIELD", prefix=LONG, max_keys=1),
     ],
+    "Usage/Sizes": [Shape(MANY), Shape({**BIG, "folders_from": (1 << 32) - 1}), Shape({"key": LONG})],
+    "Usage/Largest": [padded()],
     "Quota/QuotaList": [padded()],
     "Quota/QuotaDelete": [as_root("INVALID_FIELD", prefix=LONG)],
     "Maintenance/Alarm": [padded()],

@@ -91,6 +91,7 @@ class Disk:
     """How to rejoin, if earlier data was set aside."""
     awaiting_store: int = 0
     """The id of the store that has taken the place of that data, until it is on record."""
+    growth: str = ""
 
     @property
     def has_members(self) -> bool:
@@ -142,6 +143,12 @@ class Storage(NodeStorage):
 
     def mark_to_set_aside(self, facts: Mapping[str, object]) -> None:
         self._disk.set_aside_facts = facts
+
+    def read_growth(self) -> str:
+        return self._disk.growth
+
+    def write_growth(self, text: str) -> None:
+        self._disk.growth = text
 
     def pins_max(self) -> int:
         return 0

@@ -1,0 +1,47 @@
+"""Names what fills the storage quota, for `doctor`. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftkv._pb.usage_pb2 import KeyUsage, LargestResponse
+from raftkv.cli.printing.output import escaped, format_size
+
+ABOUT_THE_QUOTA = ("nospace", "database_full", "quota_filling")
+"""The conditions that the largest folders explain, the most severe first."""
+FOLDERS_MAX = 5
+
+_DEAD_LETTERS = "dead letters, which stay until you take them from the queue's dead_letters"
+_QUEUE = "items of a queue, which a quota on the prefix bounds"
+_RECORDS = {  # the first match counts
+    b".saga/": "sagas; limit them with Saga(keep=...), and remove the finished ones with delete_finished()",
+    b".once/": "stored results; limit them with keep= of once() or of the idempotency middleware",
+    b".log/snapshots/": "snapshots of event logs; remove old ones with delete_snapshots()",
+    b".log/parts/": "snapshots of event logs; remove old ones with delete_snapshots()",
+    b".log/": "event logs, which are kept until you delete a log's prefix; a quota on the prefix bounds them",
+    b".queue/dlq/": _DEAD_LETTERS,
+    b".priority-queue/dlq/": _DEAD_LETTERS,
+    b".queue/": _QUEUE,
+    b".priority-queue/": _QUEUE,
+    b".schedule/": "records of jobs, which stay until you remove the job",
+}
+
+
+def largest_lines(largest: LargestResponse) -> Iterator[str]:
+    """Describe the largest folders, and the history that compaction cannot free."""
+    if 20 * largest.total.history_bytes > largest.total.current_bytes:
+        yield f"History: {format_size(largest.total.history_bytes)}. Shorten --auto-compaction-retention to free it."
+    for folder in largest.folders[:FOLDERS_MAX]:
+        has_listed_parts = any(each.name.startswith(folder.name) for each in largest.folders if each != folder)
+        name = escaped(folder.name).replace("`", "\\x60") or "the top level"  # backticks would mark a command
+        keys = f"{folder.keys:,} key{'s' * (folder.keys != 1)}"
+        yield (
+            f"{'The rest of' if has_listed_parts else 'Prefix' if folder.name else 'At'} {name}: "
+            f"{format_size(folder.current_bytes)} in {keys}.{_advice(folder)}"
+        )
+
+
+def _advice(folder: KeyUsage) -> str:
+    return next(
+        (f" These are {text}." for start, text in _RECORDS.items() if folder.hidden_folder.startswith(start)), ""
+    )

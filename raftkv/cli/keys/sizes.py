@@ -1,0 +1,94 @@
+"""`ls --size`: what each key and folder takes of the storage quota."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator
+
+import click
+
+from raftkv._pb.usage_pb2 import KeyUsage, SizesRequest, SizesResponse
+from raftkv.cli.common.options import Settings
+from raftkv.cli.keys.key_file import json_field
+from raftkv.cli.printing import output
+from raftkv.client import Client, PermissionDenied, RaftkvError
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.keys import prefix_end
+from raftkv.client.methods import Method
+
+_SIZES = Method("/raftkv.v1.Usage/Sizes", SizesRequest.SerializeToString, SizesResponse.FromString)
+_COLUMNS = ("KEYS", "CURRENT", "HISTORY", "TOTAL", "NAME")
+
+
+def print_sizes(settings: Settings, client: Client, name: bytes, recursive: bool) -> bool:
+    """Print the sizes in the folder `name`, or else that of the key. Return whether there were any."""
+    prefix = name if not name or name.endswith(b"/") else name + b"/"
+    total, table = KeyUsage(), []
+    for row in _rows(client, name, prefix, recursive):
+        if settings.output == "json":
+            kind = "folder" if not recursive and b"/" in row.name[len(prefix) :] else "key"
+            numbers = {"keys": row.keys, "bytes": row.current_bytes, "history_bytes": row.history_bytes}
+            click.echo(json.dumps(json_field(kind, row.name) | numbers, separators=(",", ":")))
+        elif settings.output == "table":
+            table.append(_cells(row, settings.hex))
+        else:
+            if not total.ByteSize():
+                click.echo(_line(_COLUMNS))
+            click.echo(_line(_cells(row, settings.hex)))
+        _add(total, row)
+    if settings.output == "table":
+        click.echo(output.framed_table(_COLUMNS, table))
+    elif settings.output != "json" and total.ByteSize():
+        click.echo(_line((*_cells(total, False)[:-1], "(total)")))
+    return bool(total.ByteSize())
+
+
+def _rows(client: Client, name: bytes, prefix: bytes, recursive: bool) -> Iterator[KeyUsage]:
+    folders_from = None if recursive else len(prefix)
+    row = None
+    for row in _scan(
+        client, SizesRequest(key=prefix or b"\0", range_end=prefix_end(prefix), folders_from=folders_from)
+    ):
+        yield row
+    if row is None and name != prefix:
+        with contextlib.suppress(PermissionDenied):
+            yield from _scan(client, SizesRequest(key=name))
+
+
+def _scan(client: Client, request: SizesRequest) -> Iterator[KeyUsage]:
+    """Yield each name once, although a large folder takes many calls."""
+    last = None
+    while request.key:
+        try:
+            part = client.call(_SIZES, request, RoutingPurpose.READ)
+        except RaftkvError as error:
+            if error.code == "UNIMPLEMENTED":
+                raise click.ClickException("--size needs nodes of raftkv 0.6.0 or later") from None
+            raise
+        for row in part.sizes:
+            if last is not None and last.name == row.name:
+                _add(row, last)
+            elif last is not None:
+                yield last
+            last = row
+        request.key, request.change = part.next_key, part.next_change
+    if last is not None:
+        yield last
+
+
+def _add(total: KeyUsage, row: KeyUsage) -> None:
+    total.keys += row.keys
+    total.current_bytes += row.current_bytes
+    total.history_bytes += row.history_bytes
+
+
+def _cells(row: KeyUsage, hex_: bool) -> tuple[str, ...]:
+    sizes = row.current_bytes, row.history_bytes, row.current_bytes + row.history_bytes
+    name = output.escaped(output.maybe_hex_escaped(row.name, hex_=hex_))
+    return str(row.keys), *map(output.format_size, sizes), name
+
+
+def _line(cells: tuple[str, ...]) -> str:
+    """The widths are fixed, so that lines appear while the scan goes on."""
+    return "{:>9}  {:>7}  {:>7}  {:>7}  {}".format(*cells)
