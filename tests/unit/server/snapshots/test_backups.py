@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import psutil
 import pytest
@@ -47,14 +48,15 @@ class Node:
         self.directory, self.state = directory, StateStore.open(directory / "state-1", create=True)
         self.state.write(self.content, ())
         self.machine = SimpleNamespace(applied_index=9, applied_term=2, is_applying=False, view=self.state.view)
-        self.machine.is_unsound = False
+        self.machine.is_unsound, self.machine.alarms = False, ()
         self.free_bytes, self.tasks = DISK_BYTES, []
         self.budget = DiskBudget(lambda: (self.free_bytes, DISK_BYTES))
         self.machine.sweeping, self.machine.size = False, SimpleNamespace(known=True, bytes=0)
         config = SimpleNamespace(
             tick_ms=10, quota_backend_bytes=0, auto_compaction_mode="periodic", auto_compaction_retention=""
         )
-        self.space = space.SpaceManager(config, self, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
+        room = mock.Mock(is_left_out=False)
+        self.space = space.SpaceManager(config, self, room, None, None, None, self.spawn, lambda: 0, ThreadPoolExecutor)
         raft = SimpleNamespace(conf_at=lambda _: META.conf)
         self.backups = Backups(self, raft, self.spawn, ThreadPoolExecutor)
 
