@@ -60,6 +60,14 @@ def test_a_worker_writes_neither_snapshot_nor_backup(tmp_path, stage):
 
 
 @stages
+def test_no_compact_backup_is_written(tmp_path, stage):
+    store, meta = state_with(b"c", stage)
+    with (tmp_path / "out").open("wb") as out, pytest.raises(StateInconsistent, match="come back"):
+        backup_format.write_backup(out.fileno(), store.view(), meta, portable=False, compact=True)
+    assert not (tmp_path / "out").read_bytes()
+
+
+@stages
 @pytest.mark.parametrize("portable", [False, True])
 def test_an_earlier_backup_is_reported_and_mended_by_a_restore(tmp_path, stage, portable):
     store, meta = state_with(b"c", stage)

@@ -13,8 +13,8 @@ from raftkv.server.snapshots.compacted import CompactedRecords
 from raftkv.state.consistency import StateInconsistent
 from raftkv.state.keys import KEY_COUNT_KEY, SIZE_KEY
 from raftkv.state.store import MemoryStore
-from tests.unit.server.snapshots.test_checked import saved, stages, state_with
 from tests.unit.state.driver import Driver
+from tests.unit.storage.backups import sealed
 
 
 def compacted(store):
@@ -57,15 +57,9 @@ def test_it_is_small_and_can_be_verified_and_exported(tmp_path, portable):
         backup_format.write_backup(file.fileno(), driver.store.view(), meta, portable=portable, compact=True)
     stream = (tmp_path / "stream").read_bytes()[backup_format.SIZE.size :]
     assert len(stream) < 100_000
-    backup = saved(tmp_path / "backup", lambda file: file.write(stream))
+    (backup := tmp_path / "backup").write_bytes(sealed(stream))
     assert inspect(backup).keys == 5
     export(backup, lambda data: None, tmp_path)
-
-
-@stages
-def test_a_key_that_has_come_back_is_found(stage):
-    with pytest.raises(StateInconsistent, match="come back"):
-        compacted(state_with(b"c", stage)[0])
 
 
 def test_a_lost_key_that_only_the_history_shows_is_found():
