@@ -36,7 +36,7 @@ class Condition(NamedTuple):
 
 
 RECOVER: Final = "`raftkv recover OLD_DIR --data-dir NEW_DIR`"
-_COMPACT: Final = "`raftkv compact REVISION` with the revision from `raftkv endpoint status -o json`"
+_COMPACT: Final = "`raftkv compact REVISION --if-needed` with the revision from `raftkv endpoint status -o json`"
 
 # fmt: off
 _ROWS: Final = (

@@ -224,6 +224,7 @@ class StatusResponse(_message.Message):
     EXPOSURE_FIELD_NUMBER: _builtins.int
     RAFTKV_VERSION_FIELD_NUMBER: _builtins.int
     CONDITIONS_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """Plain X.Y.Z: clients parse it."""
     dbSize: _builtins.int
@@ -250,6 +251,10 @@ class StatusResponse(_message.Message):
     def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ActiveCondition]:
         """The states that need a person, as this node sees them; not of etcd."""
 
+    @_builtins.property
+    def progress(self) -> Global___MaintenanceProgress:
+        """Always set, except by etcd and by nodes before 0.6.0."""
+
     def __init__(
         self,
         *,
@@ -269,14 +274,53 @@ class StatusResponse(_message.Message):
         exposure: _builtins.str = ...,
         raftkv_version: _builtins.str = ...,
         conditions: _abc.Iterable[Global___ActiveCondition] | None = ...,
+        progress: Global___MaintenanceProgress | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["downgradeInfo", b"downgradeInfo", "header", b"header", "progress", b"progress"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "dbSize", b"dbSize", "dbSizeInUse", b"dbSizeInUse", "dbSizeQuota", b"dbSizeQuota", "downgradeInfo", b"downgradeInfo", "errors", b"errors", "exposure", b"exposure", "header", b"header", "isLearner", b"isLearner", "leader", b"leader", "progress", b"progress", "raftAppliedIndex", b"raftAppliedIndex", "raftIndex", b"raftIndex", "raftTerm", b"raftTerm", "raftkv_version", b"raftkv_version", "storageVersion", b"storageVersion", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___StatusResponse: _TypeAlias = StatusResponse  # noqa: Y015
+
+@_typing.final
+class MaintenanceProgress(_message.Message):
+    """How far the node's long work has come. The message changes for as long as any of it advances."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SWEEP_REVISIONS_LEFT_FIELD_NUMBER: _builtins.int
+    SWEEP_CHANGES_DONE_FIELD_NUMBER: _builtins.int
+    DEFRAGMENT_BYTES_LEFT_FIELD_NUMBER: _builtins.int
+    HASHED_RECORDS_FIELD_NUMBER: _builtins.int
+    QUOTA_KEYS_COUNTED_FIELD_NUMBER: _builtins.int
+    sweep_revisions_left: _builtins.int
+    """The revisions whose compacted history is still to be removed; 0 if there are none."""
+    sweep_changes_done: _builtins.int
+    """The changes of the first of those revisions that are done."""
+    defragment_bytes_left: _builtins.int
+    """An estimate of what a running defragmentation has yet to rewrite."""
+    hashed_records: _builtins.int
+    """About how many keys and changes the running Hash and HashKV calls have read."""
+    quota_keys_counted: _builtins.int
+    """The keys so far under the prefixes whose quotas are still being counted."""
+    def __init__(
+        self,
+        *,
+        sweep_revisions_left: _builtins.int = ...,
+        sweep_changes_done: _builtins.int = ...,
+        defragment_bytes_left: _builtins.int = ...,
+        hashed_records: _builtins.int = ...,
+        quota_keys_counted: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defragment_bytes_left", b"defragment_bytes_left", "hashed_records", b"hashed_records", "quota_keys_counted", b"quota_keys_counted", "sweep_changes_done", b"sweep_changes_done", "sweep_revisions_left", b"sweep_revisions_left"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MaintenanceProgress: _TypeAlias = MaintenanceProgress  # noqa: Y015
 
 @_typing.final
 class ActiveCondition(_message.Message):

@@ -70,6 +70,7 @@ from raftkv.state.keys import (
     ALARM_PREFIX,
     AUTH_END,
     AUTH_PREFIX,
+    CHANGE_ID,
     CONF_KEY,
     DISPUTED_KEY,
     LEASE_DATA_END,
@@ -890,6 +891,11 @@ class StateMachine:
     def sweeping(self) -> bool:
         """Whether any compacted data is left to remove. A `physical` compaction request waits until this is False."""
         return self._sweep_position is not None
+
+    @property
+    def sweep_position(self) -> tuple[int, int] | None:
+        """The revision at which the sweep continues, and the change within it. None unless `sweeping`."""
+        return None if self._sweep_position is None else CHANGE_ID.unpack(self._sweep_position)
 
     def sweep(self, budget: int) -> bool:
         """Examine up to `budget` stored changes, and remove their compacted data in one small write.

@@ -36,10 +36,11 @@ def status(settings: Settings, all_members: bool) -> int:
     A terminal gets a table with names and versions. A pipe, or `-o simple`, gets etcdctl's lines.
     """
     from raftkv._pb import maintenance_pb2
+    from raftkv.cli.common.calls import query_endpoints
     from raftkv.client.methods import STATUS
 
-    addresses = target_endpoints(settings, all_members)
-    responses, exit_code = _call_each_endpoint(settings, addresses, STATUS, maintenance_pb2.StatusRequest())
+    addresses, request = target_endpoints(settings, all_members), maintenance_pb2.StatusRequest()
+    responses, exit_code = _report_errors(query_endpoints(settings, addresses, lambda node: node.call(STATUS, request)))
     for address, response in responses:
         if response.exposure:  # a warning that the node is reachable from the network without protection
             click.echo(f"Warning: {address}: {response.exposure}", err=True)
@@ -123,13 +124,16 @@ def health(settings: Settings, all_members: bool) -> int:
 @_cluster_option
 @client_command
 def hashkv(settings: Settings, rev: int, all_members: bool) -> int:
-    """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content."""
+    """Show the content hash of each endpoint. Equal hashes at the same revision mean equal content.
+
+    Without --timeout, this waits for as long as the work advances.
+    """
     from raftkv._pb import maintenance_pb2
+    from raftkv.cli.common.long_calls import call_each_endpoint
     from raftkv.client.methods import HASH_KV
 
-    responses, exit_code = _call_each_endpoint(
-        settings, target_endpoints(settings, all_members), HASH_KV, maintenance_pb2.HashKVRequest(revision=rev)
-    )
+    addresses, request = target_endpoints(settings, all_members), maintenance_pb2.HashKVRequest(revision=rev)
+    responses, exit_code = _report_errors(call_each_endpoint(settings, addresses, HASH_KV, request, "hashing"))
     rows = [(endpoint, str(response.hash)) for endpoint, response in responses]
     print_answer(
         settings.output,
@@ -178,16 +182,13 @@ def _print_next_steps(settings: Settings, asked: list[str], silent: set[str]) ->
         click.echo(f"If no cluster is running, {UP_HINT}", err=True)
 
 
-def _call_each_endpoint(
-    settings: Settings, addresses: list[str], method: Any, request: Any
-) -> tuple[list[tuple[str, Any]], int]:
-    """Call every endpoint and print any errors. Return the (endpoint, response) pairs and the exit code."""
-    from raftkv.cli.common.calls import query_endpoints
+def _report_errors(results: list[tuple[str, Any]]) -> tuple[list[tuple[str, Any]], int]:
+    """Print the errors among the endpoints' results. Return the (endpoint, response) pairs and the exit code."""
     from raftkv.client.errors import RaftkvError
 
     responses: list[tuple[str, Any]] = []
     errors: list[tuple[str, RaftkvError]] = []
-    for endpoint, response_or_error in query_endpoints(settings, addresses, lambda node: node.call(method, request)):
+    for endpoint, response_or_error in results:
         if isinstance(response_or_error, RaftkvError):
             errors.append((endpoint, response_or_error))
         else:

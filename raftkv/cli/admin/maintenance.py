@@ -63,15 +63,18 @@ def _show_alarms(settings: Settings, *, disarm: bool) -> None:
 @click.option("--cluster", "all_members", is_flag=True, help="Defragment every member, not only the given endpoints.")
 @client_command
 def defrag(settings: Settings, all_members: bool) -> int:
-    """Release each endpoint's unused disk space to the file system."""
+    """Release each endpoint's unused disk space to the file system.
+
+    Without --timeout, this waits for as long as the work advances.
+    """
     from raftkv._pb import maintenance_pb2
     from raftkv.cli.admin.endpoint import target_endpoints
-    from raftkv.cli.common.calls import query_endpoints
+    from raftkv.cli.common.long_calls import call_each_endpoint
     from raftkv.client.errors import RaftkvError
     from raftkv.client.methods import DEFRAGMENT
 
     failed, request, addresses = False, maintenance_pb2.DefragmentRequest(), target_endpoints(settings, all_members)
-    for endpoint, result in query_endpoints(settings, addresses, lambda node: node.call(DEFRAGMENT, request)):
+    for endpoint, result in call_each_endpoint(settings, addresses, DEFRAGMENT, request, "defragmenting"):
         if isinstance(result, RaftkvError):
             failed = True
             click.echo(f"Error: {endpoint}: {result.message}", err=True)

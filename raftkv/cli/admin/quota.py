@@ -19,6 +19,7 @@ import click
 from raftkv._pb import quota_pb2
 from raftkv.cli.common.calls import call_cluster
 from raftkv.cli.common.hints import with_connection
+from raftkv.cli.common.long_calls import write_to_cluster
 from raftkv.cli.common.options import INT64_MAX, Settings, SuggestingGroup, client_command
 from raftkv.cli.common.ranges import argument_bytes  # returns the bytes that the user typed, even if they are not UTF-8
 from raftkv.cli.common.user_input import not_empty
@@ -66,7 +67,7 @@ def quota_set(settings: Settings, prefix: str, max_keys: int | None, max_bytes: 
         raise click.UsageError("give --keys, --bytes or both; `raftkv quota delete` removes a quota")
     # In the request, 0 means no limit.
     request = quota_pb2.QuotaSetRequest(prefix=argument_bytes(prefix), max_keys=max_keys or 0, max_bytes=max_bytes or 0)
-    response = call_cluster(settings, QUOTA_SET, request, RoutingPurpose.WRITE)
+    response = write_to_cluster(settings, QUOTA_SET, request, "counting")
     _show_quotas(settings, response, [response.quota])
 
 

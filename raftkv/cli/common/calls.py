@@ -49,10 +49,15 @@ def call_cluster(
     `purpose` is the kind of request, such as a read or a write. It determines which nodes may serve the request, and
     whether the SDK may retry it.
     """
+    return run_coroutine(start_call(settings, method, request, purpose))
+
+
+def start_call(
+    settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, purpose: RoutingPurpose
+) -> Coroutine[Any, Any, ResponseT]:
+    """Return the coroutine that `call_cluster` runs."""
     arguments: dict[str, Any] = {"timeout_s": settings.timeout_s, "is_default": settings.is_endpoint_default}
-    return run_coroutine(
-        call_once(settings.endpoints, method, request, purpose, **arguments, **settings.tls_and_login_arguments)
-    )
+    return call_once(settings.endpoints, method, request, purpose, **arguments, **settings.tls_and_login_arguments)
 
 
 def run_coroutine(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -104,11 +109,19 @@ class NodeClient:
     async def __aexit__(self, *_: object) -> None:
         await self._client.close()
 
-    async def call(self, method: Method[RequestT, ResponseT], request: RequestT) -> ResponseT:
-        """Make one call."""
+    async def log_in(self) -> None:
+        """Log in now, if there is a user. Otherwise the first call does."""
+        await self.pool.login.ensure_logged_in(asyncio.get_running_loop().time() + self._timeout_s)
+
+    async def call(
+        self, method: Method[RequestT, ResponseT], request: RequestT, timeout_s: float | None = None
+    ) -> ResponseT:
+        """Make one call, by default with the command's timeout."""
         from raftkv.client.calls import one_node
 
-        return await one_node.call_endpoint(self._client._context, self.endpoint, method, request, self._timeout_s)
+        return await one_node.call_endpoint(
+            self._client._context, self.endpoint, method, request, timeout_s or self._timeout_s
+        )
 
 
 def query_endpoints(

@@ -290,14 +290,31 @@ def _guarded_delete(
 @click.command(cls=ClientCommand)
 @click.argument("revision", type=Int64(least=1))
 @click.option("--physical", is_flag=True, help="Wait until the space is actually freed.")
+@click.option("--if-needed", is_flag=True, help="Also succeed if REVISION is compacted already.")
 @client_command
-def compact(settings: Settings, revision: int, physical: bool) -> None:
-    """Discard the history before REVISION. The latest value of every key is kept."""
+def compact(settings: Settings, revision: int, physical: bool, if_needed: bool) -> None:
+    """Discard the history before REVISION. The latest value of every key is kept.
+
+    Without --timeout, --physical waits for as long as the work advances.
+    """
     from raftkv._pb import kv_pb2
+    from raftkv.cli.common import long_calls
     from raftkv.cli.common.calls import call_cluster
     from raftkv.client.connections.routing import RoutingPurpose
+    from raftkv.client.errors import Compacted
     from raftkv.client.methods import COMPACT
 
     request = kv_pb2.CompactionRequest(revision=revision, physical=physical)
-    response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
+    try:
+        if physical:
+            response = long_calls.write_to_cluster(settings, COMPACT, request, "compacting")
+        else:
+            response = call_cluster(settings, COMPACT, request, RoutingPurpose.WRITE)
+    except Compacted:
+        if not if_needed:
+            raise
+        if physical:
+            long_calls.wait_for_sweep(settings, "compacting")
+        print_answer(settings.output, simple=[f"revision {revision} is compacted already"], json={})
+        return
     print_answer(settings.output, simple=[f"compacted revision {revision}"], json=response)

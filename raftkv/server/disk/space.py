@@ -140,6 +140,8 @@ class SpaceManager:
         self._file_bytes_slack = 0.0  # what may still be written before `_file_bytes` is out of date
         self._deleted_keys = 0  # the state machine's count at the last `work`
         self._unchecked_bytes = 0  # written since the last check of the disk
+        self.defragment_bytes_left = 0
+        """An estimate of what the running defragmentation has yet to rewrite, or 0 if none runs."""
         self.disk_is_full = False
         """True if disk space is so low that a write might fail. A failed write terminates the node."""
         self.disk_is_low = False
@@ -455,6 +457,8 @@ class SpaceManager:
                 failures.append(error)
             except Exception as error:  # noqa: BLE001 - the state could not be written
                 self._storage.exit_fatal(error)
+            finally:
+                self.defragment_bytes_left = 0
 
         task = self._spawn(run(), "defragment")
         await asyncio.wait((task,))
@@ -469,6 +473,7 @@ class SpaceManager:
         while storage.machine.sweeping:  # noqa: ASYNC110 - no event marks the end of a sweep
             await asyncio.sleep(self._tick_s)
         may_wait = storage.state.has_readers  # most end soon, or are about to give way
+        self.defragment_bytes_left = max(1, storage.state.size_bytes())
         while start != AFTER_EVERY_KEY:
             if is_urgent:
                 storage.budget.long_reads.end_scrub()
@@ -479,6 +484,7 @@ class SpaceManager:
                 async with self._reserve_for_merge(merge_bytes):
                     await to_thread_uncancellable(state.compact, start, stop)  # LevelDB's term; it drops no history
                 start, may_wait = stop, True
+                self.defragment_bytes_left = max(1, self.defragment_bytes_left - part_bytes)
             except NoRoom:
                 if not may_wait:
                     raise

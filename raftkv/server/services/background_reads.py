@@ -18,6 +18,7 @@ import concurrent.futures
 import contextlib
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
+from dataclasses import dataclass
 from typing import Any, TypeVar, cast
 
 from raftkv._pb.kv_pb2 import RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse
@@ -64,6 +65,13 @@ FIRST_CHUNK_KEYS = 10
 """The number of keys in the first chunk of a streamed range, as in etcd 3.7. A small chunk arrives quickly."""
 CHUNK_BYTES = 512 * 1024
 """The target size of later chunks."""
+HASH_STEP_RECORDS = 1000
+
+
+@dataclass(slots=True, eq=False)
+class _RunningHash:
+    records: int = 0
+    is_wanted: bool = True
 
 
 class BackgroundReads:
@@ -74,6 +82,7 @@ class BackgroundReads:
         self._room = ResponseRoom(outgoing, node.config.inflight_requests_max)
         self._executor = node.environment.executor(THREADS, "raftkv-reads")
         self._closing = False
+        self._hashes: list[_RunningHash] = []
         self._builders = asyncio.Semaphore(THREADS)  # so that few responses are built but not counted yet
 
     def close(self) -> None:
@@ -308,18 +317,31 @@ class BackgroundReads:
         Raises:
             Refused: FUTURE_REVISION or COMPACTED.
         """
+        running = _RunningHash()
 
         def read(reader: Reader) -> HashKVResult:
-            steps = hashing.hash_kv_steps(reader, revision)  # a generator whose return value is the checksum
-            while True:
+            steps = hashing.hash_kv_steps(reader, revision, HASH_STEP_RECORDS)  # its return value is the checksum
+            while running.is_wanted:
                 try:
                     next(steps)
                 except StopIteration as stop:
                     result: HashKVResult = stop.value
                     return result
                 self._check_open()  # give up if `close` was called, so that it need not wait for the whole checksum
+                running.records += HASH_STEP_RECORDS
+            raise Stopping
 
-        return await self.in_thread(read)
+        self._hashes.append(running)
+        try:
+            return await self.in_thread(read)
+        finally:
+            running.is_wanted = False  # or the hashes of callers that gave up would occupy all threads
+            self._hashes.remove(running)
+
+    @property
+    def hashed_records(self) -> int:
+        """About how many keys and changes the running calls of `hash_kv` have read."""
+        return sum(running.records for running in self._hashes)
 
     async def count_keys(self) -> None:
         """Count the keys of a state that does not know their number. From then on, the state keeps track."""

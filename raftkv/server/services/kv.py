@@ -263,9 +263,11 @@ class KVService:
         return result.SerializeToString()
 
     async def _wait_for_sweep(self, deadline: float | None) -> None:
-        loop = asyncio.get_running_loop()
-        wait_until = loop.time() + self._node.config.request_timeout_s if deadline is None else deadline
-        while self._node.machine.sweeping:
+        """Without a deadline, wait for as long as the sweep advances."""
+        loop, last_position, wait_until = asyncio.get_running_loop(), None, 0.0
+        while position := self._node.machine.sweep_position:
+            if position != last_position:
+                last_position, wait_until = position, deadline or loop.time() + self._node.config.request_timeout_s
             if loop.time() >= wait_until:
                 raise RequestTimeout(TimeoutKind.APPLY, executed="unknown")
             await asyncio.sleep(SWEEP_POLL_S)

@@ -28,6 +28,7 @@ from raftkv._pb.maintenance_pb2 import (
     HashKVResponse,
     HashRequest,
     HashResponse,
+    MaintenanceProgress,
     MoveLeaderRequest,
     MoveLeaderResponse,
     SnapshotRequest,
@@ -147,6 +148,7 @@ class MaintenanceService:
             isLearner=status.is_learner,
             storageVersion=ETCD_VERSION,
             raftkv_version=__version__,
+            progress=self._progress(),
             exposure=node.config.exposure(auth_enabled=node.machine.auth.enabled),  # warns of unprotected public ports
         )
         if not status.leader:
@@ -166,6 +168,19 @@ class MaintenanceService:
         response.header.revision = node.machine.revision
         fill_header(node, response.header)
         return response.SerializeToString()
+
+    def _progress(self) -> MaintenanceProgress:
+        machine = self._node.machine
+        quotas = machine.visible_quotas.by_prefix.values()
+        progress = MaintenanceProgress(
+            defragment_bytes_left=self._node.space.defragment_bytes_left,
+            hashed_records=self._reads.hashed_records,
+            quota_keys_counted=sum(stored.quota.used_keys for stored in quotas if stored.uncounted),
+        )
+        if position := machine.sweep_position:
+            revision, progress.sweep_changes_done = position
+            progress.sweep_revisions_left = machine.compact_revision - revision + 1
+        return progress
 
     async def defragment(self, raw: bytes, context: Context) -> bytes:
         """Reclaim the disk space of compacted and deleted data. Unlike in etcd, the node keeps serving meanwhile."""

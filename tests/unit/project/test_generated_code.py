@@ -145,6 +145,7 @@ def test_fields_of_our_own_start_at_100() -> None:
         "AlarmRequest.lost_writes": 101,
         "StatusResponse.raftkv_version": 101,
         "StatusResponse.conditions": 102,
+        "StatusResponse.progress": 103,
     }
 
 

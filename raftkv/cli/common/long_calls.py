@@ -1,0 +1,158 @@
+"""Calls whose duration grows with the data, such as a defragmentation.
+
+Unless the user has given a timeout, such a call may take as long as the node's status shows that its work advances.
+A node that reports no progress, such as etcd, only has to answer. A terminal shows how far the work has come.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from typing import Any, TypeVar
+
+from raftkv._pb.cluster_pb2 import MemberListRequest
+from raftkv._pb.maintenance_pb2 import MaintenanceProgress, StatusRequest
+from raftkv.cli.common import calls
+from raftkv.cli.common.options import Settings
+from raftkv.cli.printing.output import format_size
+from raftkv.cli.printing.progress import progress
+from raftkv.client.connections.routing import RoutingPurpose
+from raftkv.client.errors import DeadlineExceeded, OutcomeUnknown, RaftkvError
+from raftkv.client.methods import MEMBER_LIST, STATUS, Method, RequestT, ResponseT
+
+T = TypeVar("T")
+
+STALL_S = 60.0
+"""How long work may go without any advance."""
+POLL_S = 0.5
+_UNLIMITED_S = 7 * 86400.0  # without any deadline, older nodes apply their own, which is short
+
+
+def call_each_endpoint(
+    settings: Settings, addresses: Sequence[str], method: Method[RequestT, ResponseT], request: RequestT, task: str
+) -> list[tuple[str, ResponseT | RaftkvError]]:
+    """Make a long call at all addresses at once. Return (address, response or error) pairs.
+
+    `task` is a label for the work, such as "hashing".
+    """
+
+    async def call(node: calls.NodeClient) -> ResponseT:
+        await node.log_in()  # within the usual timeout
+        return await work.wait(node.call(method, request, _limit_s(settings)), [node.endpoint.address])
+
+    with _watching(settings, task) as work:
+        return calls.query_endpoints(settings, addresses, call)
+
+
+def write_to_cluster(
+    settings: Settings, method: Method[RequestT, ResponseT], request: RequestT, task: str
+) -> ResponseT:
+    """Like `call_cluster`, for a write that the node answers only after long work."""
+    if settings.is_timeout_default:  # a cluster that is down or has no quorum must fail as soon as usual
+        calls.call_cluster(settings, MEMBER_LIST, MemberListRequest(linearizable=True))
+    patient = dataclasses.replace(settings, timeout_s=_limit_s(settings))
+    with _watching(settings, task) as work:
+        call = calls.start_call(patient, method, request, RoutingPurpose.WRITE)
+        return calls.run_coroutine(work.wait(call, calls.endpoint_addresses(settings), OutcomeUnknown))
+
+
+def wait_for_sweep(settings: Settings, task: str) -> None:
+    """Wait until the endpoints that answer have removed the history that was compacted earlier."""
+
+    async def swept() -> None:
+        try:
+            async with asyncio.timeout(_limit_s(settings)):
+                while not work.latest or any(each.sweep_revisions_left for each in work.latest.values()):  # noqa: ASYNC110
+                    await asyncio.sleep(POLL_S / 5)
+        except TimeoutError:
+            raise DeadlineExceeded(f"the history was not removed within {settings.timeout_s:g} s") from None
+
+    with _watching(settings, task) as work:
+        calls.run_coroutine(work.wait(swept(), calls.endpoint_addresses(settings), first_poll_s=0))
+
+
+def _limit_s(settings: Settings) -> float:
+    return _UNLIMITED_S if settings.is_timeout_default else settings.timeout_s
+
+
+@contextlib.contextmanager
+def _watching(settings: Settings, task: str) -> Iterator[_Work]:
+    work = _Work(settings, lambda: draw(0, None))
+    with progress(task, format_amount=lambda _: work.describe(), shown=settings.output != "json") as draw:
+        yield work
+
+
+class _Work:
+    """Follows the status of the nodes that work for one command."""
+
+    def __init__(self, settings: Settings, on_status: Callable[[], None]) -> None:
+        self._settings = settings
+        self._on_status = on_status
+        self.latest: dict[str, MaintenanceProgress] = {}
+        """By address, for the nodes that are being followed and answer."""
+
+    async def wait(
+        self,
+        call: Awaitable[T],
+        addresses: Sequence[str],
+        stalled: type[RaftkvError] = DeadlineExceeded,
+        first_poll_s: float = POLL_S,
+    ) -> T:
+        """Return the result of `call`. Without a timeout of the user's, raise `stalled` if no address advances."""
+        loop, limit = asyncio.get_running_loop(), asyncio.timeout(None)
+
+        def extend() -> None:
+            if self._settings.is_timeout_default and not limit.expired():
+                limit.reschedule(loop.time() + STALL_S)
+
+        followers: list[asyncio.Task[None]] = []
+        try:
+            async with limit:
+                extend()
+                followers = [asyncio.create_task(self._follow(each, extend, first_poll_s)) for each in addresses]
+                return await call
+        except TimeoutError:
+            if not limit.expired():  # the SDK's own timeouts are of this type too
+                raise
+            raise stalled(f"no progress for {STALL_S:g} s; check the node with `raftkv doctor`") from None
+        finally:
+            for follower in followers:
+                follower.cancel()
+            await asyncio.gather(*followers, return_exceptions=True)
+
+    async def _follow(self, address: str, on_advance: Callable[[], None], first_poll_s: float) -> None:
+        seen: Any = None
+        await asyncio.sleep(first_poll_s)  # most calls are over by then
+        while True:
+            try:
+                async with calls.NodeClient(self._settings, address) as node:
+                    while True:
+                        status = await node.call(STATUS, StatusRequest())
+                        self.latest[address] = status.progress
+                        # Within one part of a defragmentation, only the size of the files shows that it goes on.
+                        state = (status.progress, status.progress.defragment_bytes_left and status.dbSize)
+                        if state != seen or not status.HasField("progress"):
+                            seen = state
+                            on_advance()
+                        self._on_status()
+                        await asyncio.sleep(POLL_S)
+            except RaftkvError:
+                pass  # the call itself fails if the node is gone
+            finally:
+                self.latest.pop(address, None)
+            await asyncio.sleep(POLL_S)
+
+    def describe(self) -> str:
+        """Say how far the slowest node has come."""
+        nodes = self.latest.values()
+        if records := min(filter(None, (each.hashed_records for each in nodes)), default=0):
+            return f"{records:,} records read"
+        if keys := max((each.quota_keys_counted for each in nodes), default=0):
+            return f"{keys:,} keys counted"
+        if revisions := max((each.sweep_revisions_left for each in nodes), default=0):
+            return f"removing history, {revisions:,} revision{'s' * (revisions != 1)} left"
+        if size := max((each.defragment_bytes_left for each in nodes), default=0):
+            return f"{format_size(size)} left"
+        return ""
